@@ -6,6 +6,8 @@ use std::{any::Any, borrow::Cow, error, fmt, sync::Arc};
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The category of an [`Error`].
+// The kind decides whether a message can be dead-lettered (`Error::blocks_message`). Use `Config` instead of `Argument`
+// for a call that fails for every message because of a setting.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum ErrorKind {
@@ -26,8 +28,10 @@ pub enum ErrorKind {
     Server,
     /// The server sent an invalid or unexpected reply. The connection is closed.
     Protocol,
-    /// A stream entry is not a valid message, or a body or stored state cannot be decoded.
+    /// A stream entry is not a valid message, or a body cannot be decoded.
     Malformed,
+    /// Keyed state, a view or an aggregate's events cannot be decoded.
+    MalformedState,
     /// The externally stored body of a message (`claim_check_above`) no longer exists.
     PayloadMissing,
     /// The message exceeds the server's or the configured size limit. Nothing was sent.
@@ -65,6 +69,7 @@ impl ErrorKind {
             Self::Server => "Server",
             Self::Protocol => "Protocol",
             Self::Malformed => "Malformed",
+            Self::MalformedState => "MalformedState",
             Self::PayloadMissing => "PayloadMissing",
             Self::TooLarge => "TooLarge",
             Self::Full => "Full",
@@ -220,12 +225,6 @@ struct Repr {
     details: Option<Arc<dyn Any + Send + Sync>>,
 }
 
-/// The details of an error about a name, which a handler may have taken from its message.
-pub(crate) struct InvalidName;
-
-/// The details of an error about stored state, which the message that reads it has not caused.
-pub(crate) struct UndecodableState;
-
 /// A `MOVED` or `ASK` reply.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct Redirect<'a> {
@@ -269,6 +268,7 @@ impl Error {
             | ErrorKind::Argument
             | ErrorKind::NotFound
             | ErrorKind::Malformed
+            | ErrorKind::MalformedState
             | ErrorKind::PayloadMissing
             | ErrorKind::TooLarge
             | ErrorKind::Stopped
@@ -565,26 +565,52 @@ impl Error {
     ) -> Self {
         let reason = "cannot decode the stored value; if its type has a new field, add #[serde(default)] \
                       (after a rollback, the old type drops that field from each value that it rewrites)";
-        Self::new(ErrorKind::Malformed, "read state", reason)
-            .with_details(UndecodableState)
-            .with_source(source.into())
+        Self::new(ErrorKind::MalformedState, "read state", reason).with_source(source.into())
     }
 
-    pub(crate) fn is_undecodable_state(&self) -> bool {
-        self.details::<UndecodableState>().is_some()
+    /// Returns `true` if a handler's message must wait, because it has not caused this error. Otherwise the error
+    /// policy applies.
+    pub(crate) fn blocks_message(&self) -> bool {
+        match self.0.kind {
+            // Each further call would take effect again.
+            _ if self.0.outcome == Outcome::Applied => false,
+            ErrorKind::Server => !self.is_invalid_command(),
+            ErrorKind::Config
+            | ErrorKind::NotFound
+            | ErrorKind::Connect
+            | ErrorKind::Io
+            | ErrorKind::Timeout
+            | ErrorKind::MalformedState
+            | ErrorKind::Full
+            | ErrorKind::TopicFull
+            | ErrorKind::Stopped
+            | ErrorKind::NotDurable
+            | ErrorKind::Conflict => true,
+            // The data that one message refers to can cause an unexpected reply every time.
+            ErrorKind::Protocol
+            | ErrorKind::Argument
+            | ErrorKind::Malformed
+            | ErrorKind::PayloadMissing
+            | ErrorKind::TooLarge
+            | ErrorKind::Handler
+            | ErrorKind::OutOfOrder => false,
+        }
     }
 
-    /// Returns `true` if only an operator can fix the cause, and the call is not known to have taken effect.
-    pub(crate) fn is_setup_fault(&self) -> bool {
-        let is_config = self.kind() == ErrorKind::Config && self.details::<InvalidName>().is_none();
-        let is_refused = self.is_denied()
-            || self.server_error_kind() == Some(ServerErrorKind::Auth)
-            || self.reply_contains("CROSSSLOT");
-        (is_config
-            || is_refused
-            || self.is_undecodable_state()
-            || self.kind() == ErrorKind::Stopped)
-            && self.outcome() != Outcome::Applied
+    /// Returns `true` if Redis has rejected the size or the arguments of a command. A reply that is missing here
+    /// blocks a message, so it cannot lose one.
+    fn is_invalid_command(&self) -> bool {
+        const PREFIXES: [&str; 6] = [
+            "ERR Protocol error",
+            "ERR wrong number of arguments",
+            "ERR value is not",
+            "ERR value is out of range",
+            "ERR min or max",
+            "ERR Invalid stream ID",
+        ];
+
+        let reply = self.server_reply().unwrap_or_default();
+        PREFIXES.iter().any(|prefix| reply.starts_with(prefix))
     }
 
     pub(crate) fn has_advice(&self) -> bool {

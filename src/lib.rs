@@ -106,6 +106,7 @@ pub mod __private {
         entry, header_block, json, packed_entry, resp_value, stream_id, xread_index,
     };
     pub use crate::{
+        admin::session::try_commit,
         base::{
             command_line::CommandBuilder,
             escape::{Escaped, escape_json},

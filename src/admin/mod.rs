@@ -28,7 +28,7 @@ mod operation;
 mod paging;
 pub mod reset;
 pub mod scheduled;
-mod session;
+pub(crate) mod session;
 pub mod state;
 pub mod status;
 pub mod topics;

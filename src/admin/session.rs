@@ -7,7 +7,7 @@ use crate::{
     base::Deadline,
     error::{Error, Outcome, Result},
     net::{PooledConnection, RedirectState, Routing, Target, is_redirect},
-    state::{Command, Reply},
+    state::{Command, Reply, probe_commit},
     wire::slot_of,
 };
 
@@ -179,6 +179,17 @@ impl Session {
     pub fn endpoint(&self) -> &str {
         &self.endpoint
     }
+}
+
+/// Checks that the server of `key` accepts the commands of a commit. Uses its own connection, and writes nothing.
+///
+/// # Errors
+///
+/// Returns the first refusal. Also fails on timeout or connection loss.
+pub fn try_commit(session: &Session, key: &str, timeout: Duration) -> Result<()> {
+    let node = session.node.for_slot(slot_of(key.as_bytes()));
+    let mut connection = node.connect("streams-doctor", None, session.connect_timeout)?;
+    probe_commit(&mut connection, key, Deadline::after(timeout))
 }
 
 impl fmt::Debug for Session {

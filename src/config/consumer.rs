@@ -498,7 +498,7 @@ choices! {
     /// The policy for ordinary handler errors.
     ///
     /// By default, an ordered consumer dead-letters a failed message without retrying, and a queue uses
-    /// [`Retry`](Self::Retry). No policy applies to a [retryable](crate::Error::is_retryable) error of this library,
+    /// [`Retry`](Self::Retry). No policy applies to an error of this library that the message has not caused,
     /// which blocks the message instead. See [error handling](crate::guide::error_handling).
     pub enum OnError {
         /// The message is logged and skipped, and is therefore lost to this consumer.

@@ -11,7 +11,7 @@ use super::{
     topic::{TopicSettings, Trim, WhenFull},
 };
 use crate::{
-    error::Result,
+    error::{ErrorKind, Result},
     wire::{self, Keys, XXH3, hash_tag},
 };
 
@@ -34,8 +34,11 @@ impl Settings {
         let mut problems = Problems::default();
         check_consumer(self, consumer, &mut problems);
         problems.into_result()?;
-        self.check_topic(&consumer.topic)?;
-        wire::check_consumer(&self.name_of(consumer))
+
+        // These names are settings, not arguments.
+        self.check_topic(&consumer.topic)
+            .and_then(|()| wire::check_consumer(&self.name_of(consumer)))
+            .map_err(|e| e.with_kind(ErrorKind::Config))
     }
 
     /// Validates the name of a topic that is about to be used.

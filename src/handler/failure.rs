@@ -43,9 +43,9 @@ pub enum Action {
 /// A handler error with an optional [`Action`].
 ///
 /// This type does not implement [`std::error::Error`], which allows `?` to convert any error into
-/// it. The consumer's `classify` hook can choose the action of such a failure. Otherwise a
-/// [retryable](Error::is_retryable) error of this library blocks the message, and so does a fault of the setup, such as
-/// a missing permission or stored state that cannot be decoded. The error policy applies to all others.
+/// it. The consumer's `classify` hook can choose the action of such a failure. Otherwise an
+/// [`Error`] of this library blocks the message, unless the message can have caused it; see
+/// [outages](crate::guide::error_handling#outages). The error policy applies to all others.
 /// Use [`OrAction`] to set an action explicitly.
 #[derive(Debug)]
 pub struct Failure {
@@ -143,14 +143,15 @@ impl Failure {
         }
     }
 
-    /// Returns the error of this library if it is retryable, or a fault of the setup or of a stored key. An unexpected
-    /// reply is excluded, because the data that one message refers to can cause it every time.
+    /// Returns the error of this library if the message has not caused it.
     pub(crate) fn blocking_error(&self) -> Option<&Error> {
-        self.library_error().filter(|e| {
-            let is_temporary = e.is_retryable() && e.kind() != ErrorKind::Protocol;
-            let is_wrong_type = e.is_wrong_type() && e.outcome() != Outcome::Applied;
-            is_temporary || is_wrong_type || e.is_setup_fault()
-        })
+        self.library_error().filter(|e| e.blocks_message())
+    }
+
+    /// Returns `true` for an error of this library whose operation has taken effect.
+    pub(crate) fn is_applied(&self) -> bool {
+        self.library_error()
+            .is_some_and(|e| e.outcome() == Outcome::Applied)
     }
 
     fn library_error(&self) -> Option<&Error> {

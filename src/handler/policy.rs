@@ -17,6 +17,8 @@ pub(crate) enum FailureCause {
     Environment,
     /// The entry is malformed or lacks its payload.
     InvalidEntry,
+    /// A request of this library has failed after taking effect, so a retry would repeat the effect.
+    Applied,
     /// The message has reached `max_deliveries`.
     Crashes,
 }
@@ -48,7 +50,7 @@ pub(crate) struct FailedCall {
 impl FailedCall {
     /// Returns the action that applies.
     fn effective_action(&self) -> Action {
-        use FailureCause::{Environment, InvalidEntry, Outage};
+        use FailureCause::{Applied, Environment, InvalidEntry, Outage};
 
         let requested = match self.action {
             // A live reader cannot store a dead letter, and no operator can move it past an invalid entry.
@@ -58,6 +60,8 @@ impl FailedCall {
         };
         match (requested, self.cause) {
             (None | Some(Action::NeverSkip), Outage | Environment) => Action::Block,
+            // Stopping also keeps the message, but does not call the handler again.
+            (Some(Action::Block), Applied) => Action::Stop,
             (Some(Action::NeverSkip), _)
                 if self.has_default_policy || self.policy == OnError::Skip =>
             {
@@ -68,11 +72,11 @@ impl FailedCall {
         }
     }
 
-    /// Returns `true` if a retry is pointless.
+    /// Returns `true` if a retry is pointless or harmful.
     fn is_permanent(&self) -> bool {
         matches!(
             self.cause,
-            FailureCause::InvalidEntry | FailureCause::Crashes
+            FailureCause::InvalidEntry | FailureCause::Applied | FailureCause::Crashes
         )
     }
 
@@ -231,7 +235,7 @@ mod tests {
     #[test]
     fn decides_by_cause_and_kind_of_consumer() {
         use Action::{ApplyPolicy, DeadLetter as Dead, NeverSkip};
-        use FailureCause::{Crashes, Environment, Handler, InvalidEntry, Outage};
+        use FailureCause::{Applied, Crashes, Environment, Handler, InvalidEntry, Outage};
         use NextAction::{Block, Continue, DeadLetter as Letters, RetryWithBackoff as Again};
 
         let unset = FailedCall {
@@ -256,6 +260,10 @@ mod tests {
             (CALL,  Environment,  Some(NeverSkip),   Block),
             (CALL,  Outage,       Some(ApplyPolicy), Again),
             (CALL,  Environment,  Some(Dead),        Letters(1)),
+            // An operation that has taken effect is never repeated.
+            (CALL,  Applied,      None,              Letters(1)),
+            (CALL,  Applied,      Some(Action::RetryAfter(DELAY)), Letters(1)),
+            (CALL,  Applied,      Some(Action::Block), NextAction::StopPartition),
             // NeverSkip follows only an explicit policy that keeps the message.
             (CALL,  Handler,      Some(NeverSkip),   Again),
             (unset, Handler,      Some(NeverSkip),   Block),

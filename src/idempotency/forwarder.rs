@@ -418,8 +418,8 @@ impl Forwarder {
     /// message. A position that is older than half of the [marker TTL](Self::marker_ttl) counts as already forwarded
     /// instead, with a warning. A position that is [not a time](StreamId::checked_timestamp) never counts as old.
     ///
-    /// Returns [`ErrorKind::Argument`] if `messages` is empty, the source is a work queue, or its
-    /// name or dedupe ID is blank, and [`ErrorKind::Config`] if it is a live reader.
+    /// Returns [`ErrorKind::Argument`] if `messages` is empty, or the source's name or dedupe ID is blank. Returns
+    /// [`ErrorKind::Config`] if the source is a queue, a consumer with `concurrency` or a live reader.
     ///
     /// Also returns [`ErrorKind::Config`] for a second call with the same source message, part and topic in one handler
     /// call. With `?`, that blocks the partition. Numbering the calls then forwards the rest of the message.
@@ -478,11 +478,11 @@ impl Forwarder {
         }
 
         if source.kind == SourceKind::Unordered {
-            return refused(
+            return Err(Error::config(
                 "cannot forward from a queue (delivery work_queue or leased_queue) or with \
                  concurrency, because messages can arrive out of order; use delivery ordered \
                  without concurrency, or publish with a dedupe id",
-            );
+            ));
         }
 
         if source.kind == SourceKind::Unidentified {

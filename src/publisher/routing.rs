@@ -44,7 +44,7 @@ fn unknown_partitioner(name: &str) -> Error {
         "the topic's partitioner {name:?} is not built in, so a message with a key needs an \
          explicit partition (--partition) or TopicSettings::partitioner"
     );
-    Error::new(ErrorKind::Argument, "publish", reason)
+    Error::new(ErrorKind::Config, "publish", reason)
 }
 
 pub(crate) fn check_partition(p: u32, partitions: u32) -> Result<()> {

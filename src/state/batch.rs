@@ -18,7 +18,7 @@ use crate::{
     net::{Connection, Target, add_encoded_context, commands},
     publisher::{
         DelayChange, DeliveryTime, DurableWait, EncodeBuffers, Encoder, MIN_SERVER_LIMIT,
-        PublishContext, QueueUpdate, Record, release_if_large,
+        PublishContext, QueueUpdate, Record, release_if_large, requires_reconnect,
     },
     services::Context,
     wire::{
@@ -152,7 +152,7 @@ pub(crate) enum BatchResult {
 /// The effects of the *current* message, and of the *completed* ones that precede it.
 ///
 /// It never reconnects, because a new connection may reach a server that lacks earlier commits. Drop it after an error
-/// that [requires](crate::publisher::requires_reconnect) that.
+/// that [breaks](Self::is_broken_by) it.
 pub(crate) struct BatchTransaction {
     context: Arc<Context>,
     target: Arc<Target>,
@@ -193,6 +193,11 @@ impl BatchTransaction {
             encode_buffers: EncodeBuffers::default(),
             accepted_bytes: MIN_SERVER_LIMIT,
         })
+    }
+
+    /// Returns `true` if the connection is unusable after `e`. An oversized command is never sent on it.
+    pub(crate) fn is_broken_by(e: &Error) -> bool {
+        requires_reconnect(e) && e.kind() != ErrorKind::TooLarge
     }
 
     pub(crate) fn into_topics(self) -> Vec<Arc<Encoder>> {

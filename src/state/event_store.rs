@@ -7,7 +7,7 @@ use super::{
     outbox::{Outbox, Transaction},
 };
 use crate::{
-    error::{Error, ErrorKind, Outcome, Result, UndecodableState},
+    error::{Error, ErrorKind, Outcome, Result},
     net::commands::{self, StreamEntry},
     publisher::{EncodeBuffers, PublishContext, Record},
     services::Context,
@@ -316,8 +316,7 @@ impl StoredEvent {
         let (id, fields) = entry;
         Self::decode(id, &fields).map_err(|e| {
             let description = format!("the entry {id}: {e}");
-            Error::new(ErrorKind::Malformed, "read state", description)
-                .with_details(UndecodableState)
+            Error::new(ErrorKind::MalformedState, "read state", description)
         })
     }
 
@@ -360,7 +359,7 @@ mod tests {
             (&[("t", "T"), ("b", "B"), ("h", "x")], "header"),
         ] {
             let e = parse(fields).unwrap_err();
-            assert_eq!(e.kind(), ErrorKind::Malformed, "{e}");
+            assert_eq!(e.kind(), ErrorKind::MalformedState, "{e}");
             assert!(e.to_string().contains(expected), "{expected} in {e}");
         }
     }

@@ -77,7 +77,7 @@ impl<'a> HandlerTransaction<'a> {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Malformed`] if the stored value is not a `T`, and [`ErrorKind::Argument`] if `key` is empty.
+    /// Returns [`ErrorKind::MalformedState`] if the stored value is not a `T`, and [`ErrorKind::Argument`] if `key` is empty.
     /// With `?`, the first blocks the partition, because the message is not at fault.
     /// Also fails if the Redis request fails, or the state is in another cluster slot.
     pub fn get<T: DeserializeOwned>(

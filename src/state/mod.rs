@@ -11,10 +11,11 @@
 // `transaction` sends them, interprets the replies with `exec_reply`, and returns a `commit_result`.
 // `batch` commits the `handler_transaction`s of several consumed messages with the same two round trips.
 // `state_cache` holds their `keyed_state`, which is loaded according to a `load_plan`.
-// `prefix_client` runs single commands outside a transaction.
+// `prefix_client` runs single commands outside a transaction. `commit_probe` tests a server for the tool.
 
 mod batch;
 mod command;
+mod commit_probe;
 mod commit_result;
 mod condition;
 mod event_store;
@@ -29,6 +30,7 @@ mod transaction;
 
 pub(crate) use self::{
     batch::{BatchResult, BatchTransaction, TransactionScope},
+    commit_probe::probe_commit,
     handler_transaction::TransactionBackend,
     keyed_state::{INVALID_NAME, StateKey, is_valid_name, key_hash},
     outbox::conflict_backoff,

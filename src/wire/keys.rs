@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use super::key_table::{KeyKind, KeyName, parse_key};
 use crate::{
     base::CommandBuilder,
-    error::{Error, InvalidName},
+    error::{Error, ErrorKind},
 };
 
 pub(crate) const DEFAULT_PREFIX: &str = "re:";
@@ -414,7 +414,7 @@ pub(crate) fn check_topic(topic: &str) -> Result<(), Error> {
 pub(crate) fn check_consumer(consumer: &str) -> Result<(), Error> {
     check_name("consumer name", consumer)?;
     if consumer.ends_with(META) {
-        return Err(Error::config(format!(
+        return Err(invalid_name(format!(
             "consumer name {consumer:?} ends in the reserved suffix {META:?}; choose another \
              name"
         )));
@@ -439,7 +439,12 @@ fn check_name(label: &str, name: &str) -> Result<(), Error> {
         return Ok(());
     };
 
-    Err(Error::config(reason).with_details(InvalidName))
+    Err(invalid_name(reason))
+}
+
+/// This is not a configuration error, because a handler may have taken the name from its message.
+fn invalid_name(reason: String) -> Error {
+    Error::new(ErrorKind::Argument, "check a name", reason)
 }
 
 /// A partition of a topic, and the key of its stream.
@@ -595,7 +600,7 @@ mod tests {
             "", " ", " a", "a ", "a\n", "{a}", "a}", "a\0b", "a\r\nb", "\u{7f}",
         ] {
             for e in [check_topic(bad), check_consumer(bad)].map(Result::unwrap_err) {
-                assert_eq!(e.kind(), ErrorKind::Config);
+                assert_eq!(e.kind(), ErrorKind::Argument);
                 let named = bad.is_empty() || e.to_string().contains(&format!("{bad:?}"));
                 assert!(named, "{e}");
             }

@@ -4,7 +4,7 @@ use serde_json::Value;
 use streamlane::config::AclRole;
 use streamlane::testing::{Aof, PrivateServer};
 
-use crate::support::*;
+use crate::{proxy::RefusingProxy, support::*};
 
 /// Returns the findings of one check, errors first.
 fn findings_for<'a>(findings: &'a [Value], check: &str) -> Vec<&'a Value> {
@@ -47,6 +47,7 @@ fn doctor_passes_a_well_configured_server() {
         "eviction",
         "connections",
         "acl",
+        "transactions",
         "clock",
     ] {
         for found in findings_for(&findings, check) {
@@ -300,4 +301,24 @@ fn doctor_warns_the_connected_user_that_resends_can_duplicate() {
             "{rules}: {text}"
         );
     }
+}
+
+#[test]
+fn doctor_reports_a_refused_command_of_a_commit_and_writes_nothing() {
+    let builder = PrivateServer::builder().tcp().aof(Aof::EverySecond);
+    let server = builder.start().unwrap();
+    // Each is part of the name or of the script of a command.
+    for refused in ["EVAL", "XADD", "take_lock_if_first", "add_dead_letter"] {
+        let proxy = RefusingProxy::start(&server, move |args, is_in_multi| {
+            let mut words = args.iter().map(|arg| String::from_utf8_lossy(arg));
+            // Refusing the reads skips the slow measurement of their latency.
+            args[0] == b"XREAD" || is_in_multi && words.any(|word| word.contains(refused))
+        });
+        let out = program(&["doctor", "--json", "--url", &proxy.url()]).output();
+        let findings = CliOutput::of(&out.unwrap()).objects(1);
+        let found = findings_for(&findings, "transactions")[0];
+        assert_eq!(found["status"], "error", "{refused}: {found}");
+        assert!(found.to_string().contains("is not supported"), "{found}");
+    }
+    assert_eq!(number(&server, "DBSIZE"), 0);
 }

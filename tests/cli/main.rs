@@ -37,6 +37,9 @@ mod harness;
 mod logs;
 #[path = "../support/prometheus.rs"]
 mod prometheus;
+#[allow(dead_code, unreachable_pub)]
+#[path = "../support/proxy.rs"]
+mod proxy;
 #[path = "../support/cli.rs"]
 mod support;
 #[allow(dead_code, unreachable_pub)]

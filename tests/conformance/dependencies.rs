@@ -7,7 +7,7 @@ use streamlane::{
     consumer::{ConsumerBuilder, LaneState},
     event_sourcing::{RedisViewStore, ViewStore},
     health::{Cause, Status},
-    state::KeyedState,
+    state::{Command, KeyedState},
     testing::Disposition::*,
     *,
 };
@@ -199,6 +199,9 @@ pub fn setup_fault_blocks_and_uses_no_attempt(mode: Mode) {
         let _ = closed.close(WAIT_TIMEOUT);
         errors.push(closed.enqueue(&Record::new("T", "x")).unwrap_err());
         errors.push(Streams::connect("no URL://").unwrap_err());
+        let mut session = case.streams.admin().session().unwrap();
+        let unknown = session.call(&Command::new("UNKNOWN"), WAIT_TIMEOUT);
+        errors.push(unknown.unwrap_err());
     }
 
     let id = case.publish(0, &["a"])[0].to_string();
@@ -214,7 +217,7 @@ pub fn setup_fault_blocks_and_uses_no_attempt(mode: Mode) {
 
     if mode.is_double {
         case.consume(|b| b.retries(0), handler);
-        case.assert_retry_delays("a", &[SECOND, 2 * SECOND, 4 * SECOND]);
+        case.assert_retry_delays("a", &[1, 2, 4, 8].map(|n| n * SECOND));
     } else {
         let instance = case.start_as("a", |b| b.retries(0), handler).unwrap();
         let reason = instance.wait_for_state(LaneState::Blocked).reason;
@@ -223,6 +226,26 @@ pub fn setup_fault_blocks_and_uses_no_attempt(mode: Mode) {
         instance.finish();
     }
     assert_eq!(case.processed.len(), 1);
+}
+
+pub fn applied_error_is_not_retried(mode: Mode) {
+    for policy in retrying_policies(mode) {
+        let case = Case::new(mode, 1);
+        let outbox = case.streams.outbox("output").unwrap();
+        let key = outbox.state_key("text").unwrap();
+        case.redis(&format!("SET {key} x"));
+        let transaction = outbox.transaction().command(Command::new("INCR").key(key));
+        let error = transaction
+            .send(&Record::new("T", "x"))
+            .commit()
+            .unwrap_err();
+        assert_eq!(error.outcome(), Outcome::Applied);
+
+        case.publish(0, &["a"]);
+        let handler = move |_: &Message<'_>| Err(error.clone())?;
+        assert_eq!(case.consume(retrying(policy, 3), handler), 1);
+        assert_eq!(case.attempts("a"), [1]);
+    }
 }
 
 pub fn timeout_cancels_a_call_and_its_failure_uses_an_attempt(mode: Mode) {

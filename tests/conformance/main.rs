@@ -223,6 +223,7 @@ promises! {
     dependencies::timeout_of_a_batch_fails_no_untried_message except NO_HANDLER;
     dependencies::rebalance_does_not_wait_for_an_overdue_call except NEEDS_SERVER, NO_OWNERS, ONE_POLLING_THREAD, RETRY_DELAYS_HANDOVER;
     dependencies::setup_fault_blocks_and_uses_no_attempt;
+    dependencies::applied_error_is_not_retried;
     dependencies::timeout_cancels_a_call_and_its_failure_uses_an_attempt;
     dependencies::hung_call_is_reported_and_only_a_pool_ignores_its_result except NEEDS_SERVER;
 

@@ -1,10 +1,17 @@
 //! A proxy that can replace the replies of a real server.
 
-use std::time::Duration;
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
+};
 
 use streamlane::testing::{Client, PrivateServer, Reply};
 
-use crate::support::harness::{Stub, StubResponse};
+use super::harness::{Stub, StubResponse};
 
 /// Forwards commands to `server` unless the closure returns a reply. `BLOCK` is emulated in the
 /// proxy.
@@ -23,6 +30,53 @@ pub fn intercepting_proxy(
         }
     };
     Stub::start(script).unwrap()
+}
+
+/// A proxy that refuses some commands, like a managed service. It supports transactions.
+pub struct RefusingProxy {
+    stub: Stub,
+    accepts_all: Arc<AtomicBool>,
+}
+
+impl RefusingProxy {
+    /// `refuses` receives each command, and whether it is inside `MULTI`.
+    pub fn start(
+        server: &PrivateServer,
+        refuses: impl Fn(&[Vec<u8>], bool) -> bool + Send + 'static,
+    ) -> Self {
+        let address = ([127, 0, 0, 1], server.port());
+        let accepts_all = Arc::new(AtomicBool::new(false));
+        let is_open = Arc::clone(&accepts_all);
+        let mut connections = BTreeMap::new();
+        let script = move |args: &[Vec<u8>], number| {
+            let connect = || (Client::connect(address.into()).unwrap(), false);
+            let (client, is_in_multi) = connections.entry(number).or_insert_with(connect);
+            if !is_open.load(SeqCst) && refuses(args, *is_in_multi) {
+                // An unknown command makes the server abort an open transaction.
+                forward(client, &[b"REFUSED".to_vec()]);
+                return StubResponse::Bytes(b"-ERR this command is not supported\r\n".to_vec());
+            }
+
+            match &*args[0].to_ascii_uppercase() {
+                b"HELLO" | b"CLIENT" | b"QUIT" => return StubResponse::Default,
+                b"MULTI" => *is_in_multi = true,
+                b"EXEC" | b"DISCARD" => *is_in_multi = false,
+                _ => {}
+            }
+            pass_through(client, args)
+        };
+
+        let stub = Stub::start(script).unwrap();
+        Self { stub, accepts_all }
+    }
+
+    pub fn url(&self) -> String {
+        self.stub.url()
+    }
+
+    pub fn accept_all(&self) {
+        self.accepts_all.store(true, SeqCst);
+    }
 }
 
 /// Forwards a command, delaying an empty read reply by its `BLOCK` time.

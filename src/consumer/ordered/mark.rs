@@ -407,12 +407,7 @@ impl MarkStore {
                 );
                 Ok(Some(Reply::Nil))
             }
-            Err(e)
-                if e.is_permanent_rejection()
-                    || matches!(e.kind(), ErrorKind::TooLarge | ErrorKind::Config) =>
-            {
-                return Err(e);
-            }
+            Err(e) if !e.is_retryable() && !BatchTransaction::is_broken_by(&e) => return Err(e),
             Err(e) => Err(e),
         };
 

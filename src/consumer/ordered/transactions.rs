@@ -21,7 +21,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     handler::{Action, Failure, HandlerResult},
     net::commands,
-    publisher::{DeliveryTime, MIN_SERVER_LIMIT, Record, requires_reconnect},
+    publisher::{DeliveryTime, MIN_SERVER_LIMIT, Record},
     services::{Reservation, Reservations},
     state::{
         BatchTransaction, Command, Condition, Reply, StateKey, StateValue, TransactionBackend,
@@ -401,13 +401,8 @@ impl Attempt<'_> {
             _ if !lane.marks.is_claimed() => End::Interrupted,
             Ok(Some(_)) => return Ok(()),
             Ok(None) => End::Conflict,
-            Err(e) if e.is_denied() || e.kind() == ErrorKind::Config => {
-                End::Failed(block(self.control, e))
-            }
             Err(_) if self.pending > 1 => End::Rejected,
-            Err(e) if e.is_setup_fault() || e.kind() == ErrorKind::TooLarge => {
-                End::Failed(block(self.control, e))
-            }
+            Err(e) if e.blocks_message() => End::Failed(block(self.control, e)),
             Err(e) => End::Failed(e.into()),
         });
         Err(conflict(ENDED))
@@ -420,16 +415,10 @@ impl Attempt<'_> {
         }
     }
 
-    /// Blocks the message if the server would close the connection because of the size of `read`.
+    /// Fails if the server would close the connection because of the size of `read`.
     fn check_read(&mut self, read: &Command) -> Result<()> {
         let bytes = read.args().map(<[u8]>::len).sum();
-        let result = self.with_transaction(|t| t.check_size(bytes, slice::from_ref(read)));
-        if let Err(e) = &result
-            && e.kind() == ErrorKind::TooLarge
-        {
-            self.block_message(e);
-        }
-        result
+        self.with_transaction(|t| t.check_size(bytes, slice::from_ref(read)))
     }
 
     /// Runs a call of the handler. Ends the attempt after an error that is not specific to the message.
@@ -443,11 +432,12 @@ impl Attempt<'_> {
 
         let result = self.lane.marks.transaction().and_then(f);
         match &result {
-            Err(e) if requires_reconnect(e) && e.kind() != ErrorKind::TooLarge => {
+            Err(e) if BatchTransaction::is_broken_by(e) => {
                 self.lane.marks.fail_transaction(self.control, e);
                 self.end = Some(End::Interrupted);
             }
-            Err(e) if e.is_retryable() || e.is_setup_fault() => self.block_message(e),
+            // A handler can expect a key of another type, and handle that error itself.
+            Err(e) if e.blocks_message() && !e.is_wrong_type() => self.block_message(e),
             _ => {}
         }
 

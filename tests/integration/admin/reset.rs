@@ -366,7 +366,7 @@ fn reset_discovers_topic_layout_from_server() {
             .reset(topic, consumer, ResetTo::Start)
             .apply()
             .unwrap_err();
-        assert_eq!(e.kind(), ErrorKind::Config, "{e}");
+        assert_eq!(e.kind(), ErrorKind::Argument, "{e}");
     }
 
     // The end of an emptied stream is its last generated ID.

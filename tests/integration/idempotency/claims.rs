@@ -182,7 +182,7 @@ fn invalid_ids_and_scopes_are_rejected_before_sending() {
     let streams = open(&stub.url(), "orders", 1);
     for scope in ["", " ", "{a}", "a}", "a\n"] {
         let e = streams.idempotency(scope).unwrap_err();
-        assert_eq!(e.kind(), ErrorKind::Config, "{e}");
+        assert_eq!(e.kind(), ErrorKind::Argument, "{e}");
         assert!(e.to_string().contains("scope"), "{e}");
     }
 

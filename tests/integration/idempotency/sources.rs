@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use streamlane::{
-    config::TopicSettings,
-    consumer::ConsumerBuilder,
+    config::{Delivery, TopicSettings},
+    consumer::{ConsumerBuilder, LaneState},
     idempotency::{ForwardResult, Forwarder, SourcePosition},
     testing::{Disposition, PrivateServer, TestConsumer, TestMessage},
     *,
@@ -275,4 +275,29 @@ fn test_doubles_are_sources_but_live_readers_are_not() {
         reader.partitions().iter().any(|p| p.failures > 0)
     });
     assert_eq!(target.bodies(), ["x", "x"]);
+}
+
+#[test]
+fn unordered_source_blocks_instead_of_dead_lettering() {
+    let unordered: [fn(ConsumerBuilder) -> ConsumerBuilder; _] = [
+        |b| b.concurrency(4),
+        |b| b.delivery(Delivery::WorkQueue),
+        |b| b.delivery(Delivery::LeasedQueue),
+    ];
+    let target = Target::start();
+    for configure in unordered {
+        let server = server();
+        let streams = open(&server.url(), "orders", 1);
+        publish(&streams, "orders", 0..3);
+        let builder = configure(streams.consumer("orders").name("c").retries(0));
+        let builder = forwarding(builder, &target.forwarder, SourcePosition::from_message);
+        let consumer = builder.start().unwrap();
+
+        wait_until("a blocked lane", || {
+            let mut lanes = consumer.partitions().into_iter();
+            lanes.any(|p| p.state == LaneState::Blocked && p.reason.contains("concurrency"))
+        });
+        consumer.stop();
+        assert!(read_dead_letters(&streams, "orders").is_empty());
+    }
 }

@@ -86,7 +86,7 @@ fn unknown_partitioner_requires_explicit_partition() {
     results.pop().unwrap().unwrap();
 
     for refused in [results.remove(0), publisher.send(&batch[0])] {
-        let e = assert_publish_fails(refused, ErrorKind::Argument, Outcome::NotApplied);
+        let e = assert_publish_fails(refused, ErrorKind::Config, Outcome::NotApplied);
         let text = e.to_string();
         assert!(
             text.contains("murmur2") && text.contains("partition"),

@@ -227,6 +227,7 @@ impl RetryState {
             None if range.known_to_fail(remaining).is_some_and(is_invalid) => {
                 FailureCause::InvalidEntry
             }
+            None if failure.is_applied() => FailureCause::Applied,
             None => FailureCause::Handler,
         };
 
@@ -333,7 +334,7 @@ impl RetryState {
         // One corrupt value blocks only the messages that read it, which an operator can skip.
         let request_error = failure
             .blocking_error()
-            .filter(|e| !e.is_undecodable_state());
+            .filter(|e| e.kind() != ErrorKind::MalformedState);
         let cause = request_error.map_or(Cause::Blocked, Cause::of_handler_request);
         control.stats().block(failed.fault(cause, "", failure));
 

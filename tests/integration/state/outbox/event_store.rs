@@ -258,7 +258,10 @@ fn invalid_arguments_and_corrupt_state_return_errors() {
         .command(&["XADD", STATE, "1-1", "t", "no body"])
         .unwrap();
     let e = store.read("a1", StreamId::MIN, 1).unwrap_err();
-    assert_eq!((e.kind(), e.key()), (ErrorKind::Malformed, Some(STATE)));
+    assert_eq!(
+        (e.kind(), e.key()),
+        (ErrorKind::MalformedState, Some(STATE))
+    );
     assert!(e.to_string().contains("1-1"), "{e}");
 }
 

@@ -9,7 +9,11 @@ use streamlane::{
 };
 
 use super::*;
-use crate::support::{process::Process, replication::Replicated};
+use crate::support::{
+    process::Process,
+    proxy::{RefusingProxy, is_command},
+    replication::Replicated,
+};
 
 const CHILD: &str = "STREAMLANE_TEST_TRANSACTIONS";
 /// More than the reply to a commit's first round trip or its request, and less than those of the second.
@@ -539,23 +543,23 @@ fn server_idle_timeout_does_not_close_the_connection_of_an_idle_lane() {
 }
 
 #[test]
-fn output_above_the_servers_limit_blocks_only_from_its_message() {
-    assert_blocks_above_the_limit(|tx| tx.send("large", &Record::new("T", vec![0; 2 << 20])));
+fn output_above_the_servers_limit_fails_only_its_message() {
+    assert_fails_above_the_limit(|tx| tx.send("large", &Record::new("T", vec![0; 2 << 20])));
 }
 
 #[test]
-fn state_above_the_servers_limit_blocks_only_from_its_message() {
+fn state_above_the_servers_limit_fails_only_its_message() {
     let state = streamlane::state::KeyedState::new("large");
-    assert_blocks_above_the_limit(move |tx| tx.set(state, "k", &"x".repeat(1 << 20)));
+    assert_fails_above_the_limit(move |tx| tx.set(state, "k", &"x".repeat(1 << 20)));
 }
 
 #[test]
-fn read_above_the_servers_limit_blocks_only_from_its_message() {
+fn read_above_the_servers_limit_fails_only_its_message() {
     let accepted = (0..3).fold(Command::new("HMGET").key("h"), |c, _| {
         c.arg("x".repeat(900_000))
     });
     let refused = Command::new("HGET").key("h").arg("x".repeat(2 << 20));
-    assert_blocks_above_the_limit(move |tx| {
+    assert_fails_above_the_limit(move |tx| {
         tx.read(&accepted)?;
         tx.read(&refused)?;
         Ok(())
@@ -563,9 +567,9 @@ fn read_above_the_servers_limit_blocks_only_from_its_message() {
 }
 
 #[test]
-fn state_key_above_the_servers_limit_blocks_only_from_its_message() {
+fn state_key_above_the_servers_limit_fails_only_its_message() {
     let state = streamlane::state::KeyedState::<u32>::new("large");
-    assert_blocks_above_the_limit(move |tx| tx.get(state, "k".repeat(2 << 20)).map(drop));
+    assert_fails_above_the_limit(move |tx| tx.get(state, "k".repeat(2 << 20)).map(drop));
 }
 
 #[test]
@@ -583,7 +587,7 @@ fn invalid_large_read_follows_the_error_policy() {
     bank.assert_booked(&["a"]);
 }
 
-fn assert_blocks_above_the_limit(
+fn assert_fails_above_the_limit(
     write: impl Fn(&mut HandlerTransaction<'_>) -> streamlane::Result<()> + Send + Sync + 'static,
 ) {
     let server = server();
@@ -591,26 +595,67 @@ fn assert_blocks_above_the_limit(
     let set_limit = |limit| run_command(&server, &["CONFIG", "SET", "proto-max-bulk-len", limit]);
     set_limit("1mb");
     let ids = bank.order(&["a", "b", "large", "c"]);
-    let consumer = bank.start(move |m, tx| {
+    let _consumer = bank.start(move |m, tx| {
         if m.body() == b"large" {
             write(tx)?;
         }
         book(m, tx)
     });
-    let lane = || consumer.partitions().remove(0);
-    wait_until("a second failure", || lane().failures >= 2);
-    bank.assert_booked(&["a", "b"]);
+    bank.assert_booked(&["a", "b", "c"]);
 
-    let lane = lane();
-    assert!(
-        lane.state == LaneState::Blocked && lane.in_state > ms(900),
-        "{lane:?}"
-    );
-    assert!(lane.reason.contains(&ids[2].to_string()), "{lane:?}");
-    assert!(lane.reason.contains("proto-max-bulk-len"), "{lane:?}");
+    let letter = &wait_for_dead_letters(&bank.streams, "orders", 1)[0];
+    assert_eq!(letter.first_id, ids[2]);
+    assert!(letter.error.contains("proto-max-bulk-len"), "{letter:?}");
 
     set_limit("3mb");
-    bank.assert_booked(&["a", "b", "large", "c"]);
+    bank.replay(1);
+    bank.assert_booked(&["a", "b", "c", "large"]);
+}
+
+#[test]
+fn refused_command_blocks_until_the_server_accepts_it() {
+    // The commit's own script, a command of the handler, and a read.
+    for refused in ["EVAL", "HINCRBY", "SCARD"] {
+        let server = server();
+        let proxy = RefusingProxy::start(&server, move |args, is_in_multi| match refused {
+            "EVAL" => is_in_multi && is_command(args, "EVAL"),
+            name => is_command(args, name),
+        });
+        let bank = Bank::open(&proxy.url());
+        bank.order(&["a", "b", "c"]);
+        let _consumer = bank.start(|m, tx| {
+            tx.read(&Command::new("SCARD").key("set"))?;
+            book(m, tx)
+        });
+
+        let reason = bank.wait_for_state(LaneState::Blocked);
+        assert!(reason.contains("is not supported"), "{refused}: {reason}");
+
+        proxy.accept_all();
+        bank.assert_booked(&["a", "b", "c"]);
+        assert!(read_dead_letters(&bank.streams, "orders").is_empty());
+    }
+}
+
+#[test]
+fn invalid_argument_from_a_message_fails_only_that_message() {
+    let server = server();
+    let bank = Bank::open(&server.url());
+    bank.order(&["1", "index", "score", "id", "empty", "2"]);
+    let _consumer = bank.start(|m, tx| {
+        let command = |name| Command::new(name).key("k");
+        match m.body() {
+            b"index" => drop(tx.read(&command("LRANGE").arg("x").arg(1))?),
+            b"score" => drop(tx.read(&command("ZCOUNT").arg("x").arg(1))?),
+            b"id" => drop(tx.read(&command("XRANGE").arg("x").arg("+"))?),
+            b"empty" => tx.command(command("SADD"))?,
+            _ => {}
+        }
+        book(m, tx)
+    });
+
+    bank.assert_booked(&["1", "2"]);
+    wait_for_dead_letters(&bank.streams, "orders", 4);
 }
 
 #[test]

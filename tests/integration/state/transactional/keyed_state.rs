@@ -95,7 +95,7 @@ fn handler_sees_all_earlier_writes_except_those_of_failed_messages() {
     assert_eq!(accounts.map(|a| reader.get(a).unwrap()), balances);
     assert_eq!(command_text(&server, &["GET", &key_of("bob")]), "2");
     let e = reader.get("text").unwrap_err();
-    assert!(e.kind() == ErrorKind::Malformed && !format!("{e} {e:?}").contains("secret"));
+    assert!(e.kind() == ErrorKind::MalformedState && !format!("{e} {e:?}").contains("secret"));
 
     let mut double = TestConsumer::new("orders", |b| b.transactional_handler(wallet)).unwrap();
     double.set_state(BALANCES, "ann", &100).unwrap();

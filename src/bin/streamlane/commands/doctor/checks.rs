@@ -5,7 +5,7 @@ use std::time::Duration;
 use streamlane::__private::{MAX_PARTITIONS, excess_partitions_error};
 use streamlane::{admin::status::WriteRejection, health::KnownServerBug, metrics::Backlog};
 
-use streamlane::config::AclRole;
+use streamlane::{ErrorKind, ServerErrorKind, config::AclRole};
 
 use super::{
     acl::{Access, Permission, ROLES},
@@ -34,6 +34,7 @@ pub(super) fn run_checks(facts: &ServerFacts) -> Vec<Finding> {
     all.extend([memory(facts), eviction(facts)]);
     all.extend(connections(facts));
     all.extend(permissions(facts.user.as_deref(), &facts.permissions));
+    all.extend(facts.commit.as_ref().map(transactions));
     all.push(clock(facts.clock));
     all.push(latency("latency", "PING round trip", SLOW, facts.ping));
     all.push(latency(
@@ -44,6 +45,25 @@ pub(super) fn run_checks(facts: &ServerFacts) -> Vec<Finding> {
     ));
     all.extend(facts.topics.iter().flat_map(topic));
     all
+}
+
+fn transactions(commit: &streamlane::Result<()>) -> Finding {
+    const CHECK: &str = "transactions";
+
+    let Err(e) = commit else {
+        return CheckStatus::Ok.finding(CHECK, "the commands of a commit are accepted");
+    };
+
+    // Only some users need these permissions, and other checks report a server that rejects all writes.
+    let is_denied = e.server_error_kind() == Some(ServerErrorKind::NoPermission);
+    if is_denied || e.is_retryable() && e.kind() != ErrorKind::Protocol {
+        return CheckStatus::Unknown.finding(CHECK, format!("cannot try a commit: {e}"));
+    }
+
+    let message = format!("transactional handlers cannot commit: {e}");
+    CheckStatus::Error
+        .finding(CHECK, message)
+        .with_fix("enable the command, or use a server or proxy that accepts it inside MULTI")
 }
 
 fn parse(text: &str) -> Option<Version> {

@@ -31,8 +31,8 @@ use crate::{
 ///   streamlane doctor --user billing-service
 ///
 /// Checks the version, persistence, required replicas, memory, eviction policy,
-/// ACL permissions, clock skew, latency, and TTLs on topic keys. It is
-/// read-only and takes a few seconds.
+/// ACL permissions, transactions, clock skew, latency, and TTLs on topic keys.
+/// It is read-only and takes a few seconds.
 ///
 /// Exits with status 1 if any check reports an error.
 ///

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use streamlane::__private::MAX_PARTITIONS;
+use streamlane::__private::{MAX_PARTITIONS, try_commit};
 use streamlane::{
     admin::Session,
     state::{Command, Reply},
@@ -36,6 +36,8 @@ pub(crate) struct ServerFacts {
     pub(crate) config: BTreeMap<String, String>,
     pub(crate) user: Option<String>,
     pub(crate) permissions: Vec<Permission>,
+    /// The result of trying the commands of a commit.
+    pub(crate) commit: Option<streamlane::Result<()>>,
     pub(crate) clock: Option<ClockSkew>,
     /// The `PING` round-trip time.
     pub(crate) ping: Option<Latency>,
@@ -108,6 +110,7 @@ impl ServerFacts {
             config: config.map_or(BTreeMap::new(), |c| pairs(&c)),
             permissions: acl::check(session, scope, user.as_deref(), is_in_cluster)?,
             user,
+            commit: Some(try_commit(session, &acl::probe_key(scope, "p"), timeout)),
             clock: clock(session, timeout)?,
             ping: measure(session, &ping, PINGS, Duration::ZERO, timeout)?,
             wait: measure(session, &read, WAITS, WAIT, timeout)?,
