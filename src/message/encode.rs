@@ -1,11 +1,17 @@
 //! The trait for encoding message bodies.
 
-use std::error::Error as StdError;
+use std::{error::Error as StdError, io};
 
 use serde::Serialize;
+use serde_json::{Serializer, ser::Formatter};
 
 use super::finite::Finite;
 use crate::error::{Error, ErrorKind, Result};
+
+/// The most levels of arrays and objects in any encoded value. Like `serde_json`, all codecs reject the 128th.
+pub(super) const MAX_DEPTH: usize = 127;
+
+pub(super) const TOO_DEEP: &str = "the value is nested too deeply (128 levels or more)";
 
 /// Encodes values of type `V` as message bodies. [`Codec`](crate::handler::Codec) decodes them.
 ///
@@ -41,7 +47,57 @@ pub(crate) struct JsonEncoder;
 
 impl<V: Serialize + ?Sized> Encode<V> for JsonEncoder {
     fn encode(&self, value: &V, out: &mut Vec<u8>) -> Result<(), Box<dyn StdError + Send + Sync>> {
-        Ok(serde_json::to_writer(out, &Finite(value))?)
+        let mut serializer = Serializer::with_formatter(out, DepthLimit { depth: 0 });
+        Ok(Finite(value).serialize(&mut serializer)?)
+    }
+}
+
+/// Writes compact JSON, and fails if a decoder would reject its depth.
+struct DepthLimit {
+    depth: usize,
+}
+
+impl DepthLimit {
+    #[inline]
+    fn open<W: io::Write + ?Sized>(&mut self, out: &mut W, bracket: u8) -> io::Result<()> {
+        if self.depth == MAX_DEPTH {
+            return Err(too_deep());
+        }
+        self.depth += 1;
+        out.write_all(&[bracket])
+    }
+
+    #[inline]
+    fn close<W: io::Write + ?Sized>(&mut self, out: &mut W, bracket: u8) -> io::Result<()> {
+        self.depth -= 1;
+        out.write_all(&[bracket])
+    }
+}
+
+#[cold]
+fn too_deep() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, TOO_DEEP)
+}
+
+impl Formatter for DepthLimit {
+    #[inline]
+    fn begin_array<W: io::Write + ?Sized>(&mut self, out: &mut W) -> io::Result<()> {
+        self.open(out, b'[')
+    }
+
+    #[inline]
+    fn end_array<W: io::Write + ?Sized>(&mut self, out: &mut W) -> io::Result<()> {
+        self.close(out, b']')
+    }
+
+    #[inline]
+    fn begin_object<W: io::Write + ?Sized>(&mut self, out: &mut W) -> io::Result<()> {
+        self.open(out, b'{')
+    }
+
+    #[inline]
+    fn end_object<W: io::Write + ?Sized>(&mut self, out: &mut W) -> io::Result<()> {
+        self.close(out, b'}')
     }
 }
 

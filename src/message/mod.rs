@@ -17,6 +17,8 @@
 
 mod arena;
 mod decode_error;
+#[cfg(test)]
+mod depth_tests;
 pub(crate) mod encode;
 mod finite;
 mod forward_log;

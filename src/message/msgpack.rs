@@ -5,7 +5,10 @@ use std::{any::type_name, cell::Cell, error::Error as StdError, io::Write};
 use lz4_flex::block::{self, CompressTable};
 use serde::{Deserialize, Serialize};
 
-use super::{decode_error::redact, encode::Encode};
+use super::{
+    decode_error::redact,
+    encode::{Encode, MAX_DEPTH, TOO_DEEP},
+};
 
 type CodecResult<T> = Result<T, Box<dyn StdError + Send + Sync>>;
 
@@ -18,7 +21,6 @@ const UNDEFINED: &[u8] = &[0, 0];
 const NIL: u8 = 0xc0;
 /// No valid LZ4 block expands by more than this factor.
 const MAX_LZ4_RATIO: usize = 255;
-const MAX_DEPTH: usize = 128;
 
 thread_local! {
     static COMPRESS_TABLE: Cell<Option<CompressTable>> = const { Cell::new(None) };
@@ -28,7 +30,7 @@ thread_local! {
 ///
 /// Decodes structs from maps or arrays, and detects the `Lz4BlockArray` and `Lz4Block` compression
 /// of MessagePack-CSharp. Strings can be borrowed, also from a compressed body. A body must hold
-/// exactly one value, nested at most 128 levels deep.
+/// exactly one value, nested less than 128 levels deep.
 ///
 /// JavaScript libraries encode large integers as floats, and `undefined` as an extension. A body that does not match
 /// the type is therefore decoded again, with each float that has no fraction as an integer and `undefined` as nil.
@@ -323,9 +325,7 @@ impl<'a> PackReader<'a> {
                 }
             };
 
-            let depth = depth
-                .checked_sub(1)
-                .ok_or("the value is nested too deeply")?;
+            let depth = depth.checked_sub(1).ok_or(TOO_DEEP)?;
             convertible += self.skip(nested, depth)?;
         }
 

@@ -15,7 +15,7 @@ use simd_json::{Buffers, Tape, fill_tape_padded};
 
 use super::{
     decode_error::redact,
-    encode::{Encode, JsonEncoder, append_body},
+    encode::{Encode, JsonEncoder, MAX_DEPTH, append_body},
     tape::{TapeValue, correct_floats},
 };
 use crate::error::Result;
@@ -35,7 +35,7 @@ pub struct Json {
 impl Default for Json {
     fn default() -> Self {
         Self {
-            buffers: Buffers::default(),
+            buffers: Buffers::with_max_depth(128, MAX_DEPTH),
             tape: Tape(Vec::new()),
         }
     }
@@ -108,7 +108,7 @@ impl Json {
     }
 }
 
-/// Fails if the value contains NaN or infinity.
+/// Fails if the value contains NaN or infinity, or is nested 128 levels deep.
 impl<V: Serialize + ?Sized> Encode<V> for Json {
     fn encode(&self, value: &V, out: &mut Vec<u8>) -> Result<(), Box<dyn StdError + Send + Sync>> {
         JsonEncoder.encode(value, out)

@@ -125,7 +125,7 @@ fn hostile_bodies_fail_without_large_allocations() {
 
 #[test]
 fn values_too_deep_to_decode_are_not_encoded() {
-    for (depth, is_valid) in [(128, true), (129, false)] {
+    for (depth, is_valid) in [(127, true), (128, false)] {
         let value = (0..depth).fold(json!(1), |inner, _| Value::Array(vec![inner]));
         assert_eq!(CODEC.encode(&value, &mut Vec::new()).is_ok(), is_valid);
     }
