@@ -27,6 +27,9 @@ use crate::error::Result;
 ///
 /// Every document that `serde_json` decodes is decoded to the same value. simd-json is the fast path. If it fails or
 /// may be inexact, the document is decoded again with `serde_json`, so `Deserialize` can run twice.
+///
+/// To limit memory, only `serde_json` decodes a document that has over 1 MiB outside its strings, not counting
+/// whitespace. It cannot borrow a string with escapes, so use `Cow<str>` for such documents.
 pub struct Json {
     buffers: Buffers,
     tape: Tape<'static>,
@@ -61,6 +64,22 @@ fn is_oversized(capacity: usize, used: usize) -> bool {
     capacity > MAX_RETAINED_CAPACITY && capacity / 8 > used
 }
 
+/// The most bytes outside strings that simd-json receives. It reserves up to 36 bytes for each.
+const MAX_STRUCTURE_BYTES: usize = 1 << 20;
+
+/// Returns whether `json`, which may be invalid, is too large for simd-json.
+#[cold]
+fn has_large_structure(json: &[u8]) -> bool {
+    let mut in_string = false;
+    let mut is_escaped = false;
+    let mut structure = json.iter().filter(|byte| {
+        in_string ^= **byte == b'"' && !is_escaped;
+        is_escaped = **byte == b'\\' && !is_escaped;
+        !in_string && !matches!(byte, b' ' | b'\t' | b'\n' | b'\r')
+    });
+    structure.nth(MAX_STRUCTURE_BYTES).is_some()
+}
+
 impl Json {
     /// Copies `json` into `text` and decodes it. Does not allocate once the buffers are large
     /// enough.
@@ -73,6 +92,10 @@ impl Json {
         text: &'t mut Vec<u8>,
         original: impl FnOnce() -> &'t [u8],
     ) -> serde_json::Result<S::Value> {
+        if json.len() > MAX_STRUCTURE_BYTES && has_large_structure(json) {
+            return fall_back(seed, original(), None);
+        }
+
         text.clear();
         text.extend_from_slice(json);
 
@@ -140,6 +163,12 @@ thread_local! {
 }
 
 impl Scratch {
+    /// Returns the capacity of the larger copy of a document.
+    #[inline]
+    fn capacity(&self) -> usize {
+        self.text.capacity().max(self.original.capacity())
+    }
+
     /// Lends the thread's buffers to `call`. Nested calls and exiting threads get new ones.
     pub(super) fn with_local<R>(call: impl FnOnce(&mut Self) -> R) -> R {
         let mut scratch = LOCAL_SCRATCH
@@ -148,7 +177,7 @@ impl Scratch {
             .flatten()
             .unwrap_or_default();
         let result = call(&mut scratch);
-        if scratch.text.capacity() <= MAX_RETAINED_CAPACITY {
+        if scratch.capacity() <= MAX_RETAINED_CAPACITY {
             let _ = LOCAL_SCRATCH.try_with(|cell| cell.set(Some(scratch)));
         }
         result
@@ -168,7 +197,7 @@ impl Scratch {
         seed: S,
         json: &[u8],
     ) -> serde_json::Result<S::Value> {
-        if is_oversized(self.text.capacity(), json.len()) {
+        if is_oversized(self.capacity(), json.len()) {
             self.text = Vec::new();
             self.original = Vec::new();
         }
@@ -280,24 +309,24 @@ mod tests {
     #[test]
     fn oversized_buffers_are_released() {
         let mut scratch = Scratch::default();
-        let large = format!("[{}0]", "0,".repeat(4 * MAX_RETAINED_CAPACITY));
+        let large = format!("[{}0]", "0,".repeat(3 * MAX_RETAINED_CAPACITY / 2));
         let capacities = |s: &Scratch| [s.text.capacity(), s.json.tape.0.capacity()];
         for _ in 0..2 {
             let _: Vec<u8> = scratch.decode(large.as_bytes()).unwrap();
             assert!(
                 capacities(&scratch)
                     .iter()
-                    .all(|n| *n > 4 * MAX_RETAINED_CAPACITY),
+                    .all(|n| *n > 3 * MAX_RETAINED_CAPACITY / 2),
                 "buffers in use should be kept"
             );
         }
 
-        let half = format!("[{}0]", "0,".repeat(2 * MAX_RETAINED_CAPACITY));
+        let half = format!("[{}0]", "0,".repeat(3 * MAX_RETAINED_CAPACITY / 4));
         let _: Vec<u8> = scratch.decode(half.as_bytes()).unwrap();
         assert!(
             capacities(&scratch)
                 .iter()
-                .all(|n| *n > 4 * MAX_RETAINED_CAPACITY),
+                .all(|n| *n > 3 * MAX_RETAINED_CAPACITY / 2),
             "buffers should be kept for a similar size"
         );
 
@@ -307,6 +336,27 @@ mod tests {
                 .iter()
                 .all(|n| *n <= MAX_RETAINED_CAPACITY)
         );
+    }
+
+    #[test]
+    fn large_structure_gets_no_tape() {
+        for (item, is_valid) in [("0,", true), (r#""","#, true), ("0 ", false), ("]", false)] {
+            let json = format!("[{}0]", item.repeat(2 << 20));
+            let mut scratch = Scratch::default();
+            let items = scratch.decode::<Vec<serde::de::IgnoredAny>>(json.as_bytes());
+            assert_eq!(items.is_ok(), is_valid, "{item}");
+            assert_eq!(scratch.json.tape.0.capacity(), 0, "{item}");
+
+            scratch.decode::<u8>(b"1").unwrap();
+            assert!(scratch.original.capacity() <= MAX_RETAINED_CAPACITY);
+        }
+    }
+
+    #[test]
+    fn large_string_with_escapes_is_borrowed() {
+        let text = r#"[0,"\"#.repeat(1 << 19);
+        let json = serde_json::to_vec(&text).unwrap();
+        assert!(Scratch::default().decode::<&str>(&json).unwrap() == text);
     }
 
     #[test]
