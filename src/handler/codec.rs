@@ -56,6 +56,13 @@ pub trait Codec<'a, V> {
     /// A panic is caught and treated as an ordinary failure of this message. The codec is then
     /// replaced with a new clone.
     fn decode(&mut self, body: &'a [u8], scratch: &'a mut Vec<u8>) -> HandlerResult<V>;
+
+    /// Returns the size of `body` after decompression, or 0 if it is not compressed. Default: 0.
+    ///
+    /// [`typed_batch`](super::typed_batch) keeps all values of a batch in memory, and uses this size to end a batch early.
+    fn decompressed_len(&self, _body: &[u8]) -> usize {
+        0
+    }
 }
 
 impl<'a, V: Deserialize<'a>> Codec<'a, V> for Json {
@@ -68,5 +75,9 @@ impl<'a, V: Deserialize<'a>> Codec<'a, V> for Json {
 impl<'a, V: Deserialize<'a>> Codec<'a, V> for MessagePack {
     fn decode(&mut self, body: &'a [u8], scratch: &'a mut Vec<u8>) -> HandlerResult<V> {
         Ok(self.parse(body, scratch)?)
+    }
+
+    fn decompressed_len(&self, body: &[u8]) -> usize {
+        Self::declared_len(body)
     }
 }

@@ -13,6 +13,9 @@ use crate::{
     message::{Batch, Message, recycle_vec},
 };
 
+/// Limits the decompressed bodies of one batch, unless it has only one message.
+const MAX_DECOMPRESSED_BYTES: usize = 16 << 20;
+
 /// Names a decoded type that can borrow from the lane's buffers, for [`typed`] and [`typed_batch`].
 ///
 /// For an owned type, write `impl Schema for Order { type Of<'a> = Order; }`.
@@ -109,6 +112,8 @@ pub fn typed_owned<T>(
 /// and the remaining messages form the next batch. [`Batch::done`] and handler errors apply only to
 /// the messages that `handle` received.
 ///
+/// A batch also ends before its [decompressed](Codec::decompressed_len) bodies would exceed 16 MiB.
+///
 /// ```
 /// # use streamlane::{handler::{Schema, typed_batch}, message::Json};
 /// # #[derive(serde::Deserialize)]
@@ -164,7 +169,7 @@ pub fn typed_batch<S: Schema<Of<'static>: Send>>(
     }
 }
 
-/// Decodes messages into `values`, stopping at the first error or codec panic.
+/// Decodes messages into `values`, stopping at the first error or codec panic, or at the size limit.
 fn decode_all<'a, C: Codec<'a, V>, V>(
     codec: &mut C,
     batch: &Batch<'a>,
@@ -172,13 +177,54 @@ fn decode_all<'a, C: Codec<'a, V>, V>(
     values: &mut Vec<V>,
 ) -> Result<HandlerResult, String> {
     unwind::catch(|| {
+        let mut bytes = 0_usize;
         for (message, scratch) in batch.messages().zip(buffers) {
             if let Some(reason) = message.malformed() {
                 return Err(Failure::malformed(reason));
             }
+
+            bytes = bytes.saturating_add(codec.decompressed_len(message.body()));
+            if bytes > MAX_DECOMPRESSED_BYTES && !values.is_empty() {
+                break;
+            }
+
             let value = codec.decode(message.body(), scratch);
             values.push(value.map_err(|e| e.with_decode_context(&message))?);
         }
         Ok(())
     })
+}
+
+#[cfg(all(test, feature = "msgpack"))]
+mod tests {
+    use super::*;
+    use crate::{
+        message::{MessagePack, Scratch},
+        testing::{TestBatch, TestMessage},
+    };
+
+    struct Text;
+
+    impl Schema for Text {
+        type Of<'a> = &'a str;
+    }
+
+    #[test]
+    fn batch_ends_before_it_decompresses_too_much() {
+        let codec = MessagePack::new().max_decompressed_bytes(32 << 20);
+        let mut scratch = Scratch::default();
+        for (bytes, expected) in [(2000, 4), (6 << 20, 2), (17 << 20, 1)] {
+            let body = scratch.encode(&codec, &"x".repeat(bytes)).unwrap();
+            let messages = [(); 4].map(|()| TestMessage::new("k", "T", body));
+
+            let mut calls = Vec::new();
+            let mut handler = typed_batch::<Text>(codec.clone(), |values, batch| {
+                calls.push((values.len(), batch.len()));
+                Ok(())
+            });
+            handler.handle(&TestBatch::new(&messages).batch()).unwrap();
+            drop(handler);
+            assert_eq!(calls, [(expected, expected)], "{bytes}");
+        }
+    }
 }

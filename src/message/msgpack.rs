@@ -123,32 +123,18 @@ impl MessagePack {
     /// Decompresses `body` into `out`. Returns `false` if it is not compressed.
     fn decompress(&self, body: &[u8], out: &mut Vec<u8>) -> CodecResult<bool> {
         out.clear();
-        let mut tokens = PackReader(body);
-        match tokens.read()? {
-            PackToken::Extension([LZ4_BLOCK, data @ ..]) => {
-                let mut data = PackReader(data);
-                let len = data.length()?;
-                self.append_block(data.0, len, out)?;
-            }
-            PackToken::Array(items @ 1..) => {
-                let PackToken::Extension([LZ4_BLOCK_ARRAY, lengths @ ..]) = tokens.read()? else {
-                    return Ok(false);
-                };
+        for_each_block(body, |data, len| self.append_block(data, len, out))
+    }
 
-                let mut lengths = PackReader(lengths);
-                for _ in 1..items {
-                    let PackToken::Binary(data) = tokens.read()? else {
-                        return Err("an LZ4 block is not a binary value".into());
-                    };
-                    self.append_block(data, lengths.length()?, out)?;
-                }
-                lengths.finish()?;
-            }
-            _ => return Ok(false),
-        }
-
-        tokens.finish()?;
-        Ok(true)
+    /// Returns the size that `body` declares after decompression, or 0 if it is not compressed.
+    pub(crate) fn declared_len(body: &[u8]) -> usize {
+        let mut total = 0_usize;
+        // Decoding reports an invalid body.
+        let _ = for_each_block(body, |_, len| {
+            total = total.saturating_add(len);
+            Ok(())
+        });
+        total
     }
 
     fn append_block(&self, data: &[u8], len: usize, out: &mut Vec<u8>) -> CodecResult<()> {
@@ -193,6 +179,39 @@ impl<V: Serialize + ?Sized> Encode<V> for MessagePack {
         }
         Ok(())
     }
+}
+
+/// Calls `visit` with each LZ4 block of `body` and its declared length. Returns `false` if `body` is not compressed.
+fn for_each_block(
+    body: &[u8],
+    mut visit: impl FnMut(&[u8], usize) -> CodecResult<()>,
+) -> CodecResult<bool> {
+    let mut tokens = PackReader(body);
+    match tokens.read()? {
+        PackToken::Extension([LZ4_BLOCK, data @ ..]) => {
+            let mut data = PackReader(data);
+            let len = data.length()?;
+            visit(data.0, len)?;
+        }
+        PackToken::Array(items @ 1..) => {
+            let PackToken::Extension([LZ4_BLOCK_ARRAY, lengths @ ..]) = tokens.read()? else {
+                return Ok(false);
+            };
+
+            let mut lengths = PackReader(lengths);
+            for _ in 1..items {
+                let PackToken::Binary(data) = tokens.read()? else {
+                    return Err("an LZ4 block is not a binary value".into());
+                };
+                visit(data, lengths.length()?)?;
+            }
+            lengths.finish()?;
+        }
+        _ => return Ok(false),
+    }
+
+    tokens.finish()?;
+    Ok(true)
 }
 
 /// Replaces `out[start..]` with an `Lz4BlockArray` of one block.
