@@ -6,11 +6,14 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
 };
 
-/// Runs `code`. If it panics, returns the panic message as the error.
+/// Limits the text of user code in logs and reports, because it can quote a whole message.
+const MAX_TEXT_BYTES: usize = 4096;
+
+/// Runs `code`. If it panics, returns the shortened panic message as the error.
 #[allow(clippy::disallowed_methods)]
 pub(crate) fn catch<T>(code: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(code)).map_err(|payload| {
-        let message = panic_message(&*payload);
+        let message = shorten(panic_message(&*payload));
         // The payload is a user type, so dropping it may panic again.
         if let Err(another) = catch_unwind(AssertUnwindSafe(|| drop(payload))) {
             Box::leak(another); // Dropping this one could panic too.
@@ -19,9 +22,18 @@ pub(crate) fn catch<T>(code: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
-/// Formats a value whose `Display` implementation may panic.
+/// Formats a value whose `Display` implementation may panic, and shortens a long result.
 pub(crate) fn safe_to_string(value: &impl Display) -> String {
-    catch(|| value.to_string()).unwrap_or_else(|_| "(panicked while formatting the error)".into())
+    catch(|| shorten(value.to_string()))
+        .unwrap_or_else(|_| "(panicked while formatting the error)".into())
+}
+
+fn shorten(text: String) -> String {
+    if text.len() <= MAX_TEXT_BYTES {
+        return text;
+    }
+    let start = &text[..text.floor_char_boundary(MAX_TEXT_BYTES)];
+    format!("{start}... (truncated)")
 }
 
 fn panic_message(payload: &(dyn Any + Send)) -> String {
@@ -55,6 +67,9 @@ mod tests {
         let message = |code: fn()| catch(code).unwrap_err();
         assert_eq!(message(|| panic!("a text")), "a text");
         assert_eq!(message(|| panic!("{} texts", 2)), "2 texts");
+        assert!(
+            message(|| panic!("a{}", "é".repeat(MAX_TEXT_BYTES))).ends_with("é... (truncated)")
+        );
         assert_eq!(message(|| panic_any(7)), "(non-string panic payload)");
         assert_eq!(message(|| panic_any(Bomb)), "(non-string panic payload)");
     }

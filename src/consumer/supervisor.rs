@@ -356,8 +356,8 @@ impl Supervisor {
                 log::warn!("partition stopped: {cause} (event=partition_stopped {spec})");
             }
             LaneExit::Failed(e) => {
-                spec.stats
-                    .set_state(LaneState::Stopped, &unwind::safe_to_string(&e));
+                let cause = unwind::safe_to_string(&e);
+                spec.stats.set_state(LaneState::Stopped, &cause);
 
                 // The process may exit before the next regular report.
                 resources.consumers.report_now();
@@ -367,7 +367,7 @@ impl Supervisor {
                     // once.
                     Some(hook) if !self.failed.swap(true, Ordering::Relaxed) => {
                         log::error!(
-                            "consumer failed, stopping: {e} (event=consumer_failed {self})"
+                            "consumer failed, stopping: {cause} (event=consumer_failed {self})"
                         );
                         self.signal_stop();
                         if let Err(cause) = unwind::catch(|| hook(&e)) {

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::{
     background::WAKE,
-    base::{clock, fork::Condvar, log},
+    base::{clock, fork::Condvar, log, unwind},
     error::{Error, Result},
     health::{HealthContext, PartitionStatus, SampleTarget},
     metrics::ConsumerSnapshot,
@@ -178,7 +178,8 @@ impl ConsumerSet {
 
     /// Signals all consumers to stop and records `error`. Runs on a lane, so it must not block.
     pub(crate) fn fail(&self, error: Error) {
-        log::error!("stopping all consumers: {error} (event=consumer_failed)");
+        let cause = unwind::safe_to_string(&error);
+        log::error!("stopping all consumers: {cause} (event=consumer_failed)");
         for consumer in &self.all() {
             consumer.signal_stop();
         }

@@ -307,6 +307,14 @@ promises! {
     outages::blocked_message_survives_more_restarts_than_max_deliveries except NEEDS_SERVER;
 }
 
+in_modes!(
+    long_error_is_shortened,
+    policies::long_error_is_shortened,
+    ordered,
+    pool,
+    transactional
+);
+
 // The queues also skip a scheduled retry and a message in the retry lane.
 in_modes!(
     skip_dead_letters_only_the_named_message_or_replay,

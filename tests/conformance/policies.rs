@@ -657,3 +657,24 @@ fn work_queue_delivers_the_retries_that_a_leased_queue_has_left(mode: Mode) {
     let _instance = case.start(|b| b);
     case.processed.wait_for(1);
 }
+
+pub fn long_error_is_shortened(mode: Mode) {
+    for policy in [OnError::Skip, OnError::StopPartition, OnError::Fail] {
+        let case = Case::new(mode, 1);
+        case.publish(0, &["a"]);
+        let handler = |_: &Message<'_>| Err("é".repeat(100_000).into());
+        let instance = case.start_as("a", |b| b.on_error(policy), handler).unwrap();
+        let event = match policy {
+            OnError::Skip => "event=message_skipped",
+            OnError::Fail => "event=consumer_failed",
+            _ => "event=partition_stopped",
+        };
+        wait_until("the log record", || !case.logged(&[event, "éé"]).is_empty());
+
+        let partitions = instance.streams.partitions();
+        let reasons = partitions.iter().map(|p| p.reason.len());
+        let lines = case.logged(&[]).into_iter().map(|line| line.len());
+        let longest = lines.chain(reasons).max();
+        assert!(longest < Some(10_000), "{policy:?}: {longest:?}");
+    }
+}
