@@ -320,6 +320,18 @@ impl Index {
         self.at
     }
 
+    /// Returns the ID of the entry that has partly arrived in `bytes`, the offset of its fields and their number.
+    pub(crate) fn partial_entry(&self, bytes: &[u8]) -> Option<(StreamId, u32, u32)> {
+        let mut c = Cursor::new(bytes, self.at);
+        if !matches!(self.state, ParseState::Entries { .. }) || c.head() != Ok(Head::Array(2)) {
+            return None;
+        }
+
+        let id = StreamId::parse(c.text().ok()??.of(bytes))?;
+        let pairs = c.head().ok()?.following_values() / 2;
+        Some((id, c.at() as u32, u32::try_from(pairs).ok()?))
+    }
+
     /// Parses as much of `bytes` as possible, as the reply to a read of `key` after `cursor`.
     ///
     /// # Errors

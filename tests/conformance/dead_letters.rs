@@ -309,6 +309,66 @@ pub fn skip_dead_letters_only_the_named_message_or_replay(mode: Mode) {
     assert_eq!((case.dead_letters().len(), case.restart().len()), (3, 0));
 }
 
+/// Only this consumer's limit is too low, so the dead letter must have the whole body.
+pub fn oversized_message_is_named_and_can_be_skipped(mode: Mode) {
+    check_oversized_skip(&mut Case::for_replays(mode, 2));
+}
+
+pub fn oversized_payload_is_named_and_can_be_skipped(mode: Mode) {
+    let topic = config::TopicSettings::default().partitions(2);
+    let mut case = Case::with_topic(mode, topic.claim_check_above(1024));
+    case.settings = case.settings.clone().topic_refresh(SHORT);
+    check_oversized_skip(&mut case);
+}
+
+fn check_oversized_skip(case: &mut Case) {
+    let body = "x".repeat(1_200_000);
+    let publisher = case.streams.publisher(&case.topic).unwrap();
+    let send = |body: &str| {
+        let record = Record::new("T", body).key("k").partition(1);
+        publisher.send(&record).unwrap().id
+    };
+    let id = ["a", &body, "b"].map(send)[1];
+
+    let usual = case.settings.clone();
+    case.settings = usual.clone().max_message_bytes(1000);
+    let configure = |b: consumer::ConsumerBuilder| b.batch_bytes(64 * 1024);
+    let skip = case.streams.admin().skip(&case.topic, "c", 1, id);
+    let name = format!("message {id} ");
+    let command = format!("{id} --partition 1");
+    let errors = || case.logged(&[&name, "max_message_bytes", &command]).len();
+
+    // The second round skips the replay, which is as large as the message.
+    for round in 0..2 {
+        let earlier_errors = errors();
+        let instance = case.start_as("a", configure, |_| Ok(())).unwrap();
+        wait_until("the error", || errors() > earlier_errors);
+        assert_eq!(case.dead_letters().len(), round);
+
+        assert_ne!(skip.apply().unwrap(), SkipState::Passed);
+        wait_until("the request to be applied", || {
+            let key = format!("re:pa:{{{}}}:c", case.topic);
+            case.redis(&format!("EXISTS {key}")).int() == Some(0)
+        });
+        case.processed.wait_for(2);
+        instance.finish();
+
+        let stored = case.dead_letters();
+        let found: Vec<_> = stored.iter().map(|l| (l.first_id, l.reason)).collect();
+        assert_eq!(
+            found,
+            [(id, Some(DeadLetterReason::Operator))].repeat(round + 1)
+        );
+        let letters = dead_letter_admin(&case.streams, &case.topic);
+        letters.replay_all(1000).unwrap();
+    }
+
+    case.settings = usual;
+    let _instance = case.start_as("a", configure, |_| Ok(())).unwrap();
+    let processed = case.processed.wait_for(3);
+    assert!(sorted(bodies(&processed)) == ["a", "b", &body]);
+}
+
 /// A remaining request would dead-letter the message again after a replay or a reset.
 pub fn skip_request_ends_with_the_call_that_it_came_too_late_for(mode: Mode) {
     for (body, caller_waits) in [("ok", false), ("no", false), ("ok", true)] {

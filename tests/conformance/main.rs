@@ -327,6 +327,26 @@ in_modes!(
     packed_batch
 );
 in_modes!(
+    oversized_message_is_named_and_can_be_skipped,
+    dead_letters::oversized_message_is_named_and_can_be_skipped,
+    ordered,
+    keyed,
+    pool,
+    leased_queue,
+    transactional,
+    polling,
+    batch_queue,
+    packed_batch
+);
+in_modes!(
+    oversized_payload_is_named_and_can_be_skipped,
+    dead_letters::oversized_payload_is_named_and_can_be_skipped,
+    ordered,
+    keyed,
+    pool,
+    transactional
+);
+in_modes!(
     skip_request_ends_with_the_call_that_it_came_too_late_for,
     dead_letters::skip_request_ends_with_the_call_that_it_came_too_late_for,
     ordered,

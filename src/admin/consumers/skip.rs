@@ -50,6 +50,8 @@ impl Admin {
 /// The request is stored in Redis. The instance that has the message stores the dead letter instead of calling the
 /// handler again, so no other message is discarded or repeated. A running handler call is not interrupted, and
 /// instances of other libraries ignore the request.
+///
+/// The instance reads the message even if it exceeds `max_message_bytes`, so that the dead letter is complete.
 #[derive(Clone, Debug)]
 #[must_use = "this builder does nothing until `preview` or `apply` is called"]
 pub struct Skip {

@@ -52,7 +52,7 @@ pub(crate) struct LaneResources {
     /// Set for a leased queue.
     pub(crate) partition_locks: Option<Arc<PartitionLocks>>,
     pub(crate) isolation: Arc<IsolationLock>,
-    pub(crate) skips: Skips,
+    pub(crate) skips: Arc<Skips>,
     pub(crate) arenas: ArenaPool,
     pub(crate) histories: Arc<ReadHistories>,
     /// The consumers to stop after a failure if there is no `on_fail` hook.
@@ -80,7 +80,7 @@ impl LaneResources {
             rate_limit: settings.rate_limit,
             partition_locks: (settings.delivery == Delivery::LeasedQueue).then(Arc::default),
             isolation: Arc::clone(&context.isolation),
-            skips: Skips::default(),
+            skips: Arc::default(),
             arenas: ArenaPool::new(env.arena_bytes()),
             histories,
             consumers: Arc::clone(&context.consumers),

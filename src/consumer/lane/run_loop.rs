@@ -287,5 +287,6 @@ fn new_fetcher(control: &Control) -> Fetcher {
     let target = env.target.for_key(&spec.key).with_history();
     let name = spec.client_name.clone();
     let io = LaneIo::new(env, target, name, Arc::clone(&spec.interrupt));
-    Fetcher::new(env, io, spec.key.clone())
+    let skips = Arc::clone(&control.resources().skips);
+    Fetcher::new(env, io, spec.key.clone(), spec.id.partition(), skips)
 }

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     consumer::lane::{
         control::{Control, Interruption, Step},
-        read::{batch::FetchedBatch, io::LaneIo},
+        read::{batch::FetchedBatch, io::LaneIo, payloads::FirstMessage},
     },
     message::IndexEntry,
     net::commands::{self, Request},
@@ -54,11 +54,7 @@ impl<T: Tracker> Delivery<'_, T> {
 
     /// Identifies the message at `index` for an operator.
     pub(super) fn message_ref(&self, index: usize) -> MessageRef {
-        let plan = self.tracker.plan_call(self.control.settings(), index);
-        MessageRef {
-            partition: plan.partition.unwrap_or(self.control.partition()),
-            id: self.batch.records()[index].id,
-        }
+        message_ref(self.tracker, self.batch, self.control, index)
     }
 
     /// Call before a wait, which must not count as handler time.
@@ -123,6 +119,19 @@ impl<T: Tracker> Delivery<'_, T> {
     }
 }
 
+fn message_ref(
+    tracker: &impl Tracker,
+    batch: &FetchedBatch,
+    control: &Control,
+    index: usize,
+) -> MessageRef {
+    let plan = tracker.plan_call(control.settings(), index);
+    MessageRef {
+        partition: plan.partition.unwrap_or(control.partition()),
+        id: batch.records()[index].id,
+    }
+}
+
 /// Fetches external payloads starting at message `start`. Retries until it succeeds or is interrupted.
 #[cold]
 pub(crate) fn fetch_payloads(
@@ -132,8 +141,15 @@ pub(crate) fn fetch_payloads(
     control: &Control,
     start: usize,
 ) -> Step {
+    let message = message_ref(tracker, batch, control, start);
+    let skips = &control.resources().skips;
     retry(tracker, io, control, |_, io| {
-        let fetched = batch.fetch_payloads(io, &control.spec().payload_prefix, start);
+        let first = FirstMessage {
+            index: start,
+            partition: message.partition,
+            is_skipped: skips.has_any() && skips.contains(message),
+        };
+        let fetched = batch.fetch_payloads(io, &control.spec().payload_prefix, first);
         fetched.map_err(|e| control.error_at(control.key(), e))
     })?;
     if control.has_outage() {

@@ -14,7 +14,11 @@ use smallvec::SmallVec;
 use self::request::RequestPrefix;
 use super::{
     control::Control,
-    read::{batch::FetchedBatch, fetch_size::FetchSize, io::LaneIo},
+    gates::skips::Skips,
+    read::{
+        batch::FetchedBatch, fetch_size::FetchSize, io::LaneIo, payloads::describe_limit,
+        retry_metadata::RetryMetadata,
+    },
 };
 use crate::{
     base::{clock, log},
@@ -22,6 +26,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     message::{ParseProgress, UnpackOptions},
     services::{ConsumerEnv, MAX_BRIEF_BLOCK},
+    topic::MessageRef,
     wire::{
         MAX_ID_BYTES, StreamId,
         resp::{self, ByteRange},
@@ -54,6 +59,9 @@ pub(crate) struct Fetcher {
     pub(crate) io: LaneIo,
     env: Arc<ConsumerEnv>,
     key: Box<[u8]>,
+    /// `None` for a retry stream, whose entries name their partition.
+    partition: Option<u32>,
+    skips: Arc<Skips>,
     prefix: RequestPrefix,
     /// Read this member's pending entries after the cursor instead of new entries (`>`).
     reading_pending: bool,
@@ -78,11 +86,19 @@ pub(crate) struct Fetcher {
 }
 
 impl Fetcher {
-    pub(super) fn new(env: &Arc<ConsumerEnv>, io: LaneIo, key: Box<[u8]>) -> Self {
+    pub(super) fn new(
+        env: &Arc<ConsumerEnv>,
+        io: LaneIo,
+        key: Box<[u8]>,
+        partition: Option<u32>,
+        skips: Arc<Skips>,
+    ) -> Self {
         Self {
             io,
             env: Arc::clone(env),
             key,
+            partition,
+            skips,
             fetch_size: FetchSize::new(env.settings.batch_size, env.settings.batch_bytes as usize),
             prefix: RequestPrefix::default(),
             reading_pending: false,
@@ -108,12 +124,14 @@ impl Fetcher {
         let env = &control.resources().env;
         let arenas = &control.resources().arenas;
         let mut batch = FetchedBatch::new(env, arenas);
+        let key = env.keys.retries.as_bytes().into();
+        let skips = Arc::clone(&control.resources().skips);
         let mut fetcher = Self {
             cursor: after,
             max_count: count,
             max_block: Duration::ZERO,
             unpacks: false,
-            ..Self::new(env, io.take(), env.keys.retries.as_bytes().into())
+            ..Self::new(env, io.take(), key, None, skips)
         };
         let read = fetcher
             .request(true, |_| {})
@@ -381,16 +399,7 @@ impl Fetcher {
             // A single entry exceeds the reply limit, but must still be read.
             let size = want - batch.index.at();
             if size > self.env.max_entry_bytes + FRAMING {
-                let description = format!(
-                    "the entry after {} is {size} bytes or more, over the limit of {} \
-                     (raise max_message_bytes, or delete the entry)",
-                    self.cursor, self.env.max_entry_bytes
-                );
-                return Err(self.with_context(Error::new(
-                    ErrorKind::TooLarge,
-                    "read",
-                    description,
-                )));
+                self.check_oversized(batch, size)?;
             }
         }
 
@@ -409,6 +418,36 @@ impl Fetcher {
         }
 
         Ok(false)
+    }
+
+    /// Fails unless an operator has asked to skip the entry that is arriving, which exceeds `max_message_bytes`.
+    ///
+    /// A skipped entry is read completely, so that its dead letter can be replayed if the limit was too low.
+    #[cold]
+    fn check_oversized(&self, batch: &FetchedBatch, size: usize) -> Result<()> {
+        let bytes = batch.arena.received();
+        let entry = batch.index.partial_entry(bytes);
+        let message = entry.and_then(|(id, fields, pairs)| match self.partition {
+            Some(partition) => Some(MessageRef { partition, id }),
+            None => RetryMetadata::parse(bytes, fields, pairs).map(|(origin, ..)| MessageRef {
+                partition: origin.partition,
+                id: origin.first,
+            }),
+        });
+        if message.is_some_and(|message| self.skips.contains(message)) {
+            return Ok(());
+        }
+
+        let subject = match (message, entry) {
+            (Some(message), _) => format!("message {}", message.id),
+            (None, Some((id, ..))) => format!("entry {id}"),
+            (None, None) => format!("the entry after {}", self.cursor),
+        };
+        let description = format!(
+            "{subject} is {size} bytes or more, {}",
+            describe_limit(&self.env, message)
+        );
+        Err(self.with_context(Error::new(ErrorKind::TooLarge, "read", description)))
     }
 
     /// Keeps the complete entries and closes the connection to discard the rest.

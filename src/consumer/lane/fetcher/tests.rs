@@ -3,7 +3,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::*;
 use crate::{
     config::ConsumerSettings,
-    consumer::lane::read::batch::SHRINK_AFTER_REPLIES,
+    consumer::lane::read::{batch::SHRINK_AFTER_REPLIES, payloads::FirstMessage},
     message::{Arena, ArenaPool, BodyLocation},
     testing::{
         Reply,
@@ -86,7 +86,7 @@ fn limited_fetcher(stub: &Stub, settings: ConsumerSettings, max_entry_bytes: usi
     );
 
     Rig {
-        fetcher: Fetcher::new(&env, io, b"s"[..].into()),
+        fetcher: Fetcher::new(&env, io, b"s"[..].into(), Some(0), Arc::default()),
         batch: FetchedBatch::new(&env, &ArenaPool::new(env.arena_bytes())),
     }
 }
@@ -99,8 +99,13 @@ impl Rig {
     }
 
     fn fetch_payloads(&mut self, start: usize) -> Result<()> {
+        let first = FirstMessage {
+            index: start,
+            partition: 0,
+            is_skipped: false,
+        };
         self.batch
-            .fetch_payloads(&mut self.fetcher.io, b"re:x:{t}:", start)
+            .fetch_payloads(&mut self.fetcher.io, b"re:x:{t}:", first)
     }
 }
 
@@ -220,7 +225,7 @@ fn arena_grows_geometrically_for_entry_with_many_fields() {
 }
 
 #[test]
-fn oversized_entry_error_names_previous_id() {
+fn oversized_entry_error_names_its_id() {
     let stub = serving(vec![entry(5, 10), entry(6, 3 * MB)]);
     let limit = 2 * MB;
     let mut r = limited_fetcher(&stub, settings(), limit);
@@ -232,7 +237,8 @@ fn oversized_entry_error_names_previous_id() {
         assert_eq!((e.kind(), e.key()), (ErrorKind::TooLarge, Some("s")));
         let text = e.to_string();
         for part in [
-            "after 5-0",
+            "message 6-0 ",
+            "6-0 --partition 0",
             "max_message_bytes",
             &limit.to_string(),
             &stub.addr().to_string(),

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::{message::IndexEntry, topic::MessageRef};
 
-#[derive(Default)]
+#[derive(Default, Debug)]
 pub(crate) struct Skips {
     has_any: AtomicBool,
     requests: Mutex<BTreeSet<MessageRef>>,
@@ -30,6 +30,10 @@ impl Skips {
         self.has_any.store(!new.is_empty(), Relaxed);
         *requests = new;
         has_new
+    }
+
+    pub(crate) fn contains(&self, message: MessageRef) -> bool {
+        self.requests.lock().contains(&message)
     }
 
     /// Returns `true` if the request was present.

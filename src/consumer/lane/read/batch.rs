@@ -2,7 +2,10 @@
 
 use std::{ops::Range, sync::Arc};
 
-use super::{io::LaneIo, payloads::Payloads};
+use super::{
+    io::LaneIo,
+    payloads::{FirstMessage, Payloads},
+};
 use crate::{
     error::{Outcome, Result},
     message::{Arena, ArenaPool, Index, IndexEntry},
@@ -131,7 +134,7 @@ impl FetchedBatch {
         self.payloads.ready() >= self.index.records().len()
     }
 
-    /// Fetches the next payloads from message `start`, replacing those fetched earlier. Their keys start with `prefix`.
+    /// Fetches the next payloads from the `first` message, replacing those fetched earlier. Their keys start with `prefix`.
     /// No read may be outstanding. On success, at least that message is [ready](Self::ready_from).
     ///
     /// # Errors
@@ -141,12 +144,12 @@ impl FetchedBatch {
         &mut self,
         io: &mut LaneIo,
         prefix: &[u8],
-        start: usize,
+        first: FirstMessage,
     ) -> Result<()> {
         debug_assert!(!io.is_outstanding());
         let fetched = self
             .payloads
-            .fetch(start, prefix, io, &mut self.arena, &mut self.index);
+            .fetch(first, prefix, io, &mut self.arena, &mut self.index);
         if self.arena.capacity() > self.normal_bytes {
             self.small_in_a_row = 0;
         }

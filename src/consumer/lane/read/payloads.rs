@@ -10,6 +10,7 @@ use crate::{
     message::{Arena, Index},
     net::Connection,
     services::ConsumerEnv,
+    topic::MessageRef,
     wire::{
         PayloadRef,
         resp::{self, ByteRange, Cursor, Head, ParseError},
@@ -42,7 +43,18 @@ struct PayloadRequest {
     /// The index of the message that references the payload.
     nth: usize,
     reference: PayloadRef,
+    /// Whether only the length is requested.
+    is_too_large: bool,
     found: Option<ByteRange>,
+}
+
+/// The message at which a fetch starts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FirstMessage {
+    pub(crate) index: usize,
+    pub(crate) partition: u32,
+    /// Whether an operator has asked to skip it. Its dead letter needs the payload, whatever its size.
+    pub(crate) is_skipped: bool,
 }
 
 impl Payloads {
@@ -78,20 +90,21 @@ impl Payloads {
         self.reply_end = arena.received().len();
     }
 
-    /// Fetches the next payloads from message `start`, and records their locations in `index`.
+    /// Fetches the next payloads from the `first` message, and records their locations in `index`.
     pub(crate) fn fetch(
         &mut self,
-        start: usize,
+        first: FirstMessage,
         prefix: &[u8],
         io: &mut LaneIo,
         arena: &mut Arena,
         index: &mut Index,
     ) -> Result<()> {
+        let start = first.index;
         self.ready = start;
         arena.truncate(self.reply_end);
-        let end = self.encode_requests(start, prefix, arena, index);
+        let end = self.encode_requests(first, prefix, arena, index);
         if !self.requested.is_empty() && !self.is_offline {
-            self.exchange(io, arena, index)?;
+            self.exchange(io, arena, index, first.partition)?;
         }
 
         let mut ready = end;
@@ -111,13 +124,14 @@ impl Payloads {
     /// Encodes the fetch commands. Returns the index of the first message they do not cover.
     fn encode_requests(
         &mut self,
-        start: usize,
+        first: FirstMessage,
         prefix: &[u8],
         arena: &Arena,
         index: &Index,
     ) -> usize {
         self.out.clear();
         self.requested.clear();
+        let start = first.index;
         let n = index.records().len();
         let mut bytes = 0;
         for nth in start..n {
@@ -126,13 +140,14 @@ impl Payloads {
             };
 
             let len = reference.len();
-            let first = self.requested.is_empty();
-            let large = self.is_too_large(reference);
+            let is_skipped = first.is_skipped && nth == start;
+            let large = len > self.env.max_entry_bytes && !is_skipped;
             let full = self.requested.len() == MAX_PER_FETCH;
 
             // An oversized payload must not block the messages before it.
             if full
-                || !first && bytes + len > self.env.settings.batch_bytes as usize
+                || !self.requested.is_empty()
+                    && bytes + len > self.env.settings.batch_bytes as usize
                 || large && nth > start
             {
                 return nth;
@@ -153,6 +168,7 @@ impl Payloads {
             self.requested.push(PayloadRequest {
                 nth,
                 reference,
+                is_too_large: large,
                 found: None,
             });
 
@@ -164,15 +180,16 @@ impl Payloads {
         n
     }
 
-    fn is_too_large(&self, reference: PayloadRef) -> bool {
-        reference.len() > self.env.max_entry_bytes
-    }
-
-    fn exchange(&mut self, io: &mut LaneIo, arena: &mut Arena, index: &Index) -> Result<()> {
+    fn exchange(
+        &mut self,
+        io: &mut LaneIo,
+        arena: &mut Arena,
+        index: &Index,
+        partition: u32,
+    ) -> Result<()> {
         let reply_end = self.reply_end;
         let room = |w: &PayloadRequest| {
-            let is_sent = !self.is_too_large(w.reference);
-            REPLY_OVERHEAD + if is_sent { w.reference.len() } else { 0 }
+            REPLY_OVERHEAD + if w.is_too_large { 0 } else { w.reference.len() }
         };
         let limit = reply_end + self.requested.iter().map(room).sum::<usize>();
         if !arena.grow_to(limit) {
@@ -206,7 +223,9 @@ impl Payloads {
                 }
             };
 
-            match self.parse_payload(i, head, io.connection("fetch")?, arena.received(), index) {
+            let id = index.records()[self.requested[i].nth].id;
+            let message = MessageRef { partition, id };
+            match self.parse_payload(i, head, io.connection("fetch")?, arena.received(), message) {
                 Ok(found) => self.requested[i].found = found,
                 Err(e) => {
                     rejected.get_or_insert(e);
@@ -227,18 +246,17 @@ impl Payloads {
         head: Head,
         connection: &Connection,
         received: &[u8],
-        index: &Index,
+        message: MessageRef,
     ) -> Result<Option<ByteRange>> {
-        let PayloadRequest { nth, reference, .. } = self.requested[i];
+        let reference = self.requested[i].reference;
         match head {
             Head::Text(body) if body.len as usize == reference.len() => Ok(Some(body)),
             Head::Scalar(n) if n.of(received) == reference.len().to_string().as_bytes() => {
-                let id = index.records()[nth].id;
                 let description = format!(
-                    "the body of message {id} is {} bytes, over the limit of {} (raise max_message_bytes, or \
-                     delete the entry)",
+                    "the body of message {} is {} bytes, {}",
+                    message.id,
                     reference.len(),
-                    self.env.max_entry_bytes
+                    describe_limit(&self.env, Some(message))
                 );
                 Err(Error::new(ErrorKind::TooLarge, "fetch", description))
             }
@@ -256,6 +274,17 @@ impl Payloads {
             _ => Err(invalid_reply("an aggregate")),
         }
     }
+}
+
+/// Ends the error for a message above `max_message_bytes` with the limit and the remedies.
+pub(crate) fn describe_limit(env: &ConsumerEnv, message: Option<MessageRef>) -> String {
+    let mut remedy = "raise max_message_bytes".to_owned();
+    if let Some(MessageRef { partition, id }) = message.filter(|_| !env.is_live()) {
+        let skip = format!("skip {{T}} {{C}} {id} --partition {partition}");
+        let command = env.key_names.commands.build(&skip, &env.topic, &env.name);
+        remedy = format!("{remedy}, or dead-letter it with `{command}`");
+    }
+    format!("over the limit of {} ({remedy})", env.max_entry_bytes)
 }
 
 #[cold]

@@ -57,15 +57,23 @@ impl RetryMetadata {
     /// Parses and strips the metadata fields from `record`. Returns `None` and leaves it unchanged
     /// if they are missing or invalid.
     pub(crate) fn strip(bytes: &[u8], record: &mut IndexEntry) -> Option<Self> {
-        let mut c = Cursor::new(bytes, record.fields as usize);
+        let (origin, end, count) = Self::parse(bytes, record.fields, record.pairs)?;
+        record.fields = end;
+        record.pairs -= count;
+        Some(origin)
+    }
+
+    /// Parses the first of the `pairs` fields at offset `fields`. Also returns the end and number of the metadata fields.
+    pub(crate) fn parse(bytes: &[u8], fields: u32, pairs: u32) -> Option<(Self, u32, u32)> {
+        let mut c = Cursor::new(bytes, fields as usize);
         let mut pair = || {
             let name = c.text().ok()??;
             let value = c.text().ok()??;
             Some((name.of(bytes), value.of(bytes), c.at()))
         };
-        let (name, count, _) = pair().filter(|_| record.pairs > 0)?;
+        let (name, count, _) = pair().filter(|_| pairs > 0)?;
         let count = u32::try_from(decimal::parse(count)?).ok()?;
-        if name != b"!" || count == 0 || count > record.pairs {
+        if name != b"!" || count == 0 || count > pairs {
             return None;
         }
 
@@ -95,8 +103,6 @@ impl RetryMetadata {
             attempts,
             deliveries: deliveries.unwrap_or(attempts),
         };
-        record.fields = at as u32;
-        record.pairs -= count;
-        Some(origin)
+        Some((origin, at as u32, count))
     }
 }
