@@ -48,6 +48,9 @@ use crate::{
     wire::resp::{Head, ReplyReader, invalid_reply},
 };
 
+/// The replies on a shared connection are IDs and errors.
+const MAX_REPLY_BYTES: usize = 1 << 20;
+
 /// The connection under a multiplexer. A trait so that tests can replace it.
 pub(super) trait Transport {
     /// The parsed reply.
@@ -107,7 +110,7 @@ impl<T: Transport> Multiplexer<T> {
             transport,
             state: Mutex::new(MultiplexerState::new()),
             reader_state: Mutex::new(ReaderState {
-                replies: ReplyReader::default(),
+                replies: ReplyReader::with_limit(MAX_REPLY_BYTES),
                 to_wake: Vec::with_capacity(16),
             }),
             returning: AtomicU32::new(0),

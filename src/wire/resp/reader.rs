@@ -13,17 +13,20 @@ const MIN_BUFFER_BYTES: usize = 16 * 1024;
 const MIN_SPARE_BYTES: usize = 1024;
 /// A larger buffer is freed once it is empty.
 const MAX_RETAINED_BYTES: usize = 1 << 20;
+/// Twice the largest message. A peer that never ends its reply must not use all memory.
+const MAX_REPLY_BYTES: usize = 1 << 30;
 /// The encoded size of a string of 256 bytes. Longer strings can be dropped.
 const MAX_SHORT_STRING_BYTES: usize = 264;
 /// Replaces a dropped string. It is no longer than that string's header.
 const EMPTY_STRING: &[u8] = b"$0\r\n\r\n";
 
-/// Reads replies of any size and type. Does not allocate once its buffer fits them.
+/// Reads replies of any type, up to 1 GiB. Does not allocate once its buffer fits them.
 ///
 /// After an error, the connection is out of sync and must be closed.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ReplyReader {
     buffer: Vec<u8>,
+    max_bytes: usize,
     /// The unread bytes are `at..filled`.
     at: usize,
     filled: usize,
@@ -61,7 +64,27 @@ impl From<ReadError<io::Error>> for io::Error {
     }
 }
 
+impl Default for ReplyReader {
+    fn default() -> Self {
+        Self::with_limit(MAX_REPLY_BYTES)
+    }
+}
+
 impl ReplyReader {
+    /// Creates a reader that fails instead of growing its buffer beyond `max_bytes`, a power of two.
+    pub(crate) fn with_limit(max_bytes: usize) -> Self {
+        Self {
+            buffer: Vec::new(),
+            max_bytes,
+            at: 0,
+            filled: 0,
+            current: None,
+            partial: PartialReply::default(),
+            drops_long_strings: false,
+            dropped_bytes: 0,
+        }
+    }
+
     /// Moves to the next reply, calling `recv` until it is complete. `recv` fills part of a buffer
     /// and returns the number of bytes.
     #[inline(always)]
@@ -129,6 +152,9 @@ impl ReplyReader {
             }
         }
 
+        if self.unread().len() + MIN_SPARE_BYTES > self.max_bytes {
+            return Err("too many bytes");
+        }
         Ok(false)
     }
 
@@ -346,6 +372,34 @@ mod tests {
             read_all(&mut reader, bytes.as_bytes(), usize::MAX, n).unwrap();
             assert_eq!(reader.buffer.len() > MIN_BUFFER_BYTES, is_large);
         }
+    }
+
+    #[test]
+    fn endless_reply_is_rejected_at_the_limit() {
+        const LIMIT: usize = 1 << 17;
+
+        for (start, item) in [
+            ("*9999999999\r\n", ":1\r\n"),
+            ("", "*1\r\n"),
+            ("", ">1\r\n+push\r\n"),
+            ("$1000000000\r\n", "x"),
+        ] {
+            let bytes = format!("{start}{}", item.repeat(2 * LIMIT));
+            let mut reader = ReplyReader::with_limit(LIMIT);
+            let read = read_all(&mut reader, bytes.as_bytes(), 4093, 1);
+            assert!(matches!(read, Err(ReadError::Invalid(_))), "{item:?}");
+            assert_eq!(reader.buffer.len(), LIMIT);
+        }
+
+        // The limit applies to each reply.
+        let bytes = string(LIMIT / 2).repeat(5);
+        read_all(
+            &mut ReplyReader::with_limit(LIMIT),
+            bytes.as_bytes(),
+            usize::MAX,
+            5,
+        )
+        .unwrap();
     }
 
     #[test]
