@@ -272,6 +272,9 @@ impl GapDetector {
         }
 
         self.apply_gap_check(fetcher, control, committer, &now, found, has_unprocessed)?;
+        if replies.is_stored == Some(false) {
+            self.restore_position(control, committer);
+        }
 
         // A first replica also changes the replication ID. The next check then stores the checkpoint afterwards.
         self.can_join_read = !matches!(replies.checkpoint, Some(Ok(None)));
@@ -476,7 +479,7 @@ fn affects_read(replies: &QueryReplies, found: GapCheck, cursor: StreamId) -> bo
 
     // An outdated checkpoint only causes more duplicates, so a temporary error is ignored.
     let is_refused = matches!(&replies.checkpoint, Some(Err(e)) if !e.is_retryable());
-    !keeps_cursor || is_refused || replies.is_stored == Some(false)
+    !keeps_cursor || is_refused
 }
 
 fn check_error(control: &Control, e: Error) -> Error {
