@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{Json, Scratch, VariantSeed, decode_owned, encode_variant};
+use super::{Json, Scratch, decode_owned, encode_variant, variant::VariantSeed};
 
 #[derive(Serialize, Deserialize)]
 enum Event {

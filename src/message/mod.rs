@@ -36,6 +36,8 @@ pub(crate) mod view;
 
 #[cfg(feature = "msgpack")]
 pub use self::msgpack::MessagePack;
+#[cfg(feature = "event-sourcing")]
+pub(crate) use self::variant::VariantSeed;
 pub(crate) use self::{
     arena::{Arena, ArenaPool},
     forward_log::{ForwardCall, ForwardLog},
@@ -43,7 +45,7 @@ pub(crate) use self::{
     message_type::MessageType,
     scratch::{decode_owned, recycle_vec},
     source_id::SourceId,
-    variant::{VariantSeed, encode_variant},
+    variant::encode_variant,
     view::{Batch, Message, MessageContext},
 };
 pub use self::{
