@@ -29,8 +29,8 @@ pub(crate) enum Delayed {
     ///
     ///   streamlane delayed list reminders
     ///
-    /// JSON output: one line per message with "id", "name", "due", "attempts", and "message"
-    /// (as for `tail`). The ID of a named message is its name.
+    /// JSON output: one line per message with "id", "name", "due", "attempts", and
+    /// "message" (as for `tail`). The ID of a named message is its name.
     #[command(verbatim_doc_comment)]
     List(List<TopicArgs>),
     /// Show one message, including its headers and body
