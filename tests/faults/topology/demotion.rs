@@ -163,8 +163,8 @@ fn dead_letters(streams: &Streams) -> Vec<String> {
 fn transactional_handler_applies_each_message_once() {
     let _serial = serial_guard();
 
-    // Wait 1 checks inside the handler that the command is supported. Wait 2 follows a commit, and wait 3 precedes the
-    // dead letter.
+    // Wait 1 checks inside the handler that the command is supported. Wait 2 follows the commit before the retry, and
+    // wait 3 the commit with the dead letter.
     for case @ (failing, writes) in [
         (1, Writes::Kept),
         (2, Writes::Kept),
@@ -186,7 +186,8 @@ fn transactional_handler_applies_each_message_once() {
         let errors = Seen::default();
         let record = errors.clone();
         let builder = streams.consumer("in").name("c").block_timeout(SHORT);
-        let builder = builder.on_error(OnError::DeadLetter).retries(0);
+        let builder = builder.on_error(OnError::DeadLetter).retries(1);
+        let builder = builder.retry_backoff(ms(1));
         let builder = builder.transactional_handler(move |m, tx| {
             if m.body() == b"bad" {
                 return Err("invalid".into());

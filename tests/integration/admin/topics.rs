@@ -262,7 +262,7 @@ fn create_applies_settings_and_keeps_existing_topic() {
     assert_eq!(e.kind(), ErrorKind::Config, "{e}");
 
     let e = admin.create("{x}", spread).unwrap_err();
-    assert_eq!(e.kind(), ErrorKind::Config, "{e}");
+    assert_eq!(e.kind(), ErrorKind::Argument, "{e}");
     assert!(admin.describe("made-wrong").unwrap().is_none());
     assert_eq!(registered_topics(&server), ["made-apart"]);
 }

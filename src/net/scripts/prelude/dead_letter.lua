@@ -23,7 +23,8 @@ local function add_dead_letter(key, first, last, max_len, on_added)
   local max_age, first_failure, last_failure, field_count = unpack(ARGV, first + 2, first + 5)
   local now = now_ms()
   local old_len = redis.call('XLEN', key)
-  max_len = string.format('%.0f', max_len) -- Redis 7.2.4 would pass 100000000 as `1e+8`.
+  -- Redis 7.2.4 would pass 100000000 as `1e+8`.
+  max_len = string.format('%.0f', max_len)
   local id = redis.call('XADD', key, 'MAXLEN', '~', max_len, '*', '!', field_count,
     '!since', ago(now, first_failure), '!until', ago(now, last_failure), unpack(ARGV, first + 6, last))
   on_added(id)
