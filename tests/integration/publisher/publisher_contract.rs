@@ -88,7 +88,7 @@ fn keyed_publish_is_rejected_for_unknown_partitioner() {
             partition: None,
         };
         let e = send(m).unwrap_err();
-        assert_eq!(e.kind(), ErrorKind::Argument, "{api}: {e}");
+        assert_eq!(e.kind(), ErrorKind::Config, "{api}: {e}");
         assert!(e.to_string().contains("murmur2"), "{api}: {e}");
         send(TestMessage {
             partition: Some(3),

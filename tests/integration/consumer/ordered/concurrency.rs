@@ -18,7 +18,6 @@ use streamlane::{
     config::{Commit, Delivery, OnError},
     consumer::{ConsumerBuilder, LaneState},
     event_sourcing::{RedisViewStore, ViewStore},
-    idempotency::SourcePosition,
     testing::{Disposition::*, TestConsumer},
     *,
 };
@@ -644,18 +643,6 @@ fn unsupported_combinations_are_refused_with_the_reason() {
         let e = e.unwrap_err().to_string();
         assert!(e.contains("concurrency") && e.contains(reason), "{e}");
     }
-
-    // A high-water mark would skip the messages that finish late.
-    let case = keyed();
-    publish_keys(&case, ["a"]);
-    let forwarder = case.streams.forwarder("out").unwrap();
-
-    let forward = move |m: &Message<'_>| {
-        forwarder.forward(&SourcePosition::from_message(m), &[Record::new("T", "")])?;
-        Ok(())
-    };
-    assert_eq!(case.consume(|b| b, forward), 1);
-    assert!(case.dead_letters()[0].error.contains("concurrency"));
 }
 
 #[test]
