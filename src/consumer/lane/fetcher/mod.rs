@@ -33,6 +33,9 @@ use crate::{
     },
 };
 
+/// Room for a read and the commands that precede it. A gap check includes the source of its scripts.
+const REQUEST_BYTES: usize = 4096;
+
 /// Replies to the commands pipelined before a read.
 type PipelinedReplies = SmallVec<[ByteRange; 2]>;
 
@@ -106,7 +109,7 @@ impl Fetcher {
             max_count: u32::MAX,
             max_block: Duration::MAX,
             block_jitter: Duration::ZERO,
-            out: Vec::with_capacity(512),
+            out: Vec::with_capacity(REQUEST_BYTES),
             cursor: StreamId::MIN,
             requested: 0,
             confirmed: false,
