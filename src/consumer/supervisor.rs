@@ -878,7 +878,10 @@ impl RebalanceListener for Arc<Supervisor> {
         let lane = self.state.lanes.get(LaneId::Partition(partition));
         let is_lost = lane.is_some_and(|lane| lane.is_lost());
         let is_running = self.state.lanes.dismiss(partition, STOP);
-        is_running && !is_lost
+
+        // A stop commits after its lanes have exited, and then releases their partitions itself.
+        let is_stopping = self.state.lanes.resources().is_none();
+        (is_running && !is_lost) || (is_stopping && self.has_pending_commit(partition))
     }
 
     fn on_lost(&self, partition: u32) {

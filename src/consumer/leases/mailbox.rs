@@ -45,7 +45,7 @@ pub(crate) trait RebalanceListener: Send + Sync {
     /// Starts the lane of a newly assigned partition. Returns `false` on failure.
     fn on_assigned(&self, partition: u32) -> bool;
     /// Asks the lane to finish and commit, which is then reported through [`Mailbox::mark_releasable`]. Returns
-    /// `false` if there is no lane to wait for.
+    /// `false` if there is no lane or final commit to wait for.
     fn on_revoked(&self, partition: u32) -> bool;
     /// Stops the lane of a lost partition without further deliveries or commits.
     fn on_lost(&self, partition: u32);
