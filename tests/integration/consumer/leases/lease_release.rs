@@ -139,3 +139,63 @@ fn late_shutdown_does_not_release_new_owners_lease() {
     successor.stop();
     wait_until("the lease to be released", || claim() == Reply::Nil);
 }
+
+/// In a rolling deployment, the old instance can learn of the new one just after its lanes have stopped.
+#[test]
+fn rebalance_during_a_stop_waits_for_the_final_commit() {
+    const TOPIC: &str = "stop-and-join";
+
+    let server = server();
+    let [is_faulty, has_exited, has_recovered] = [(); 3].map(|()| Switch::default());
+    let [renewals, refusals] = [(); 2].map(|()| Seen::default());
+    let switches = [&is_faulty, &has_exited, &has_recovered].map(Switch::clone);
+    let (held, refused) = (renewals.clone(), refusals.clone());
+
+    // Holds a renewal until the lanes have exited, and refuses commits.
+    let proxy = proxy::intercepting_proxy(&server, move |args, _| {
+        let [is_faulty, has_exited, has_recovered] = &switches;
+        let is_script_for = |key: &str| args.get(3).is_some_and(|arg| arg == key.as_bytes());
+        if !is_faulty.is_on() || has_recovered.is_on() {
+            return None;
+        }
+
+        if is_script_for(&leases::lease_keys(TOPIC)[0]) {
+            held.push(());
+            wait_until("the lanes to exit", || has_exited.is_on());
+        }
+        is_script_for(&positions_key(TOPIC)).then(|| {
+            refused.push(());
+            harness::StubResponse::Bytes(b"-TRYAGAIN not now\r\n".to_vec())
+        })
+    });
+
+    leases::fill(&server, TOPIC, &["x"]);
+    let old = leases::join_as(&proxy.url(), "old", TOPIC, |b| {
+        b.lease_ttl(HOUR / 10)
+            .takeover_timeout(HOUR / 10)
+            .commit_interval(HOUR / 60)
+            .shutdown_timeout(2 * WAIT_TIMEOUT)
+    });
+    old.seen.wait_for(8);
+    is_faulty.turn_on();
+    renewals.wait_for(1);
+    let new = leases::join(&server.url(), "new", TOPIC);
+
+    thread::scope(|s| {
+        let stop = s.spawn(|| old.consumer.stop());
+        wait_until("the lanes to exit", || {
+            let mut lanes = old.consumer.partitions().into_iter();
+            lanes.all(|p| p.state == consumer::LaneState::Stopped)
+        });
+        has_exited.turn_on();
+
+        refusals.wait_for(refusals.len() + 4);
+        has_recovered.turn_on();
+        assert_eq!(stop.join().unwrap().uncommitted, [0; 0]);
+    });
+
+    wait_until("the handover", || new.owned_count() == 8);
+    leases::fill(&server, TOPIC, &["y"]);
+    let seen = new.seen.wait_for(8);
+    assert!(seen.iter().all(|(_, body)| body == "y"), "{seen:?}");
+}
