@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeSet,
-    fs,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -844,12 +843,7 @@ fn idle_scheduler_only_polls_with_exists() {
     );
     assert!(keys(&server).is_empty());
 
-    let delays = || {
-        let tasks = fs::read_dir("/proc/self/task").unwrap().flatten();
-        let names = tasks.filter_map(|t| fs::read_to_string(t.path().join("comm")).ok());
-        names.filter(|name| name.trim_end() == "delays").count()
-    };
-    assert!(delays() > 0);
+    assert!(thread_names().iter().any(|name| name == "delays"));
     assert_eq!(connections(&server, "streams-delays").len(), 1);
 
     drop((publisher, streams));
