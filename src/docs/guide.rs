@@ -13,7 +13,7 @@
 //! - **Other clients:** [other languages](other_languages), [existing streams](existing_streams),
 //!   [RedisEvents](interoperability).
 //! - **Reference:** [settings](crate::Settings), [log events](log_events), [metrics],
-//!   [health rules](health), [Redis keys](keys), [command-line tool](tool), [architecture].
+//!   [health rules](health), [Redis keys](keys), [command-line tool](tool), [stability], [architecture].
 
 /// Declares a module for each Markdown page in `src/docs`.
 ///
@@ -56,6 +56,7 @@ macro_rules! pages {
 [security]: crate::guide::security
 [settings reference]: crate::Settings
 [sizing]: crate::guide::sizing
+[stability]: crate::guide::stability
 [testing]: crate::guide::testing
 [timers]: crate::guide::timers
 [tool]: crate::guide::tool
@@ -106,6 +107,7 @@ pages! {
     other_languages: "other-languages.md",
     interoperability: "interoperability.md",
     guarantees: "guarantees.md",
+    stability: "stability.md",
     architecture: "architecture.md",
     log_events: "log-events.md",
     metrics: "metrics.md",
