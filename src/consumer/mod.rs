@@ -6,7 +6,7 @@
 //!
 //! [`Ownership`] shows which instance reads each partition, and [`Position`] how far it has read. A
 //! [`Gap`] reports messages that were deleted before they were read. See
-//! [concepts](crate::guide::concepts) and [work queues](crate::guide::work_queues).
+//! [consuming](crate::guide::consuming) and [work queues](crate::guide::work_queues).
 
 // Lifecycle: `builder` collects the options, `startup` prepares Redis and assembles the `state`, and
 // the `supervisor` runs the threads in its `lane_set`. `handle` and `drain` implement `Consumer`.

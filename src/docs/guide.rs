@@ -3,17 +3,19 @@
 //! Start with the [tutorial], which builds a complete service, and the [production checklist](checklist). Read the
 //! other pages when you need them. Each gives the main path first, and ends with its limits.
 //!
-//! - **Basics:** [concepts], [error handling](error_handling), [testing], [guarantees and limits](guarantees).
-//! - **Publishing:** [publishers](publishing), [exactly once](exactly_once), [outbox and idempotency](outbox),
-//!   [timers], [packed topics](packed_topics), [codecs], [event sourcing](event_sourcing).
-//! - **Consuming:** [work queues](work_queues), [concurrency and rate limits](concurrency), [polling],
-//!   [live readers](live_readers), [recipes].
-//! - **Production:** [configuration], [retention], [deployment], [sizing], [security], [failover],
-//!   [Redis Cluster](cluster), [operations], [changing a running service](changes), [tracing], [performance].
-//! - **Other clients:** [other languages](other_languages), [existing streams](existing_streams),
-//!   [RedisEvents](interoperability).
-//! - **Reference:** [settings](crate::Settings), [log events](log_events), [metrics],
-//!   [health rules](health), [Redis keys](keys), [command-line tool](tool), [stability], [architecture].
+//! - **Start:** [tutorial], [concepts], [testing], [guarantees and limits](guarantees).
+//! - **Publish:** **[publishing]**, [codecs].
+//! - **Consume:** **[consuming]**, [error handling](error_handling), [concurrency and rate limits](concurrency),
+//!   [work queues](work_queues), [polling], [live readers](live_readers).
+//! - **State:** **[state]**, [exactly once](exactly_once), [timers], [outbox and idempotency](outbox).
+//! - **Deploy:** **[production checklist](checklist)**, [configuration], [deployment], [retention], [sizing], [security],
+//!   [failover], [monitoring](operations).
+//! - **Runbooks:** **[incidents](runbooks)**, [changing a running service](changes).
+//! - **Special topics:** [recipes], [Redis Cluster](cluster), [packed topics](packed_topics), [forwarding],
+//!   [event sourcing](event_sourcing), [tracing], [other languages](other_languages),
+//!   [existing streams](existing_streams), [RedisEvents](interoperability).
+//! - **Reference:** [settings](crate::Settings), [command-line tool](tool), [log events](log_events), [metrics],
+//!   [health rules](health), [Redis keys](keys), [performance], [architecture].
 
 /// Declares a module for each Markdown page in `src/docs`.
 ///
@@ -31,12 +33,14 @@ macro_rules! pages {
 [concepts]: crate::guide::concepts
 [concurrency]: crate::guide::concurrency
 [configuration]: crate::guide::configuration
+[consuming]: crate::guide::consuming
 [deployment]: crate::guide::deployment
 [error handling]: crate::guide::error_handling
 [event sourcing]: crate::guide::event_sourcing
 [exactly once]: crate::guide::exactly_once
 [existing streams]: crate::guide::existing_streams
 [failover]: crate::guide::failover
+[forwarding]: crate::guide::forwarding
 [guarantees]: crate::guide::guarantees
 [health]: crate::guide::health
 [interoperability]: crate::guide::interoperability
@@ -53,9 +57,11 @@ macro_rules! pages {
 [publishing]: crate::guide::publishing
 [recipes]: crate::guide::recipes
 [retention]: crate::guide::retention
+[runbooks]: crate::guide::runbooks
 [security]: crate::guide::security
 [settings reference]: crate::Settings
 [sizing]: crate::guide::sizing
+[state]: crate::guide::state
 [stability]: crate::guide::stability
 [testing]: crate::guide::testing
 [timers]: crate::guide::timers
@@ -78,13 +84,16 @@ pages! {
     error_handling: "error-handling.md",
     testing: "testing.md",
     publishing: "publishing.md",
+    consuming: "consuming.md",
     work_queues: "work-queues.md",
     concurrency: "concurrency.md",
     polling: "polling.md",
     live_readers: "live-readers.md",
+    state: "state.md",
     packed_topics: "packed-topics.md",
     exactly_once: "exactly-once.md",
     outbox: "outbox.md",
+    forwarding: "forwarding.md",
     timers: "timers.md",
     recipes: "recipes.md",
     #[cfg(any(not(doctest), feature = "msgpack"))]
@@ -101,6 +110,7 @@ pages! {
     failover: "failover.md",
     security: "security.md",
     operations: "operations.md",
+    runbooks: "runbooks.md",
     changes: "changes.md",
     performance: "performance.md",
     sizing: "sizing.md",

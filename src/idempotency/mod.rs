@@ -2,7 +2,7 @@
 //!
 //! [`Idempotency`] records the IDs that were processed, and a [`Claim`] reserves an ID while its
 //! work runs. [`Forwarder`] publishes messages from an ordered source to a topic without
-//! duplicates. See [outbox and idempotency](crate::guide::outbox).
+//! duplicates. See [outbox and idempotency](crate::guide::outbox), and [forwarding](crate::guide::forwarding).
 
 mod forwarder;
 

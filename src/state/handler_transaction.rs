@@ -91,7 +91,7 @@ impl<'a> HandlerTransaction<'a> {
 
     /// Sets the value of `state` for `key`, and restarts its [`ttl`](KeyedState::ttl). Does not block.
     ///
-    /// Encodes and stores the whole value, so [split a large one](crate::guide::exactly_once#large-values).
+    /// Encodes and stores the whole value, so [split a large one](crate::guide::state#large-values).
     ///
     /// # Errors
     ///

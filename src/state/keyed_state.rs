@@ -24,7 +24,7 @@ const MAX_QUOTED_KEY_BYTES: usize = 64;
 pub(crate) const INVALID_NAME: &str =
     "the name of a state must not be empty, or contain braces or control characters";
 
-/// The name and value type of a table that [transactional handlers](crate::guide::exactly_once) update.
+/// The name and value type of a table that [transactional handlers](crate::guide::state) update.
 ///
 /// Each value is a Redis string with JSON, at `re:kv:{NAME}:KEY` for the default `key_prefix`. It expires only with a
 /// [`ttl`](Self::ttl). All consumers that use the same name share the values.

@@ -15,7 +15,7 @@ use crate::{changes::page::Procedure, harness::PrivateCluster, support::*};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const HOUR: Duration = Duration::from_hours(1);
-const OPERATIONS: &str = include_str!("../../src/docs/operations.md");
+const PAGE: &str = include_str!("../../src/docs/runbooks.md");
 const VARIABLE: &str = "STREAMLANE_URL";
 const URL: &str = "redis://127.0.0.1:6379";
 
@@ -120,17 +120,12 @@ impl Runbook {
     }
 }
 
-fn section() -> &'static str {
-    let (_, rest) = OPERATIONS.split_once("\n## Runbooks\n").unwrap();
-    rest.split("\n## ").next().unwrap()
-}
-
 fn runbooks() -> Vec<Runbook> {
     let mut all: Vec<Runbook> = Vec::new();
     let mut title = "";
     let mut inside = false;
-    for line in section().lines() {
-        if let Some(name) = line.strip_prefix("### ") {
+    for line in PAGE.lines() {
+        if let Some(name) = line.strip_prefix("## ") {
             title = name;
         } else if line == "```sh" {
             inside = true;
@@ -159,7 +154,7 @@ fn runbooks() -> Vec<Runbook> {
 
 #[test]
 fn runbook_commands_work_as_documented() {
-    assert!(section().contains(&format!("`export {VARIABLE}={URL}`")));
+    assert!(PAGE.contains(&format!("`export {VARIABLE}={URL}`")));
     let mut all = runbooks();
     let titles: Vec<_> = all.iter().map(|r| &*r.title).collect();
     let covered: Vec<_> = SCENARIOS.iter().map(|(title, _)| *title).collect();

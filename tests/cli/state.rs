@@ -300,7 +300,7 @@ fn import_writes_in_chunks_and_replaces_no_value_that_appears_meanwhile() {
 
 #[test]
 fn documented_repair_resumes_a_blocked_partition() {
-    let page = include_str!("../../src/docs/exactly-once.md");
+    let page = include_str!("../../src/docs/state.md");
     let section = page
         .split("\n## ")
         .find(|s| s.starts_with("Repair a value"))

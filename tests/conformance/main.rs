@@ -102,9 +102,9 @@ exceptions! { $
     REPEATS_CALLS: transactional,
         "docs/exactly-once.md", "because the handler is called again after a conflict or a lost connection";
     ONE_OWNER: ordered keyed leased_queue transactional polling batch packed leased_retry_lane,
-        "docs/concepts.md", "Instances with the same topic and consumer name divide the partitions between them.";
+        "docs/consuming.md", "Instances with the same topic and consumer name divide the partitions between them.";
     NO_OWNERS: work_queue pool polling_queue batch_queue retry_lane pool_retry_lane,
-        "docs/polling.md", "not in a `work_queue`, which has no assignments";
+        "docs/consuming.md", "not in a `work_queue`, which has no assignments";
     NO_SCHEDULED_RETRIES: ordered keyed transactional polling batch packed,
         "docs/error-handling.md", "Only for [work queues].";
     NO_JOBS: ordered keyed transactional polling batch packed,

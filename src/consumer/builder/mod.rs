@@ -163,8 +163,8 @@ impl ConsumerBuilder {
         self.with_handler(Arc::new(move |p| Handler::Messages(Box::new(make(p)))))
     }
 
-    /// Sets a handler whose state changes and outputs take effect exactly once. See [exactly
-    /// once](crate::guide::exactly_once) for an example and the limits.
+    /// Sets a handler whose state changes and outputs take effect exactly once. See [state](crate::guide::state) for
+    /// an example, and [exactly once](crate::guide::exactly_once) for the limits.
     ///
     /// In a cluster, the source and all keys and topics that the handler uses must share a slot. A hash tag in
     /// [`key_prefix`](crate::Settings::key_prefix) does that. On one server, the handler can use any keys and topics.
