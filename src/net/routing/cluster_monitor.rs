@@ -18,12 +18,14 @@ use crate::{
     net::{
         connection::{Connection, Connector},
         handshake::{CredentialsCache, RequiredRole::AnyNode},
-        transport::{CircuitBreaker, Interrupt},
+        transport::{CircuitBreaker, Interrupt, STOP},
     },
 };
 
 /// A node that does not reply for this long is treated as silent. That is not reported as an outage.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
+/// The delay between queries to a replaced primary that has not yet learned of its replacement.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The delay after a survey that found no usable slot map.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 /// A survey includes this many discovered nodes, and all configured hosts.
@@ -184,30 +186,41 @@ impl ClusterMonitor<'_> {
         Some(view.clone())
     }
 
-    /// Updates the slot map, and closes the connections to each replaced primary that is silent or outdated.
+    /// Updates the slot map, and closes the connections to each replaced primary that stays silent or outdated.
     ///
     /// The other replaced primaries reply `MOVED`, so their commands keep a known outcome.
     fn apply(&self, view: View) {
         let epoch = view.epoch;
-        let replaced = self.cluster.set_view(view);
-        if replaced.is_empty() {
-            return;
+        let mut uninformed = self.cluster.set_view(view);
+
+        let by = Deadline::after(REPLY_TIMEOUT);
+        while !uninformed.is_empty() && !by.remaining().is_zero() {
+            let hosts: Vec<_> = uninformed.iter().map(|(old, _)| old.clone()).collect();
+            let mut is_any_outdated = false;
+            for (host, result) in
+                survey(&self.connector, &hosts, AnyNode, by, View::read, |_| false)
+            {
+                match result {
+                    Ok(view) if !self.cluster.includes(&view) => {}
+                    Ok(view) if view.epoch < epoch => is_any_outdated = true,
+                    Ok(_) => uninformed.retain(|(old, _)| old != host),
+                    Err(_) => {}
+                }
+            }
+
+            // Even in a planned failover, the polled node can learn of the promotion before the old primary does.
+            // New requests already follow the new map, so this wait affects only those in flight.
+            if !is_any_outdated || self.connector.interrupt.sleep(RECHECK_INTERVAL, STOP) {
+                break;
+            }
         }
 
-        let hosts: Vec<_> = replaced.iter().map(|(old, _)| old.clone()).collect();
-        let by = Deadline::after(REPLY_TIMEOUT);
-        let mut informed = survey(&self.connector, &hosts, AnyNode, by, View::read, |_| false);
-        let is_current = |view: &View| view.epoch >= epoch && self.cluster.includes(view);
-        informed.retain(|(_, result)| result.as_ref().is_ok_and(is_current));
-
-        for (old, new) in replaced {
-            if !informed.iter().any(|(host, _)| **host == old) {
-                self.cluster.close_connections(&old);
-                log::warn!(
-                    "switched all connections to a new primary (event=primary_changed from={old} \
-                     to={new})"
-                );
-            }
+        for (old, new) in uninformed {
+            self.cluster.close_connections(&old);
+            log::warn!(
+                "switched all connections to a new primary (event=primary_changed from={old} \
+                 to={new})"
+            );
         }
     }
 }
