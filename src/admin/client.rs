@@ -56,6 +56,7 @@ pub(super) struct StoredLayout {
     pub(super) created: Option<SystemTime>,
     pub(super) partitioner: Option<String>,
     pub(super) max_len: Option<u64>,
+    pub(super) memory_trimmed: Option<SystemTime>,
     /// Set if the partitions are existing streams.
     pub(super) field_map: Option<FieldMap>,
 }
@@ -167,7 +168,7 @@ impl<'a> TopicClient<'a> {
         let deadline = self.deadline();
         let fields = TopicRecord::FIELDS
             .iter()
-            .chain(&[field::CREATED, field::MAX_LEN])
+            .chain(&[field::CREATED, field::MAX_LEN, field::MEMORY_TRIMMED])
             .chain(&ExistingStreams::FIELDS);
 
         // Corrupt metadata counts as missing, so that the topic can be inspected and deleted.
@@ -189,7 +190,9 @@ impl<'a> TopicClient<'a> {
 
         let created = text(3).and_then(|t| parse_timestamp(t).ok());
         let max_len = text(4).and_then(|n| n.parse().ok());
-        let existing = match ExistingStreams::parse([get(5), get(6)]) {
+        let trimmed_ms = text(5).and_then(|ms| ms.parse().ok());
+        let memory_trimmed = trimmed_ms.and_then(|ms| StreamId::new(ms, 0).checked_timestamp());
+        let existing = match ExistingStreams::parse([get(6), get(7)]) {
             None if record.partitions.is_none() => {
                 self.context.settings.topic(topic).existing_streams()
             }
@@ -212,6 +215,7 @@ impl<'a> TopicClient<'a> {
                 format: EntryFormat::Plain,
                 partitioner: None,
                 max_len,
+                memory_trimmed,
                 field_map: Some(fields),
             });
         }
@@ -236,6 +240,7 @@ impl<'a> TopicClient<'a> {
             format: EntryFormat::recorded(&record).unwrap_or(EntryFormat::Plain),
             partitioner: record.partitioner.map(String::from),
             max_len,
+            memory_trimmed,
             field_map: None,
         })
     }

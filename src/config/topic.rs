@@ -38,7 +38,8 @@ section! {
             set(bytes: u64) Some(bytes);
         /// Number of messages that each partition keeps. With `reject`, older messages are deleted once every
         /// consumer has processed them. With `drop_oldest`, publishing deletes them even if they are unread.
-        /// Unset: the topic's recorded limit, or 10000 for a new topic. A larger value raises the record; a
+        /// Unset: the topic's recorded limit, or for a new topic 10000, within about 64MiB under `reject`.
+        /// Any value removes that size limit. A larger value raises the record; a
         /// smaller one is ignored with a warning. `topics alter` lowers it.
         max_len: Option<u64> = None, Opt(integer(1, i64::MAX as u64)),
             set(messages: u64) Some(messages);
@@ -109,6 +110,7 @@ section! {
 
 impl TopicSettings {
     pub(crate) const DEFAULT_MAX_LEN: u64 = 10_000;
+    pub(crate) const DEFAULT_MAX_HISTORY_BYTES: u64 = 64 << 20;
     pub(crate) const DEFAULT_MAX_BACKLOG: u64 = 1_000_000;
     pub(crate) const DEFAULT_MAX_BACKLOG_BYTES: u64 = 256 << 20;
     pub(crate) const HIGHEST_BACKLOG_LIMIT: u64 = 1 << 40;

@@ -200,6 +200,11 @@ fn plan_metadata(
 
     let mut limits = topic.known.limits.unwrap_or(configured);
     limits.when_full.get_or_insert(WhenFull::Reject);
+    if limits.max_len.is_none() && !has_partitions {
+        // Nobody has said how large the messages are. A topic that has lost its metadata may have had a `max_len`.
+        limits.max_history_bytes = Some(TopicSettings::DEFAULT_MAX_HISTORY_BYTES);
+    }
+
     let open = match role {
         ClientRole::Consumer(_) if has_partitions => Some(OPEN_REBUILT),
         ClientRole::Consumer(_) => Some(OPEN_NEW),
@@ -530,6 +535,34 @@ mod tests {
 
             assert_eq!(
                 resolve_partitions(topic, &record).ok(),
+                expected,
+                "row {row}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_a_new_topic_without_max_len_gets_a_size_limit() {
+        // Columns: the setting, the stored partition count, whether streams exist; the size limit.
+        let rows = [
+            (None, None, false, Some(64 << 20)),
+            (Some(10_000), None, false, None),
+            (None, Some(2), false, None),
+            (None, None, true, None),
+        ];
+        let keys = Keys::default();
+        for (row, (max_len, partitions, has_partitions, expected)) in rows.into_iter().enumerate() {
+            let mut settings = TopicSettings::default();
+            settings.max_len = max_len;
+            let topic = TopicRef::new(&keys, "t", &settings);
+            let stored = TopicRecord {
+                partitions,
+                ..TopicRecord::default()
+            };
+
+            let plan = plan_metadata(topic, ClientRole::Publisher, &stored, has_partitions);
+            assert_eq!(
+                plan.limits.limits().max_history_bytes,
                 expected,
                 "row {row}"
             );

@@ -28,7 +28,10 @@ use crate::{
 };
 
 /// The metadata fields, in the order that [`RetentionRecord::parse`] and [`RetentionRecord::fields`] use.
-const FIELDS: [&str; 8] = [
+///
+/// A new topic writes them one by one. The size limit comes first, because a length limit without it has none.
+const FIELDS: [&str; 9] = [
+    "maxHistoryBytes",
     field::MAX_LEN,
     "trim",
     "clampReleaseThreshold",
@@ -72,6 +75,16 @@ fn max_mode<T: Copy + PartialEq>(modes: &[(T, &str)], pair: [Option<T>; 2]) -> O
         .rfind(|m| pair.contains(&Some(*m)))
 }
 
+/// The value of a limit that was removed. It is the highest, so it wins when limits are raised. Stored as `None`.
+pub(crate) const UNLIMITED: u64 = u64::MAX;
+
+fn limit_text(limit: u64) -> String {
+    match limit {
+        UNLIMITED => "None".to_owned(),
+        n => n.to_string(),
+    }
+}
+
 /// Two stream nodes of the default size. Approximate trimming keeps up to one node more than the limit.
 const MIN_SLACK: u64 = 200;
 
@@ -87,6 +100,9 @@ pub struct RetentionLimits {
     pub max_backlog_bytes: u64,
     /// The number of messages each partition keeps (`max_len`).
     pub max_len: u64,
+    /// With [`WhenFull::Reject`], the approximate size in bytes from which a partition deletes processed messages
+    /// before `max_len`. A topic that was created without `max_len` has this limit until that or `retention` is set.
+    pub max_history_bytes: Option<u64>,
     /// How `max_len` is enforced (`trim`).
     pub trim: Trim,
     /// The age at which processed messages are deleted (`retention`), if any.
@@ -150,17 +166,23 @@ impl fmt::Display for RetentionLimits {
             " when_full=reject max_backlog={} max_backlog_bytes={}",
             self.max_backlog,
             FormattedSize(self.max_backlog_bytes)
-        )
+        )?;
+        match self.max_history_bytes {
+            Some(bytes) => write!(f, " max_history_bytes={}", FormattedSize(bytes)),
+            None => Ok(()),
+        }
     }
 }
 
 /// Limits as recorded or configured. `None` means unset.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub(crate) struct RetentionRecord {
+    /// [`UNLIMITED`] once `max_len` was chosen.
+    pub(crate) max_history_bytes: Option<u64>,
     pub(crate) max_len: Option<u64>,
     pub(crate) trim: Option<Trim>,
     pub(crate) threshold: Option<f64>,
-    /// `u64::MAX` if an operator removed the age limit.
+    /// [`UNLIMITED`] if an operator removed the age limit.
     pub(crate) seconds: Option<u64>,
     pub(crate) when_full: Option<WhenFull>,
     pub(crate) max_backlog: Option<u64>,
@@ -172,6 +194,7 @@ impl RetentionRecord {
     /// Returns the limits that are set explicitly.
     pub(crate) fn configured(s: &TopicSettings) -> Self {
         Self {
+            max_history_bytes: s.max_len.map(|_| UNLIMITED),
             max_len: s.max_len,
             trim: s.trim,
             threshold: s.clamp_release_threshold,
@@ -215,6 +238,7 @@ impl RetentionRecord {
 
     fn parse(values: &[Option<Vec<u8>>]) -> (Self, TopicRecord) {
         let [
+            history_bytes,
             max_len,
             trim,
             threshold,
@@ -230,11 +254,14 @@ impl RetentionRecord {
 
         let positive = |text: &str| text.parse().ok().filter(|n| *n > 0).map(i64::cast_unsigned);
         let is_len_unknown = !max_len.is_empty() && max_len.parse::<i64>().is_err();
+        // Other clients record only a length, and expect the topic to keep that many messages.
+        let has_history_limit = !history_bytes.is_empty() || !max_len.is_empty();
         let mut record = Self {
+            max_history_bytes: positive(history_bytes).or(has_history_limit.then_some(UNLIMITED)),
             max_len: positive(max_len).or(is_len_unknown.then_some(i64::MAX.cast_unsigned())),
             trim: parse_mode(&TRIM_MODES, trim),
             threshold: threshold.parse().ok().filter(|t| (0.0..=1.0).contains(t)),
-            seconds: positive(seconds).or((seconds == "None").then_some(u64::MAX)),
+            seconds: positive(seconds).or((seconds == "None").then_some(UNLIMITED)),
             when_full: parse_mode(&FULL_MODES, when_full),
             max_backlog: positive(backlog),
             max_backlog_bytes: positive(backlog_bytes),
@@ -253,13 +280,11 @@ impl RetentionRecord {
     /// Returns the name and value of each field that is set.
     pub(crate) fn fields(self) -> Vec<(&'static str, String)> {
         let values = [
+            self.max_history_bytes.map(limit_text),
             self.max_len.map(|n| n.to_string()),
             mode_name(&TRIM_MODES, self.trim),
             self.threshold.map(|t| t.to_string()),
-            self.seconds.map(|n| match n {
-                u64::MAX => "None".to_owned(),
-                n => n.to_string(),
-            }),
+            self.seconds.map(limit_text),
             mode_name(&FULL_MODES, self.when_full),
             self.max_backlog.map(|n| n.to_string()),
             self.max_backlog_bytes.map(|n| n.to_string()),
@@ -276,6 +301,7 @@ impl RetentionRecord {
     /// Takes, for each field, the value that keeps more messages.
     fn max(self, other: Self) -> Self {
         Self {
+            max_history_bytes: self.max_history_bytes.max(other.max_history_bytes),
             max_len: self.max_len.max(other.max_len),
             trim: max_mode(&TRIM_MODES, [self.trim, other.trim]),
             threshold: self
@@ -294,6 +320,7 @@ impl RetentionRecord {
     /// Fills unset fields from `other`.
     pub(crate) fn or(self, other: Self) -> Self {
         Self {
+            max_history_bytes: self.max_history_bytes.or(other.max_history_bytes),
             max_len: self.max_len.or(other.max_len),
             trim: self.trim.or(other.trim),
             threshold: self.threshold.or(other.threshold),
@@ -311,6 +338,7 @@ impl RetentionRecord {
             n.unwrap_or(default)
                 .clamp(1, TopicSettings::HIGHEST_BACKLOG_LIMIT)
         };
+        let seconds = self.seconds.filter(|n| *n != UNLIMITED);
         RetentionLimits {
             when_full: self.when_full.unwrap_or(WhenFull::DropOldest),
             max_backlog: backlog_limit(self.max_backlog, TopicSettings::DEFAULT_MAX_BACKLOG),
@@ -319,11 +347,11 @@ impl RetentionRecord {
                 TopicSettings::DEFAULT_MAX_BACKLOG_BYTES,
             ),
             max_len: self.max_len.unwrap_or(TopicSettings::DEFAULT_MAX_LEN),
+            max_history_bytes: self
+                .max_history_bytes
+                .filter(|n| *n != UNLIMITED && seconds.is_none()),
             trim: self.trim.unwrap_or(Trim::Approx),
-            retention: self
-                .seconds
-                .filter(|n| *n != u64::MAX)
-                .map(Duration::from_secs),
+            retention: seconds.map(Duration::from_secs),
             clamp_release_threshold: self
                 .threshold
                 .unwrap_or(TopicSettings::DEFAULT_RELEASE_THRESHOLD),

@@ -43,7 +43,7 @@ pub(crate) use self::{
     existing::{date_position, has_stream_with_topic_name, read_existing, require_time_ids},
     extra_partitions::{count_streams, has_more_streams, may_have_more_streams},
     future::reject_future,
-    limits::{LimitsCache, RetentionRecord},
+    limits::{LimitsCache, RetentionRecord, UNLIMITED},
     metadata::{ClientRole, StreamKeys, TopicRef, read_metadata, read_positions},
     ownership::{OwnerEntries, Ranges},
     pauses::{MessageRef, Pauses},

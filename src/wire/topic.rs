@@ -41,6 +41,8 @@ pub(crate) mod field {
     pub(crate) const SOURCE_ID: &str = "sourceId";
     /// When the last scan for RedisEvents consumers ended, in Unix milliseconds.
     pub(crate) const SCANNED: &str = "scannedMs";
+    /// When processed messages were last deleted to free memory, in Unix milliseconds. Informational only.
+    pub(crate) const MEMORY_TRIMMED: &str = "memoryTrimmedMs";
     /// When the next scan is due, in Unix milliseconds.
     pub(crate) const NEXT_SCAN: &str = "nextScanMs";
 }

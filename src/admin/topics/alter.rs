@@ -14,7 +14,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{commands, scripts::write_despite_oom},
     topic::{
-        RetentionLimits, RetentionRecord, require_time_ids,
+        RetentionLimits, RetentionRecord, UNLIMITED, require_time_ids,
         retention::{deletable_by_age, expiry_cutoff, trim_processed},
     },
     wire::{StreamId, check_topic, topic::read_only_error},
@@ -99,8 +99,10 @@ impl AlterTopic {
         self
     }
 
-    /// Sets the number of messages each partition keeps. Switches an untrimmed topic to [`Trim::Approx`].
+    /// Sets the number of messages each partition keeps, whatever their size. Switches an untrimmed topic to
+    /// [`Trim::Approx`].
     pub fn max_len(mut self, messages: u64) -> Self {
+        self.changes.max_history_bytes = Some(UNLIMITED);
         self.changes.max_len = Some(messages);
         self
     }
@@ -114,7 +116,7 @@ impl AlterTopic {
     /// Sets the age limit in whole seconds, or removes it. Every process that uses the topic
     /// enforces it.
     pub fn retention(mut self, age: Option<Duration>) -> Self {
-        self.changes.seconds = Some(age.map_or(u64::MAX, |age| age.as_secs()));
+        self.changes.seconds = Some(age.map_or(UNLIMITED, |age| age.as_secs()));
         self
     }
 

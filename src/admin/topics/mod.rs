@@ -67,6 +67,9 @@ pub struct TopicDescription {
     pub delayed: u64,
     /// The memory of the server that stores the first partition. `None` without the `EVAL` and `INFO` permissions.
     pub server_memory: Option<ServerMemory>,
+    /// When processed messages were last deleted early to [free memory](crate::guide::retention#server-memory), by
+    /// the clock of the client that deleted them.
+    pub memory_trimmed: Option<SystemTime>,
 }
 
 /// The state of one partition's stream.
@@ -324,6 +327,7 @@ pub(super) fn describe(
         created: layout.created,
         partitioner: layout.partitioner.clone(),
         max_len: layout.max_len,
+        memory_trimmed: layout.memory_trimmed,
         // Corrupt metadata counts as missing, as in the layout.
         limits: if layout.has_metadata {
             client.retention()?.limits()

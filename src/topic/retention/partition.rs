@@ -16,9 +16,9 @@ use crate::{
     config::WhenFull,
     error::{Error, Result},
     metrics::Backlog,
-    net::{Connection, commands},
+    net::{Connection, commands, scripts::write_despite_oom},
     topic::{RetentionLimits, Size, Topic},
-    wire::{PartitionStream, StreamId},
+    wire::{PartitionStream, StreamId, topic::field},
 };
 
 /// One credit is at most a backlog limit divided by this.
@@ -320,7 +320,20 @@ impl Partition {
                 self.backlog.memory_percent().unwrap_or_default(),
                 topic.name
             );
+            record_memory_trim(c, topic, timeout)?;
         }
         Ok(deleted)
+    }
+}
+
+/// Stores the time of a trim for memory. The trim ends the shortage, so operators would otherwise see no sign of it.
+fn record_memory_trim(c: &mut Connection, topic: &Topic, timeout: Duration) -> Result<()> {
+    let meta = topic.keys.topic_meta(&topic.name);
+    let now = clock::unix_ms(clock::wall());
+    let write = commands::hset(&meta, (field::MEMORY_TRIMMED, now)).into_cmd();
+    match write_despite_oom(c, meta.as_bytes(), &[write], timeout) {
+        // Publishers wait for the trim, so a rejection of this note must not fail it.
+        Err(e) if e.is_connection_reusable() => Ok(()),
+        written => written.map(drop),
     }
 }

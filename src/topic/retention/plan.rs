@@ -15,8 +15,8 @@ use crate::{
 const RESEND_WINDOW: Duration = Duration::from_mins(2);
 /// The window holds at most a backlog limit divided by this, because an estimate of the backlog can include it.
 const WINDOW_DIVISOR: u64 = 4;
-/// Limits the resend window and the default history of a partition.
-const MAX_HISTORY_BYTES: u64 = 64 << 20;
+/// Limits the resend window of a partition.
+const MAX_WINDOW_BYTES: u64 = 64 << 20;
 
 /// The inputs of the rule for one partition.
 #[derive(Clone, Copy, Debug)]
@@ -134,7 +134,7 @@ pub(super) fn has_surplus(usage: &Usage, limits: &RetentionLimits) -> bool {
 /// history, so that limit has a margin.
 pub(super) fn needs_trim_now(usage: &Usage, limits: &RetentionLimits) -> bool {
     let can_wait = usage.stored.messages <= limits.max_len
-        && usage.stored.bytes < MAX_HISTORY_BYTES / 2 * 3
+        && usage.stored.bytes < TopicSettings::DEFAULT_MAX_HISTORY_BYTES / 2 * 3
         && bytes_that_fit(usage).is_none();
     !can_wait && has_surplus(usage, limits)
 }
@@ -157,19 +157,20 @@ pub(crate) fn expiry_cutoff(server_ms: u64, age: Duration) -> StreamId {
 
 /// Returns the number of messages that the topic's limits keep.
 fn history_len(usage: &Usage, limits: &RetentionLimits) -> u64 {
-    if limits.max_len != TopicSettings::DEFAULT_MAX_LEN || limits.retention.is_some() {
-        return limits.max_len;
+    match limits.max_history_bytes {
+        Some(bytes) => limits.max_len.min(bytes / usage.stored.mean()),
+        None => limits.max_len,
     }
-    limits.max_len.min(MAX_HISTORY_BYTES / usage.stored.mean())
 }
 
 /// Returns the maximum number of messages in the resend window.
 fn window_len(usage: &Usage, limits: &RetentionLimits) -> u64 {
+    // Both settings ask for a short topic, which a window would exceed many times over.
     if limits.trim == Trim::Exact || limits.max_len < TopicSettings::DEFAULT_MAX_LEN {
         return 0;
     }
 
-    let mut bytes = MAX_HISTORY_BYTES.min(limits.max_backlog_bytes / WINDOW_DIVISOR);
+    let mut bytes = MAX_WINDOW_BYTES.min(limits.max_backlog_bytes / WINDOW_DIVISOR);
     if let Some(memory) = usage.memory {
         bytes = bytes.min(memory.size_at(Memory::WINDOW_PERCENT, usage.stored.bytes));
     }
@@ -231,6 +232,7 @@ mod tests {
             by_ack: false,
         };
         facts.limits.when_full = WhenFull::Reject;
+        facts.limits.max_history_bytes = Some(TopicSettings::DEFAULT_MAX_HISTORY_BYTES);
         for change in changes {
             change(&mut facts);
         }
@@ -300,8 +302,7 @@ mod tests {
             // Length and size.
             (&[old], 10_000),
             (&[large], 64),
-            (&[large, |f| f.limits.max_len = 10_001], 10_001),
-            (&[large, expiring], 10_000),
+            (&[large, |f| f.limits.max_history_bytes = None], 10_000),
             // Consumers may be unknown.
             (&[unscanned, old, large, acked], 10_000),
             (&[unscanned, old, expiring], 10_000),

@@ -204,6 +204,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     want.extend((0..64).map(|p| format!("EXISTS re:s:{{t1}}:{p}")));
     want.extend(
         [
+            "HSETNX re:m:{t1} maxHistoryBytes 67108864",
             "HSETNX re:m:{t1} maxLen 10000",
             "HSETNX re:m:{t1} trim None",
             "HSETNX re:m:{t1} whenFull Reject",
@@ -225,8 +226,8 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     }));
 
     want.push(
-        "HMGET re:m:{t1} maxLen trim clampReleaseThreshold retentionSeconds whenFull maxBacklog \
-         maxBacklogBytes retentionVersion partitions v sourceId"
+        "HMGET re:m:{t1} maxHistoryBytes maxLen trim clampReleaseThreshold retentionSeconds whenFull \
+         maxBacklog maxBacklogBytes retentionVersion partitions v sourceId"
             .into(),
     );
     want.extend((0..4).map(|p| format!("XLEN re:s:{{t1}}:{p}")));
@@ -246,7 +247,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     );
 
     let record = server.command(&["HGETALL", "re:m:{t1}"]).unwrap();
-    assert_eq!(record.items().len(), 14);
+    assert_eq!(record.items().len(), 16);
     let groups = server.command(&["XINFO", "GROUPS", "re:s:{t1}:0"]).unwrap();
     assert_eq!(groups.items().len(), 0, "the temporary group is destroyed");
 

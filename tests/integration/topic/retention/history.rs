@@ -143,8 +143,18 @@ fn health_warns_before_and_after_history_is_deleted_for_memory() {
     wait_until("the warning", || streams.health().cause == Cause::Full);
     wait_for_refreshes(&server);
     assert_eq!(stream_len(&server, "t", 0), 2000);
+    let last_trim = || {
+        streams
+            .admin()
+            .describe("t")
+            .unwrap()
+            .unwrap()
+            .memory_trimmed
+    };
+    assert_eq!(last_trim(), None);
 
     set_used_share(&server, 77);
+    wait_until("the note for operators", || last_trim().is_some());
     wait_until("the trim", || stream_len(&server, "t", 0) < 2000);
     wait_for_refreshes(&server);
     assert_eq!(streams.health().cause, Cause::Full);
@@ -175,6 +185,59 @@ fn default_history_has_a_size_limit() {
     }
     wait_until("the trim", || stream_len(&server, "t", 0) <= 340);
     assert!(stream_len(&server, "t", 0) >= 250);
+}
+
+#[test]
+fn size_limit_applies_only_while_nobody_has_chosen_max_len() {
+    type Choose = fn(&PrivateServer);
+    let explicit = || one_partition().max_len(10_000);
+
+    // Columns: the settings at creation, a later change, and the publisher's settings.
+    let rows: [(&str, TopicSettings, Choose, TopicSettings); 5] = [
+        (
+            "expiring",
+            one_partition(),
+            |server| {
+                let alter = connect_admin(server).alter("t");
+                alter.retention(Some(HOUR)).apply().unwrap();
+            },
+            one_partition(),
+        ),
+        ("created", explicit(), |_| {}, one_partition()),
+        ("raised", one_partition(), |_| {}, explicit()),
+        (
+            "altered",
+            one_partition(),
+            |server| {
+                let alter = connect_admin(server).alter("t");
+                alter.max_len(10_000).apply().unwrap();
+            },
+            one_partition(),
+        ),
+        (
+            "created by another client",
+            one_partition(),
+            |server| {
+                run_command(server, &["HDEL", "re:m:{t}", "maxHistoryBytes"]);
+            },
+            one_partition(),
+        ),
+    ];
+    for (name, at_creation, choose, of_publisher) in rows {
+        let server = server_with(at_creation);
+        keep_up(&server);
+        choose(&server);
+
+        let settings = Settings::default().url(server.url()).topic_refresh(SHORT);
+        let streams = Streams::open(settings.with_topic("t", of_publisher)).unwrap();
+        let publisher = streams.publisher("t").unwrap();
+        for _ in 0..40 {
+            send(&publisher, 10, 200_000);
+        }
+        wait_for_refreshes(&server);
+        streams.stop().unwrap();
+        assert_eq!(stream_len(&server, "t", 0), 400, "{name}");
+    }
 }
 
 #[test]

@@ -30,7 +30,7 @@ use crate::{
 ///
 /// JSON output: one object with "topic", "before" and "after" (each with
 /// "max_len", "trim", "retention_seconds", "clamp_release_threshold",
-/// "when_full", "max_backlog", "max_backlog_bytes"),
+/// "when_full", "max_backlog", "max_backlog_bytes", "max_history_bytes"),
 /// "deleted", "unprocessed", "exact", "applied".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
@@ -160,5 +160,6 @@ pub(super) fn to_json(limits: RetentionLimits) -> serde_json::Value {
         "when_full": limits.when_full.to_string(),
         "max_backlog": limits.max_backlog,
         "max_backlog_bytes": limits.max_backlog_bytes,
+        "max_history_bytes": limits.max_history_bytes,
     })
 }
