@@ -3,11 +3,13 @@
 //! Start with the [tutorial], which builds a complete service, and the [production checklist](checklist). Read the
 //! other pages when you need them. Each gives the main path first, and ends with its limits.
 //!
-//! - **Start:** [tutorial], [concepts], [testing], [guarantees and limits](guarantees).
+//! - **Start:** [tutorial], [concepts], [coming from another system](coming_from), [testing],
+//!   [guarantees and limits](guarantees).
 //! - **Publish:** **[publishing]**, [codecs].
 //! - **Consume:** **[consuming]**, [error handling](error_handling), [concurrency and rate limits](concurrency),
 //!   [work queues](work_queues), [polling], [live readers](live_readers).
-//! - **State:** **[state]**, [exactly once](exactly_once), [timers], [outbox and idempotency](outbox).
+//! - **State:** **[state]**, [exactly once](exactly_once), [timers], [outbox and idempotency](outbox),
+//!   [an outbox in SQL](sql_outbox).
 //! - **Deploy:** **[production checklist](checklist)**, [configuration], [deployment], [retention], [sizing], [security],
 //!   [failover], [monitoring](operations).
 //! - **Runbooks:** **[incidents](runbooks)**, [changing a running service](changes).
@@ -30,6 +32,7 @@ macro_rules! pages {
 [checklist]: crate::guide::checklist
 [cluster]: crate::guide::cluster
 [codecs]: crate::guide::codecs
+[coming from]: crate::guide::coming_from
 [concepts]: crate::guide::concepts
 [concurrency]: crate::guide::concurrency
 [configuration]: crate::guide::configuration
@@ -61,6 +64,7 @@ macro_rules! pages {
 [security]: crate::guide::security
 [settings reference]: crate::Settings
 [sizing]: crate::guide::sizing
+[sql outbox]: crate::guide::sql_outbox
 [state]: crate::guide::state
 [stability]: crate::guide::stability
 [testing]: crate::guide::testing
@@ -81,6 +85,7 @@ pages! {
     tutorial: "tutorial.md",
     checklist: "checklist.md",
     concepts: "concepts.md",
+    coming_from: "coming-from.md",
     error_handling: "error-handling.md",
     testing: "testing.md",
     publishing: "publishing.md",
@@ -93,6 +98,9 @@ pages! {
     packed_topics: "packed-topics.md",
     exactly_once: "exactly-once.md",
     outbox: "outbox.md",
+    // Its code needs SQLite, and runs in `tests/downstream`.
+    #[cfg(not(doctest))]
+    sql_outbox: "sql-outbox.md",
     forwarding: "forwarding.md",
     timers: "timers.md",
     recipes: "recipes.md",

@@ -1,7 +1,7 @@
 //! Uses streamlane in a program that enables more features of its dependencies.
 //!
 //! Cargo builds each crate once, with the features that any dependent requests. These tests cover the
-//! behaviour that such a feature could change.
+//! behaviour that such a feature could change. They also run the guide's examples that need another crate.
 
 use std::{
     collections::BTreeMap,
@@ -28,6 +28,7 @@ use crate::harness::{Stub, StubResponse};
 #[path = "../support/harness/mod.rs"]
 mod harness;
 mod settings;
+mod sql_outbox;
 #[path = "../support/tls.rs"]
 #[allow(dead_code)]
 mod tls;

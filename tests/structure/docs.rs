@@ -13,6 +13,7 @@ use std::{
 use streamlane::{Record, Settings, Streams, config::TopicSettings, testing::PrivateServer};
 
 const ARCHITECTURE: &str = include_str!("../../src/docs/architecture.md");
+const COMING_FROM: &str = include_str!("../../src/docs/coming-from.md");
 const LOG_EVENTS: &str = include_str!("../../src/docs/log-events.md");
 const OTHER_LANGUAGES: &str = include_str!("../../src/docs/other-languages.md");
 
@@ -122,7 +123,7 @@ fn every_warning_and_error_has_an_event_name() {
 }
 
 #[test]
-fn only_the_importer_has_the_setting_names_of_redis_events() {
+fn only_the_importer_and_its_guide_have_the_setting_names_of_redis_events() {
     // Words that are also Rust types or plain English are left out.
     let table = include_str!("../../src/config/redis_events/names.rs");
     let rows = table
@@ -153,7 +154,8 @@ fn only_the_importer_has_the_setting_names_of_redis_events() {
     let readme = ("README.md".into(), include_str!("../../README.md").into());
     let mut found = Vec::new();
     for (path, text) in [sources("rs"), sources("md"), vec![readme]].concat() {
-        if !path.iter().any(|part| part == "redis_events") {
+        let is_about_them = |part| part == "redis_events" || part == "coming-from.md";
+        if !path.iter().any(is_about_them) {
             let mentioned = names.iter().filter(|name| text.contains(**name));
             found.extend(mentioned.map(|name| format!("{}: {name}", path.display())));
         }
@@ -220,6 +222,54 @@ fn architecture_page_names_only_existing_methods() {
             .iter()
             .any(|(_, code)| code.contains(owner) && declares_method(code, owner, method));
         assert!(exists, "{owner}::{method} does not exist");
+    }
+}
+
+/// Returns the inline code in the two columns of each table row in `text`.
+fn mapped_names(text: &str) -> impl Iterator<Item = (Vec<&str>, Vec<&str>)> {
+    let rows = text.lines().filter_map(|line| line.split_once(" | "));
+    rows.map(|(theirs, ours)| (code_spans(theirs).collect(), code_spans(ours).collect()))
+}
+
+#[test]
+fn coming_from_page_maps_to_existing_names() {
+    let settings = include_str!("../../src/config/keys.md");
+    let tool = include_str!("../../src/docs/tool.md");
+    let files = sources("rs");
+    let in_source = |test: &dyn Fn(&str) -> bool| files.iter().any(|(_, code)| test(code));
+
+    let names: Vec<_> = mapped_names(COMING_FROM).flat_map(|row| row.1).collect();
+    assert!(names.len() > 100, "{names:?}");
+
+    let exists = |name: &str| {
+        if let Some((owner, method)) = name.split_once("::") {
+            return in_source(&|code| code.contains(owner) && declares_method(code, owner, method));
+        }
+
+        let is_command = tool.contains(&format!("## `{name}`"));
+        let is_setting = ["`", "."].map(|start| format!("{start}{name}`"));
+        let is_setting = is_setting.iter().any(|text| settings.contains(text));
+        let declarations = ["pub fn", "    fn", "pub struct", "pub trait"]
+            .map(|kind| ['(', '<', ' ', ':'].map(|end| format!("{kind} {name}{end}")));
+        let mut declarations = declarations.iter().flatten();
+        is_command || is_setting || declarations.any(|text| in_source(&|code| code.contains(text)))
+    };
+    let missing: Vec<_> = names.into_iter().filter(|name| !exists(name)).collect();
+    assert!(missing.is_empty(), "{missing:?}");
+}
+
+#[test]
+fn coming_from_page_maps_settings_like_the_importer() {
+    let importer = include_str!("../../src/config/redis_events/names.rs");
+    let (_, table) = COMING_FROM.split_once("| RedisEvents setting").unwrap();
+    let rows: Vec<_> = mapped_names(table.split("\n\n").next().unwrap()).collect();
+    assert!(rows.len() > 15, "{rows:?}");
+
+    for (theirs, ours) in rows {
+        for name in theirs {
+            let is_imported = |ours: &&str| importer.contains(&format!("({name:?}, {ours:?},"));
+            assert!(ours.iter().any(is_imported), "{name} is none of {ours:?}");
+        }
     }
 }
 
