@@ -37,7 +37,7 @@ pub enum ErrorKind {
     /// The message exceeds the server's or the configured size limit. Nothing was sent.
     TooLarge,
     /// A queue was full, so the message was rejected or dropped.
-    Full,
+    BufferFull,
     /// The backlog of the partition has reached `max_backlog` or `max_backlog_bytes`. Nothing was sent. Publishing
     /// succeeds again once the slowest consumer has made progress; see [retention](crate::guide::retention).
     TopicFull,
@@ -72,7 +72,7 @@ impl ErrorKind {
             Self::MalformedState => "MalformedState",
             Self::PayloadMissing => "PayloadMissing",
             Self::TooLarge => "TooLarge",
-            Self::Full => "Full",
+            Self::BufferFull => "BufferFull",
             Self::TopicFull => "TopicFull",
             Self::Stopped => "Stopped",
             Self::Handler => "Handler",
@@ -260,7 +260,7 @@ impl Error {
             ErrorKind::Io
             | ErrorKind::Timeout
             | ErrorKind::Protocol
-            | ErrorKind::Full
+            | ErrorKind::BufferFull
             | ErrorKind::TopicFull
             | ErrorKind::Conflict
             | ErrorKind::NotDurable => true,
@@ -581,7 +581,7 @@ impl Error {
             | ErrorKind::Io
             | ErrorKind::Timeout
             | ErrorKind::MalformedState
-            | ErrorKind::Full
+            | ErrorKind::BufferFull
             | ErrorKind::TopicFull
             | ErrorKind::Stopped
             | ErrorKind::NotDurable

@@ -3,7 +3,9 @@
 use std::{thread, time::Duration};
 
 use hdrhistogram::Histogram;
-use streamlane::{Record, Streams, config::PublisherSettings, publisher::BufferedPublisher};
+use streamlane::{
+    Record, Streams, config::BufferedPublisherSettings, publisher::BufferedPublisher,
+};
 
 use crate::{
     Bench, BenchResult, KEY, TYPE, drain,
@@ -17,17 +19,18 @@ use crate::{
 const LINGER: Duration = Duration::from_millis(20);
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
-    let open = |publisher: PublisherSettings| {
+    let open = |publisher: BufferedPublisherSettings| {
         let settings = bench.streams.settings().clone();
-        Streams::open(settings.with_publisher(publisher.buffer_size(QUEUE)))?.buffered(TOPIC)
+        Streams::open(settings.with_buffered_publisher(TOPIC, publisher.buffer_size(QUEUE)))?
+            .buffered(TOPIC)
     };
 
     if !bench.options.wants_any_of("buffered:") {
         return Ok(());
     }
 
-    let immediate = &open(PublisherSettings::new(TOPIC))?;
-    let lingering = &open(PublisherSettings::new(TOPIC).linger(LINGER))?;
+    let immediate = &open(BufferedPublisherSettings::default())?;
+    let lingering = &open(BufferedPublisherSettings::default().linger(LINGER))?;
     let blocking = &bench.streams.publisher(TOPIC)?;
     let lingering_label = &*format!("enqueue, linger {LINGER:?}");
     for &size in &bench.options.bodies {

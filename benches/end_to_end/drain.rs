@@ -338,26 +338,30 @@ impl DrainBench<'_> {
 
     fn group_batches(&self) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
-            builder.delivery(Delivery::WorkQueue).batches(move |_| {
-                let mut lane_meter = meter.lane(0);
-                move |batch: &Batch<'_>| {
-                    let bytes = batch.messages().map(|m| sum(m.body())).sum();
-                    lane_meter.add(batch.len(), bytes);
-                    Ok(())
-                }
-            })
+            builder
+                .delivery(Delivery::WorkQueue)
+                .batch_handler_factory(move |_| {
+                    let mut lane_meter = meter.lane(0);
+                    move |batch: &Batch<'_>| {
+                        let bytes = batch.messages().map(|m| sum(m.body())).sum();
+                        lane_meter.add(batch.len(), bytes);
+                        Ok(())
+                    }
+                })
         })
     }
 
     fn group_messages(&self) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
-            builder.delivery(Delivery::WorkQueue).messages(move |_| {
-                let mut lane_meter = meter.lane(0);
-                move |m: &Message<'_>| {
-                    lane_meter.add(1, sum(m.body()));
-                    Ok(())
-                }
-            })
+            builder
+                .delivery(Delivery::WorkQueue)
+                .handler_factory(move |_| {
+                    let mut lane_meter = meter.lane(0);
+                    move |m: &Message<'_>| {
+                        lane_meter.add(1, sum(m.body()));
+                        Ok(())
+                    }
+                })
         })
     }
 
@@ -374,13 +378,13 @@ impl DrainBench<'_> {
             batch.commit();
         }
 
-        consumer.stop();
+        let _ = consumer.stop();
         self.results(&meter)
     }
 
     fn batches(&self) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
-            builder.batches(move |_| {
+            builder.batch_handler_factory(move |_| {
                 let mut lane_meter = meter.lane(0);
                 move |batch: &Batch<'_>| {
                     let bytes = batch.messages().map(|m| sum(m.body())).sum();
@@ -393,7 +397,7 @@ impl DrainBench<'_> {
 
     fn messages(&self, read_ahead: bool, handler: fn(&[u8]) -> usize) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
-            builder.read_ahead(read_ahead).messages(move |_| {
+            builder.read_ahead(read_ahead).handler_factory(move |_| {
                 let mut lane_meter = meter.lane(0);
                 move |m: &Message<'_>| {
                     lane_meter.add(1, handler(m.body()));
@@ -405,7 +409,7 @@ impl DrainBench<'_> {
 
     fn json(&self) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
-            builder.messages(move |_| {
+            builder.handler_factory(move |_| {
                 let mut lane_meter = meter.lane(0);
                 typed::<Trade<'_>>(Json::default(), move |trade, _| {
                     lane_meter.add(1, trade.size());
@@ -417,7 +421,7 @@ impl DrainBench<'_> {
 
     fn json_batches(&self) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
-            builder.batches(move |_| {
+            builder.batch_handler_factory(move |_| {
                 let mut lane_meter = meter.lane(0);
                 typed_batch::<Trade<'_>>(Json::default(), move |trades, _| {
                     lane_meter.add(trades.len(), trades.iter().map(Trade::size).sum());
@@ -436,7 +440,7 @@ impl DrainBench<'_> {
         let builder = setup::reader(self.bench, self.topic).batch_size(self.count);
         let consumer = handle(builder, meter.clone()).start()?;
         meter.wait()?;
-        consumer.stop();
+        let _ = consumer.stop();
         self.results(&meter)
     }
 

@@ -84,7 +84,7 @@ fn idle_and_deployment(delivery: Delivery, size: usize, window: Duration) -> Ben
         repeat(window / replacements, window, || {
             fleet.add_instance()?;
             if let Some(oldest) = fleet.instances.pop_front() {
-                oldest.stop();
+                let _ = oldest.stop();
             }
             Ok(())
         })

@@ -87,7 +87,7 @@ fn messages(bench: &Bench, lanes: u32, per_lane: u64) -> BenchResult<Vec<f64>> {
     let shared_meter = meter.clone();
     let consumer = setup::reader(bench, &topic(lanes))
         .batch_size(COUNT)
-        .messages(move |p| {
+        .handler_factory(move |p| {
             let mut lane_meter = shared_meter.lane(p);
             move |m: &Message<'_>| {
                 lane_meter.add(1, drain::sum(m.body()));
@@ -96,6 +96,6 @@ fn messages(bench: &Bench, lanes: u32, per_lane: u64) -> BenchResult<Vec<f64>> {
         })
         .start()?;
     meter.wait()?;
-    consumer.stop();
+    let _ = consumer.stop();
     meter.results(BODY)
 }

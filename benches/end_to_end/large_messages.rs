@@ -56,7 +56,7 @@ fn batches(bench: &Bench) -> BenchResult<Vec<f64>> {
     let meter = Meter::new(bench, 1, MESSAGES)?;
     let shared_meter = meter.clone();
     let consumer = setup::reader(bench, TOPIC)
-        .batches(move |_| {
+        .batch_handler_factory(move |_| {
             let mut lane_meter = shared_meter.lane(0);
             move |batch: &Batch<'_>| {
                 let bytes = batch.messages().map(|m| drain::sum(m.body())).sum();
@@ -66,6 +66,6 @@ fn batches(bench: &Bench) -> BenchResult<Vec<f64>> {
         })
         .start()?;
     meter.wait()?;
-    consumer.stop();
+    let _ = consumer.stop();
     meter.results(BODY)
 }

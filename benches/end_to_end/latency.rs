@@ -163,7 +163,7 @@ pub(crate) fn lane_with(
         .name(format!("latency-{}", NEXT_ID.fetch_add(1, Relaxed)))
         .start_from(StartFrom::Now)
         .spin(spin)
-        .messages(move |_| {
+        .handler_factory(move |_| {
             let times = lent.lock().take();
             let mut times = times.expect("the topic has one partition");
             let done = done.clone();
@@ -184,7 +184,7 @@ pub(crate) fn lane_with(
 
     let cpu_us = publish()?;
     let times = all.recv_timeout(TIMEOUT)?.took;
-    consumer.stop();
+    let _ = consumer.stop();
     Ok(Round { times, cpu_us })
 }
 

@@ -47,7 +47,7 @@ use std::{error::Error, io, process::ExitCode};
 
 use streamlane::{
     Settings, Streams,
-    config::{PublisherSettings, TopicSettings, WhenFull},
+    config::{BufferedPublisherSettings, TopicSettings, WhenFull},
     testing::PrivateServer,
 };
 
@@ -112,8 +112,10 @@ impl Bench {
             settings = settings.with_topic(name, unlimited(1));
         }
 
-        let buffer = PublisherSettings::new(publish::TOPIC).buffer_size(publish::QUEUE);
-        let settings = settings.with_publisher(buffer).url(url);
+        let buffer = BufferedPublisherSettings::default().buffer_size(publish::QUEUE);
+        let settings = settings
+            .with_buffered_publisher(publish::TOPIC, buffer)
+            .url(url);
         let streams = Streams::open(match &pki {
             Some(pki) => pki.trust(settings),
             None => settings,

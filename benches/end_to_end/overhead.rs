@@ -36,7 +36,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
 fn flushes(bench: &Bench) -> BenchResult<Vec<f64>> {
     let consumer = setup::reader(bench, TOPIC)
         .commit_interval(INTERVAL)
-        .messages(|_| |_: &Message<'_>| Ok(()))
+        .handler_factory(|_| |_: &Message<'_>| Ok(()))
         .start()?;
     let publisher = bench.streams.publisher(TOPIC)?;
     let body = drain::body(100);
@@ -72,7 +72,7 @@ fn flushes(bench: &Bench) -> BenchResult<Vec<f64>> {
     let seconds = f64::from(rounds) * INTERVAL.as_secs_f64();
     let calls = commits(server)?;
     server.command(&["CONFIG", "SET", "slowlog-log-slower-than", "10000"])?;
-    consumer.stop();
+    let _ = consumer.stop();
     let n = calls.len() as f64;
     let sum = |f: fn(&CommitCall) -> f64| calls.iter().map(f).sum::<f64>();
     let slowest = calls.iter().map(|c| c.micros).fold(0.0, f64::max);
@@ -128,7 +128,7 @@ fn commits(server: &PrivateServer) -> BenchResult<Vec<CommitCall>> {
 fn idle(bench: &Bench) -> BenchResult<Vec<f64>> {
     let before = resident()?;
     let consumer = setup::reader(bench, TOPIC)
-        .messages(|_| |_: &Message<'_>| Ok(()))
+        .handler_factory(|_| |_: &Message<'_>| Ok(()))
         .start()?;
     thread::sleep(bench.options.window);
 
@@ -137,7 +137,7 @@ fn idle(bench: &Bench) -> BenchResult<Vec<f64>> {
     thread::sleep(10 * bench.options.window);
     let to = ClockSample::now(pid);
     let kept = resident()?.saturating_sub(before);
-    consumer.stop();
+    let _ = consumer.stop();
     let percent = |used: u64| used as f64 * 100.0 / (to.at - from.at) as f64;
 
     Ok(vec![

@@ -193,16 +193,19 @@ fn drain(bench: &Bench, streams: &Streams, topic: &str, ticks: &[Tick]) -> Bench
 
     let meter = Meter::new(bench, 1, messages)?;
     let lanes = meter.clone();
-    let consumer = streams.consumer(topic).name("reader").messages(move |_| {
-        let mut lane = lanes.lane(0);
-        move |m: &Message<'_>| {
-            lane.add(1, drain::sum(m.body()));
-            Ok(())
-        }
-    });
+    let consumer = streams
+        .consumer(topic)
+        .name("reader")
+        .handler_factory(move |_| {
+            let mut lane = lanes.lane(0);
+            move |m: &Message<'_>| {
+                lane.add(1, drain::sum(m.body()));
+                Ok(())
+            }
+        });
     let consumer = consumer.start()?;
     meter.wait()?;
-    consumer.stop();
+    let _ = consumer.stop();
     let mut results = meter.results(TICK_BYTES)?;
     results.push(bytes as f64 / messages as f64);
     Ok(results)

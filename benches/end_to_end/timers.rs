@@ -80,7 +80,7 @@ fn lateness(bench: &Bench, timers: u32, spread: Duration) -> BenchResult<Vec<f64
         )?;
     }
 
-    consumer.stop();
+    let _ = consumer.stop();
 
     let at = |quantile| micros.value_at_quantile(quantile) as f64 / 1e3;
     Ok(vec![at(0.5), at(0.99), at(1.0)])

@@ -243,6 +243,6 @@ pub(crate) fn run(
     let next = || times.recv_timeout(Duration::from_mins(1));
     let first = next()?;
     let last = next()?;
-    consumer.stop();
+    let _ = consumer.stop();
     Ok(vec![measured as f64 / (last - first).as_secs_f64()])
 }

@@ -5,7 +5,7 @@ use std::{sync::mpsc, thread, time::Duration};
 use serde::Deserialize;
 use streamlane::{
     Batch, Message, Record, Settings, Streams,
-    config::PublisherSettings,
+    config::BufferedPublisherSettings,
     consumer::ConsumerBuilder,
     handler::{Schema, typed},
     message::Json,
@@ -115,8 +115,12 @@ pub(crate) fn run(name: &str, messages: &str, url: &str) -> BenchResult<()> {
         .find(|p| p.name == name)
         .ok_or("no such path")?;
     // Only a flush sends a buffered batch, so that its size does not depend on thread scheduling.
-    let buffered = PublisherSettings::new("plain").linger(TIMEOUT);
-    let streams = Streams::open(Settings::default().url(url).with_publisher(buffered))?;
+    let buffered = BufferedPublisherSettings::default().linger(TIMEOUT);
+    let streams = Streams::open(
+        Settings::default()
+            .url(url)
+            .with_buffered_publisher("plain", buffered),
+    )?;
     (path.run)(&streams, messages.parse()?)?;
     Ok(streams.stop()?)
 }
@@ -140,7 +144,7 @@ fn drain(
     )
     .start()?;
     done.recv_timeout(TIMEOUT)?;
-    consumer.stop();
+    let _ = consumer.stop();
     Ok(())
 }
 
@@ -168,7 +172,7 @@ impl Countdown {
 
 fn batches(streams: &Streams, n: u64) -> BenchResult<()> {
     drain(streams, "plain", n, |builder, countdown| {
-        builder.batches(move |_| {
+        builder.batch_handler_factory(move |_| {
             let mut countdown = countdown.clone();
             move |batch: &Batch<'_>| {
                 let bytes = batch.messages().map(|m| m.body().len()).sum();
@@ -181,7 +185,7 @@ fn batches(streams: &Streams, n: u64) -> BenchResult<()> {
 
 fn messages(streams: &Streams, n: u64) -> BenchResult<()> {
     drain(streams, "plain", n, |builder, countdown| {
-        builder.messages(move |_| {
+        builder.handler_factory(move |_| {
             let mut countdown = countdown.clone();
             move |m: &Message<'_>| {
                 countdown.add(1, m.body().len(), || m.is_cancelled());
@@ -193,7 +197,7 @@ fn messages(streams: &Streams, n: u64) -> BenchResult<()> {
 
 fn json(streams: &Streams, n: u64) -> BenchResult<()> {
     drain(streams, "json", n, |builder, countdown| {
-        builder.messages(move |_| {
+        builder.handler_factory(move |_| {
             let mut countdown = countdown.clone();
             typed::<Order<'_>>(Json::default(), move |o, m| {
                 let texts = [o.customer, o.symbol, o.side, o.venue, o.comment];

@@ -51,7 +51,7 @@ impl Admin {
 /// A query for the pending messages of a group, created by [`Admin::pending`].
 ///
 /// Each call opens its own connection. Each round trip requests at most 500 entries and has its own
-/// [timeout](Admin::timeout).
+/// [timeout](Admin::with_timeout).
 #[derive(Clone, Debug)]
 #[must_use = "this query does nothing until `page` or `count` is called"]
 pub struct PendingMessages {

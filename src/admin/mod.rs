@@ -89,7 +89,7 @@ impl Admin {
     /// Calls that read pages or scan the keyspace can take any number of round trips. Where documented, the
     /// limit applies to each round trip. A preview stops counting entries after half of this time.
     #[must_use]
-    pub fn timeout(&self, timeout: Duration) -> Self {
+    pub fn with_timeout(self, timeout: Duration) -> Self {
         self.with(|context| context.timeout = timeout)
     }
 

@@ -54,7 +54,7 @@ impl Admin {
 
 /// Messages that wait for a due time, created by [`Admin::delayed`] or [`Admin::retries`].
 ///
-/// Calls block for a few round trips per message, and the [timeout](Admin::timeout) applies to each round trip.
+/// Calls block for a few round trips per message, and the [timeout](Admin::with_timeout) applies to each round trip.
 #[derive(Clone, Debug)]
 #[must_use = "this handle does nothing until one of its methods is called"]
 pub struct Schedule {

@@ -55,7 +55,7 @@ pub struct StatusReader {
 impl StatusReader {
     /// Describes a topic and lists its consumers. Returns `None` if the topic does not exist.
     ///
-    /// Blocks for about a dozen round trips, at most the [timeout](Admin::timeout).
+    /// Blocks for about a dozen round trips, at most the [timeout](Admin::with_timeout).
     ///
     /// # Errors
     ///
@@ -104,7 +104,7 @@ impl TopicReader<'_> {
         &self.consumers.names
     }
 
-    /// Like [`Admin::progress`]. Blocks for about ten round trips, at most the [timeout](Admin::timeout).
+    /// Like [`Admin::progress`]. Blocks for about ten round trips, at most the [timeout](Admin::with_timeout).
     ///
     /// # Errors
     ///
@@ -117,7 +117,7 @@ impl TopicReader<'_> {
         })
     }
 
-    /// Like [`Admin::backlogs`]. Blocks for a few round trips, at most the [timeout](Admin::timeout).
+    /// Like [`Admin::backlogs`]. Blocks for a few round trips, at most the [timeout](Admin::with_timeout).
     ///
     /// # Errors
     ///
@@ -139,7 +139,7 @@ impl TopicReader<'_> {
     /// write.
     ///
     /// Blocks for up to three round trips for each server that the [`StatusReader`] has not checked yet, at most the
-    /// [timeout](Admin::timeout). Without the `CONFIG GET` permission, one replica counts as enough.
+    /// [timeout](Admin::with_timeout). Without the `CONFIG GET` permission, one replica counts as enough.
     ///
     /// # Errors
     ///

@@ -41,7 +41,7 @@ impl Admin {
     ///
     /// Deletes entries older than `retention`. Unread entries are kept unless
     /// `clamp_release_threshold` is exceeded. Runs a throttled `SCAN` to find unregistered consumers.
-    /// Blocks for at most the [timeout](Admin::timeout).
+    /// Blocks for at most the [timeout](Admin::with_timeout).
     ///
     /// # Errors
     ///

@@ -167,7 +167,7 @@ pub(super) fn failed_messages(
     }
 
     if dead_letters {
-        let admin = admin.timeout(client.timeout());
+        let admin = admin.clone().with_timeout(client.timeout());
         let count = admin.dead_letters(topic, consumer).unreplayed().count()?;
         if count > 0 {
             found.push(format!("{count} unreplayed dead letters of {consumer:?}"));

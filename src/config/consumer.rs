@@ -98,7 +98,7 @@ section! {
         ack_delete: AckDelete = AckDelete::None, AckDelete::CODEC;
         /// The policy for ordinary handler errors. `dead_letter` retries the message in
         /// order, then dead-letters it. `retry` (queue modes only, and their default) retries it later, out of order,
-        /// then dead-letters it. `skip` skips it. `stop_partition` stops its partition. `fail`
+        /// then dead-letters it. `discard` logs and discards it. `stop_partition` stops its partition. `fail`
         /// stops all consumers. Unset: `dead_letter` for an ordered consumer.
         on_error: Option<OnError> = None, Opt(OnError::CODEC),
             set(policy: OnError) Some(policy);
@@ -212,7 +212,7 @@ impl ConsumerSettings {
         let start_from = self.start_from.unwrap_or(default_start);
 
         let default_policy = match (self.delivery, has_redis_events_defaults) {
-            (Delivery::Ordered | Delivery::WorkQueue, true) => OnError::Skip,
+            (Delivery::Ordered | Delivery::WorkQueue, true) => OnError::Discard,
             (Delivery::Ordered, false) => OnError::DeadLetter,
             _ => OnError::Retry,
         };
@@ -290,7 +290,7 @@ impl ConsumerSettings {
         let name = format!("reader-{}", READERS.fetch_add(1, Relaxed));
         let mut settings = Self::new(topic).name(name).commit(Commit::Never);
         settings.is_live = true;
-        settings.on_error(OnError::Skip)
+        settings.on_error(OnError::Discard)
     }
 
     /// Returns whether this instance may own a partition. A filter that panics rejects it.
@@ -501,8 +501,8 @@ choices! {
     /// [`Retry`](Self::Retry). No policy applies to an error of this library that the message has not caused,
     /// which blocks the message instead. See [error handling](crate::guide::error_handling).
     pub enum OnError {
-        /// The message is logged and skipped, and is therefore lost to this consumer.
-        Skip = "skip",
+        /// The message is logged and skipped without a dead letter, and is therefore lost to this consumer.
+        Discard = "discard",
         /// The partition stops at the failed message. Other partitions continue.
         StopPartition = "stop_partition",
         /// All consumers of the client stop with the error, or only this one if it has an `on_fail` hook.

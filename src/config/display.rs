@@ -3,8 +3,8 @@
 use std::fmt::Write;
 
 use super::{
-    consumer::ConsumerSettings, problem::printable, publisher::PublisherSettings, root::Settings,
-    section::Section, topic::TopicSettings,
+    consumer::ConsumerSettings, problem::printable, publisher::BufferedPublisherSettings,
+    root::Settings, section::Section, topic::TopicSettings,
 };
 
 /// The settings that most users need. The reference lists them first.
@@ -47,12 +47,12 @@ impl Settings {
             );
         }
 
-        for entry in &self.publishers {
+        for topic in self.buffered_publishers.keys() {
             let _ = write!(
                 line,
-                "; publishers.{}: {}",
-                printable(&entry.topic),
-                values(&self.publisher_for(&entry.topic))
+                "; buffered_publishers.{}: {}",
+                printable(topic),
+                values(&self.buffered_publisher_for(topic))
             );
         }
 
@@ -74,7 +74,7 @@ pub fn settings_table() -> String {
         rows::<Settings>(),
         rows::<TopicSettings>(),
         rows::<ConsumerSettings>(),
-        rows::<PublisherSettings>(),
+        rows::<BufferedPublisherSettings>(),
     ];
 
     let is_main = |row: &String| {
@@ -150,14 +150,14 @@ mod tests {
             .password("hunter2")
             .with_topic("t", TopicSettings::default())
             .with_consumer(ConsumerSettings::new("a\nb").name("c").filter(["x", "y"]))
-            .with_publisher(PublisherSettings::new("p"))
+            .with_buffered_publisher("p", BufferedPublisherSettings::default())
             .summary();
         for part in [
             "url=h:1,password=*** password=*** consumer_name=streamlane",
             "; topics.t: co_locate_partitions=true",
             "; consumers.c: topic=a\\nb name=c delivery=ordered filter=x,y",
             "on_error=dead_letter retries=0 retry_backoff=100ms",
-            "; publishers.p: batch_size=500",
+            "; buffered_publishers.p: batch_size=500",
         ] {
             assert!(line.contains(part), "{part} in {line}");
         }

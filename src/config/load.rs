@@ -9,7 +9,7 @@ use super::{
     consumer::ConsumerSettings,
     document::Node,
     problem::{Problems, entry_path, printable},
-    publisher::PublisherSettings,
+    publisher::BufferedPublisherSettings,
     root::Settings,
     section::{Section, SettingKey},
     topic::TopicSettings,
@@ -17,7 +17,7 @@ use super::{
 };
 
 /// The tables of named entries.
-const SECTIONS: [&str; 3] = ["topics", "consumers", "publishers"];
+const SECTIONS: [&str; 3] = ["topics", "consumers", "buffered_publishers"];
 
 /// Reads a self-describing format, such as TOML or JSON. Numbers and booleans may be strings, and a list may be one
 /// comma-separated string, as in environment variables.
@@ -65,9 +65,9 @@ impl Settings {
                             .push(load_entry(consumer, at, entry, problems));
                     }
                     _ => {
-                        let publisher = PublisherSettings::new(name);
-                        self.publishers
-                            .push(load_entry(publisher, at, entry, problems));
+                        let publisher =
+                            load_entry(BufferedPublisherSettings::default(), at, entry, problems);
+                        self.buffered_publishers.insert(name.into(), publisher);
                     }
                 }
             }
@@ -170,7 +170,7 @@ fn path_of(name: &str) -> Option<String> {
     at_top
         .or_else(|| in_section::<ConsumerSettings>(name))
         .or_else(|| in_section::<TopicSettings>(name))
-        .or_else(|| in_section::<PublisherSettings>(name))
+        .or_else(|| in_section::<BufferedPublisherSettings>(name))
 }
 
 #[cfg(test)]
@@ -197,7 +197,7 @@ mod tests {
                 "billing": { "topic": "t", "filter": ["A", "B,C"], "commit": "batch", "read_ahead": "false" },
                 "second": { "topic": "d", "name": "billing", "filter": "A, B", "assignment": "static 1/2" },
             },
-            "publishers": { "t": { "linger": "5ms" } },
+            "buffered_publishers": { "t": { "linger": "5ms" } },
         }))
         .unwrap();
         assert_eq!(s.check().unwrap(), [""; 0]);
@@ -212,7 +212,10 @@ mod tests {
         assert_eq!((first.commit, first.read_ahead), (Commit::Batch, false));
         assert_eq!([first.filter, second.filter], [["A", "B,C"], ["A", "B"]]);
         assert_eq!(second.assignment, Assignment::Static { index: 1, count: 2 });
-        assert_eq!(s.publisher_for("t").linger, Some(Duration::from_millis(5)));
+        assert_eq!(
+            s.buffered_publisher_for("t").linger,
+            Some(Duration::from_millis(5))
+        );
         assert_eq!(
             serde_json::from_str::<Settings>("{}").unwrap(),
             Settings::default()
@@ -224,7 +227,7 @@ mod tests {
         let lines = error_lines(
             r#"{ "consumer_nam": "x", "zzzzzzzzzzzzzzz": 1, "batch_size": 1, "topic_refresh": "1s",
                  "password": {"x": "hunter2"}, "url": ["redis://:hunter2@h"], "pasword": "hunter2",
-                 "key_prefix": "a", "key_prefix": "b", "publishers": [{}],
+                 "key_prefix": "a", "key_prefix": "b", "buffered_publishers": [{}],
                  "topics": { "a": { "partitions": 0, "trim": "none", "max_len": 5, "MaxBacklog": 1 },
                              "b": 1, "A": { "url": "redis://:hunter2@h" } },
                  "consumers": { "c": { "topc": "a", "block_timeout": 5, "commit": "sync" }, "d": {} } }"#,
@@ -238,7 +241,7 @@ mod tests {
             "password: has the wrong type; expected a string",
             "url: has the wrong type; expected a redis:// URL",
             "pasword: unknown key; did you mean password?",
-            "publishers: must be a table of named entries, such as [publishers.<name>]",
+            "buffered_publishers: must be a table of named entries, such as [buffered_publishers.<name>]",
             r#"topics.a.partitions: "0" is not allowed; expected an integer from 1 to 65536"#,
             "topics.a.MaxBacklog: unknown key; did you mean max_backlog?",
             "topics.b: must be a table of settings",
@@ -314,12 +317,12 @@ mod tests {
             let mut json = arbitrary::<Settings>(&picks);
             json["topics"] = json!({ &name: arbitrary::<TopicSettings>(&picks) });
             json["consumers"] = json!({ &name: arbitrary::<ConsumerSettings>(&picks) });
-            json["publishers"] = json!({ &name: arbitrary::<PublisherSettings>(&picks) });
+            json["buffered_publishers"] = json!({ &name: arbitrary::<BufferedPublisherSettings>(&picks) });
             let s = Settings::deserialize(&json).unwrap();
             assert_loaded(&s, &json);
             assert_loaded(&s.topics[&name], &json["topics"][&name]);
             assert_loaded(&s.consumers[0], &json["consumers"][&name]);
-            assert_loaded(&s.publishers[0], &json["publishers"][&name]);
+            assert_loaded(&s.buffered_publishers[&name], &json["buffered_publishers"][&name]);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The sections and values of [`Settings`].
 //!
 //! [`TopicSettings`] configures partitions and retention, [`ConsumerSettings`] a consumer, and
-//! [`PublisherSettings`] a buffered publisher. The most important choices are [`Delivery`], [`OnError`] and
+//! [`BufferedPublisherSettings`] a buffered publisher. The most important choices are [`Delivery`], [`OnError`] and
 //! [`Commit`].
 //!
 //! Settings come from code, or from any format that Serde reads. See the [configuration
@@ -44,7 +44,7 @@ pub use self::{
     acl::AclRole,
     consumer::{AckDelete, Assignment, Commit, ConsumerSettings, Delivery, OnError, StartFrom},
     credentials::Credentials,
-    publisher::PublisherSettings,
+    publisher::BufferedPublisherSettings,
     secret::Secret,
     tls::PemSource,
     topic::{EntryFormat, TopicSettings, Trim, WhenFull},

@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::codec::{DAY, FLAG, HOUR, MILLISECOND, Opt, SECOND, SettingCodec, duration, integer};
 
 section! {
-    /// Settings for the [buffered publisher](crate::Streams::buffered) of one topic. An entry of `publishers`, keyed
-    /// by topic name.
-    pub struct PublisherSettings in "publishers.<topic>." {
+    /// Settings for the [buffered publisher](crate::Streams::buffered) of one topic. An entry of
+    /// `buffered_publishers`.
+    pub struct BufferedPublisherSettings in "buffered_publishers.<topic>." {
         /// Maximum number of messages per batch.
         batch_size: u32 = 500, integer(1, 100_000);
         /// Maximum time a message waits for its batch to fill. If unset or 0, a message is sent at once, and those that
@@ -29,21 +29,10 @@ section! {
         /// How long `Streams::stop` and dropping the last handle wait for queued messages.
         shutdown_timeout: Duration = 5 * SECOND, duration(Duration::ZERO, DAY);
     }
-    plus {
-        /// The topic.
-        pub topic: String,
-    }
+    plus {}
 }
 
-impl PublisherSettings {
-    /// Creates default settings for publishing to `topic`.
-    pub fn new(topic: impl Into<String>) -> Self {
-        Self {
-            topic: topic.into(),
-            ..Self::default()
-        }
-    }
-
+impl BufferedPublisherSettings {
     /// Fills in the defaults that depend on other settings.
     pub(super) fn resolved(mut self, has_redis_events_defaults: bool) -> Self {
         if has_redis_events_defaults {

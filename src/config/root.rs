@@ -10,7 +10,7 @@ use super::{
     consumer::ConsumerSettings,
     credentials::{Credentials, CredentialsProvider},
     problem::{are_lookalikes, check_spelling},
-    publisher::PublisherSettings,
+    publisher::BufferedPublisherSettings,
     secret::{Secret, SecretBytes},
     tls::{PemSource, TlsOptions},
     topic::{TopicSettings, WhenFull},
@@ -88,8 +88,8 @@ section! {
         pub topics: BTreeMap<String, TopicSettings>,
         /// The consumers of this service.
         pub consumers: Vec<ConsumerSettings>,
-        /// The buffered publishers of this service.
-        pub publishers: Vec<PublisherSettings>,
+        /// Buffered publishers by topic name. Those not listed have the defaults.
+        pub buffered_publishers: BTreeMap<String, BufferedPublisherSettings>,
         /// Set by the importer. Applies to topics, consumers and publishers that are not listed too.
         pub(crate) has_redis_events_defaults: bool,
         pub(super) import_warnings: Vec<String>,
@@ -181,10 +181,14 @@ impl Settings {
         self
     }
 
-    /// Appends a buffered publisher's entry.
+    /// Adds or replaces the settings of a topic's buffered publisher.
     #[must_use]
-    pub fn with_publisher(mut self, publisher: PublisherSettings) -> Self {
-        self.publishers.push(publisher);
+    pub fn with_buffered_publisher(
+        mut self,
+        topic: impl Into<String>,
+        publisher: BufferedPublisherSettings,
+    ) -> Self {
+        self.buffered_publishers.insert(topic.into(), publisher);
         self
     }
 
@@ -245,10 +249,11 @@ impl Settings {
     }
 
     /// Returns the publisher entry for `topic`, or the defaults.
-    pub(crate) fn publisher_for(&self, topic: &str) -> PublisherSettings {
-        let entry = self.publishers.iter().find(|p| p.topic == topic).cloned();
-        let entry = entry.unwrap_or_else(|| PublisherSettings::new(topic));
-        entry.resolved(self.has_redis_events_defaults)
+    pub(crate) fn buffered_publisher_for(&self, topic: &str) -> BufferedPublisherSettings {
+        let entry = self.buffered_publishers.get(topic).cloned();
+        entry
+            .unwrap_or_default()
+            .resolved(self.has_redis_events_defaults)
     }
 
     /// Returns the default consumer name: `consumer_name` if set, otherwise the executable's name.

@@ -59,6 +59,7 @@ macro_rules! section {
     ) => {
         $(#[$attr])*
         #[derive(Clone, Debug, PartialEq)]
+        #[non_exhaustive]
         pub struct $name {
             $( $(#[doc = $doc])+ pub $field: $ty, )*
             $( $(#[doc = $idoc])+ #[doc(hidden)] pub $ifield: $ity, )*

@@ -45,26 +45,18 @@ impl Settings {
     pub(crate) fn check_topic(&self, topic: &str) -> Result<()> {
         wire::check_topic(topic)?;
         let topics: Vec<_> = self.topics.keys().cloned().collect();
-        let published: Vec<_> = self
-            .publishers
-            .iter()
-            .map(|publisher| publisher.topic.clone())
-            .collect();
+        let published: Vec<_> = self.buffered_publishers.keys().cloned().collect();
         check_spelling("topics", "topic", topic, &topics)?;
-        check_spelling("publishers", "topic", topic, &published)
+        check_spelling("buffered_publishers", "topic", topic, &published)
     }
 }
 
 /// Rejects loaded entries for two spellings of a topic. They result from a file and its environment overlay.
 pub(super) fn check_lookalike_topics(settings: &Settings, problems: &mut Problems) {
-    let published = settings
-        .publishers
-        .iter()
-        .map(|publisher| &publisher.topic)
-        .collect();
+    let published = settings.buffered_publishers.keys().collect();
     for (section, names) in [
         ("topics", settings.topics.keys().collect::<Vec<_>>()),
-        ("publishers", published),
+        ("buffered_publishers", published),
     ] {
         for (i, name) in names.iter().enumerate() {
             if let Some(other) = names[..i].iter().find(|other| are_lookalikes(other, name)) {
@@ -103,17 +95,13 @@ pub(super) fn validate(settings: &Settings, problems: &mut Problems) {
         }
     }
 
-    let mut seen = BTreeSet::new();
-    for publisher in &settings.publishers {
+    for (topic, publisher) in &settings.buffered_publishers {
         let mut validator = Validator::new(
             publisher,
-            entry_path("publishers", &publisher.topic),
+            entry_path("buffered_publishers", topic),
             problems,
         );
-        validator.require_name(&publisher.topic);
-        if !seen.insert(&publisher.topic) {
-            validator.reject_entry("is listed twice; remove one");
-        }
+        validator.require_name(topic);
     }
 }
 

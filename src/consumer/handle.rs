@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     base::{Deadline, fork, log},
-    error::Result,
+    error::{Error, ErrorKind, Result},
     health::PartitionStatus,
     metrics::LaneState,
     services::{ConsumerStatus, Context, RunningConsumer},
@@ -29,8 +29,7 @@ use crate::{
 /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
 /// let consumer = streams.consumer("orders").handler(|_message| Ok(())).start()?;
 /// println!("reading partitions {:?}", consumer.owned());
-/// let report = consumer.stop();
-/// println!("stopped at {:?}", report.positions);
+/// consumer.stop().into_result()?;
 /// # Ok(()) }
 /// ```
 #[must_use = "dropping it stops the consumer"]
@@ -39,8 +38,9 @@ pub struct Consumer {
     context: Arc<Context>,
 }
 
-/// The final state of a stopped consumer.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// The final state of a stopped consumer. [`into_result`](Self::into_result) tells whether the stop was clean.
+#[derive(Clone, Debug)]
+#[must_use = "the final commit may have failed"]
 #[non_exhaustive]
 pub struct ShutdownReport {
     /// The ID of the last processed message, indexed by partition. Queues have no positions and report `0-0`.
@@ -53,6 +53,28 @@ pub struct ShutdownReport {
     /// Partitions whose lease was not released, because of an error or a running call. After an error, they move to
     /// another instance as after a crash. Otherwise they move when the call returns, or after `lease_ttl`.
     pub unreleased: Vec<u32>,
+    error: Option<Error>,
+}
+
+impl ShutdownReport {
+    /// Returns `Ok` if all handler calls have returned, their progress is committed and the leases are released.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Timeout`] if a call was still running after the shutdown timeout, and otherwise
+    /// [`ErrorKind::Stopped`]. If Redis has rejected a request, its error is the source. No message is lost, but
+    /// some may be redelivered.
+    pub fn into_result(self) -> Result<()> {
+        match self.error {
+            Some(e) => Err(e),
+            None if self.still_running.is_empty() => Ok(()),
+            None => {
+                let message =
+                    "a handler cannot wait for its own consumer; use the result of Streams::wait";
+                Err(Error::new(ErrorKind::Stopped, "stop", message))
+            }
+        }
+    }
 }
 
 impl Consumer {
@@ -110,6 +132,7 @@ impl Consumer {
             uncommitted: self.supervisor.uncommitted(),
             still_running: still_running.map(|lane| lane.spec.id.number()).collect(),
             unreleased: Vec::from_iter(lease.mailbox().unreleased().partitions),
+            error: self.supervisor.shutdown_error(),
         }
     }
 
@@ -130,15 +153,15 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Timeout`](crate::ErrorKind::Timeout) if `timeout` elapses, [`ErrorKind::Stopped`](crate::ErrorKind::Stopped) if the error
-    /// policy stopped a partition, or the error from querying the streams. The consumer is stopped
-    /// in every case.
-    pub fn drain(&self, timeout: Duration) -> Result<ShutdownReport> {
+    /// Returns [`ErrorKind::Timeout`] if `timeout` elapses, [`ErrorKind::Stopped`] if the error policy stopped a
+    /// partition, or the error from querying the streams. Otherwise fails like [`ShutdownReport::into_result`], for
+    /// example if the final commit has failed. The consumer is stopped in every case, and `stop` returns its report.
+    pub fn drain(&self, timeout: Duration) -> Result<()> {
         let outcome = await_drained(&self.context, self.state(), Deadline::after(timeout))
             .map_err(|e| e.with_operation(format!("drain {}/{}", self.topic(), self.name())));
 
-        let stopped = self.stop();
-        outcome.map(|()| stopped)
+        let stopped = self.stop().into_result();
+        outcome.and(stopped)
     }
 
     /// Pauses all partitions, including those assigned later.

@@ -54,7 +54,7 @@ pub(super) fn start(
         let supervisor = Supervisor::new(state, name_guard);
         let handle = Consumer::new(Arc::clone(&supervisor), Arc::clone(context));
         if let Err(e) = supervisor.start(context) {
-            handle.stop(); // Other threads may have started.
+            let _ = handle.stop(); // Other threads may have started.
             return Err(with_acl_rules(e));
         }
         Ok(handle)

@@ -36,7 +36,7 @@ pub enum Action {
     DeadLetter,
     /// Stop this partition and leave its position before the message.
     Stop,
-    /// Apply the `classify` hook and the policy, but [`Block`](Self::Block) under `skip` and if no policy is set.
+    /// Apply the `classify` hook and the policy, but [`Block`](Self::Block) under `discard` and if no policy is set.
     NeverSkip,
 }
 

@@ -63,7 +63,7 @@ impl FailedCall {
             // Stopping also keeps the message, but does not call the handler again.
             (Some(Action::Block), Applied) => Action::Stop,
             (Some(Action::NeverSkip), _)
-                if self.has_default_policy || self.policy == OnError::Skip =>
+                if self.has_default_policy || self.policy == OnError::Discard =>
             {
                 Action::Block
             }
@@ -151,7 +151,7 @@ pub(crate) fn decide(call: &FailedCall) -> FailureDecision {
         Action::DeadLetter => dead_letter(call, done),
         Action::RetryAfter(delay) if !call.is_permanent() => defer(call, done, delay),
         Action::RetryAfter(_) | Action::ApplyPolicy | Action::NeverSkip => match call.policy {
-            OnError::Skip => NextAction::Continue,
+            OnError::Discard => NextAction::Continue,
             OnError::StopPartition => NextAction::StopPartition,
             OnError::Fail => NextAction::Fail,
             OnError::DeadLetter if done == call.delivered => NextAction::Continue,
@@ -243,7 +243,7 @@ mod tests {
             ..CALL
         };
         let skip = FailedCall {
-            policy: OnError::Skip,
+            policy: OnError::Discard,
             ..CALL
         };
         let live = FailedCall {
@@ -293,7 +293,7 @@ mod tests {
     fn decides_skip_block_stop_and_fail() {
         use Action::{ApplyPolicy as Pol, Block as Blk, RetryAfter, Stop};
         use NextAction::{Block, Continue, Defer, Fail, StopPartition as End};
-        use OnError::{Fail as Fl, Skip, StopPartition as StopP};
+        use OnError::{Discard, Fail as Fl, StopPartition as StopP};
 
         let m = 1;
         let b = 5; // Messages per call: message handler, batch handler.
@@ -303,21 +303,21 @@ mod tests {
         let table = [
             // Columns: policy, action, delivered, done -> finished, next action.
             // The policy decides for a bare `?` and for an explicit skip.
-            (Skip,  None,         m, None,    1, Continue),
-            (Skip,  Some(Pol),    m, None,    1, Continue),
+            (Discard,  None,         m, None,    1, Continue),
+            (Discard,  Some(Pol),    m, None,    1, Continue),
             (StopP, None,         m, None,    0, End),
             (StopP, Some(Pol),    m, None,    0, End),
             (Fl,    None,         m, None,    0, Fail),
             (Fl,    Some(Pol),    m, None,    0, Fail),
             // Without progress marks, the whole batch fails.
-            (Skip,  None,         b, None,    5, Continue),
+            (Discard,  None,         b, None,    5, Continue),
             (StopP, None,         b, None,    0, End),
             (Fl,    None,         b, None,    0, Fail),
             // With progress marks, only the first unfinished message fails.
-            (Skip,  None,         b, Some(0), 1, Continue),
-            (Skip,  Some(Pol),    b, Some(2), 3, Continue),
-            (Skip,  None,         b, Some(4), 5, Continue),
-            (Skip,  None,         b, Some(5), 5, Continue),
+            (Discard,  None,         b, Some(0), 1, Continue),
+            (Discard,  Some(Pol),    b, Some(2), 3, Continue),
+            (Discard,  None,         b, Some(4), 5, Continue),
+            (Discard,  None,         b, Some(5), 5, Continue),
             (StopP, None,         b, Some(0), 0, End),
             (StopP, None,         b, Some(2), 2, End),
             (StopP, Some(Pol),    b, Some(5), 5, End),
@@ -325,24 +325,24 @@ mod tests {
             (Fl,    None,         b, Some(2), 2, Fail),
             (Fl,    Some(Pol),    b, Some(5), 5, Fail),
             // Block overrides every policy and never skips.
-            (Skip,  Some(Blk),    m, None,    0, Block),
+            (Discard,  Some(Blk),    m, None,    0, Block),
             (StopP, Some(Blk),    m, None,    0, Block),
             (Fl,    Some(Blk),    m, None,    0, Block),
-            (Skip,  Some(Blk),    b, None,    0, Block),
+            (Discard,  Some(Blk),    b, None,    0, Block),
             (StopP, Some(Blk),    b, Some(0), 0, Block),
-            (Skip,  Some(Blk),    b, Some(2), 2, Block),
+            (Discard,  Some(Blk),    b, Some(2), 2, Block),
             (Fl,    Some(Blk),    b, Some(4), 4, Block),
             // RetryAfter overrides every policy.
-            (Skip,  again,        m, None,    0, Defer(DELAY)),
+            (Discard,  again,        m, None,    0, Defer(DELAY)),
             (StopP, again,        m, None,    0, Defer(DELAY)),
             (Fl,    again,        m, None,    0, Defer(DELAY)),
-            (Skip,  again,        b, None,    0, Defer(DELAY)),
-            (Skip,  again,        b, Some(2), 2, Defer(DELAY)),
+            (Discard,  again,        b, None,    0, Defer(DELAY)),
+            (Discard,  again,        b, Some(2), 2, Defer(DELAY)),
             // Stop ends the lane under every policy.
-            (Skip,  Some(Stop),   m, None,    0, End),
+            (Discard,  Some(Stop),   m, None,    0, End),
             (StopP, Some(Stop),   m, None,    0, End),
             (Fl,    Some(Stop),   m, None,    0, End),
-            (Skip,  Some(Stop),   b, None,    0, End),
+            (Discard,  Some(Stop),   b, None,    0, End),
             (Fl,    Some(Stop),   b, Some(3), 3, End),
         ];
 
@@ -368,7 +368,7 @@ mod tests {
             Block, Continue, DeadLetter as Letters, Defer, RetryWithBackoff as Again,
             StopPartition as End,
         };
-        use OnError::{DeadLetter as Dlq, Fail as Fl, Skip, StopPartition as StopP};
+        use OnError::{DeadLetter as Dlq, Discard, Fail as Fl, StopPartition as StopP};
 
         let m = 1;
         let b = 5;
@@ -411,15 +411,15 @@ mod tests {
             (Dlq,   Some(Dead),   m, None,    0, false, 0, Letters(1)),
             (Dlq,   Some(Dead),   b, Some(1), 0, false, 1, Letters(1)),
             // The DeadLetter action applies under every policy.
-            (Skip,  Some(Dead),   m, None,    0, false, 0, Letters(1)),
+            (Discard,  Some(Dead),   m, None,    0, false, 0, Letters(1)),
             (StopP, Some(Dead),   m, None,    0, false, 0, Letters(1)),
             (Fl,    Some(Dead),   m, None,    0, true,  0, Letters(1)),
-            (Skip,  Some(Dead),   b, None,    0, false, 0, Letters(5)),
+            (Discard,  Some(Dead),   b, None,    0, false, 0, Letters(5)),
             (StopP, Some(Dead),   b, Some(0), 0, false, 0, Letters(1)),
             (Fl,    Some(Dead),   b, Some(4), 0, false, 4, Letters(1)),
-            (Skip,  Some(Dead),   b, Some(5), 0, false, 5, Continue),
+            (Discard,  Some(Dead),   b, Some(5), 0, false, 5, Continue),
             // Other policies treat a malformed entry as an ordinary failure.
-            (Skip,  None,         m, None,    0, true,  1, Continue),
+            (Discard,  None,         m, None,    0, true,  1, Continue),
             (StopP, None,         m, None,    0, true,  0, End),
         ];
 
@@ -445,7 +445,9 @@ mod tests {
             Block, Continue, DeadLetter as Letters, Defer as InPlace, RetryWithBackoff as Again,
             ScheduleRetry, StopPartition as End,
         };
-        use OnError::{DeadLetter as Dlq, Fail as Fl, Retry as Ret, Skip, StopPartition as StopP};
+        use OnError::{
+            DeadLetter as Dlq, Discard, Fail as Fl, Retry as Ret, StopPartition as StopP,
+        };
 
         let m = 1;
         let b = 5;
@@ -490,19 +492,19 @@ mod tests {
             (Ret,   Some(Dead),   m, None,    0, false, true,  0, Letters(1)),
             (Ret,   Some(Dead),   b, Some(1), 0, false, true,  1, Letters(1)),
             // Other policies also defer out of order.
-            (Skip,  after,        m, None,    0, false, true,  0, ScheduleRetry(1, own)),
+            (Discard,  after,        m, None,    0, false, true,  0, ScheduleRetry(1, own)),
             (StopP, after,        m, None,    0, false, true,  0, ScheduleRetry(1, own)),
             (Fl,    after,        m, None,    0, false, true,  0, ScheduleRetry(1, own)),
             (Dlq,   after,        m, None,    0, false, true,  0, ScheduleRetry(1, own)),
-            (Skip,  after,        b, None,    0, false, true,  0, ScheduleRetry(5, own)),
-            (Skip,  after,        b, Some(2), 0, false, true,  2, ScheduleRetry(1, own)),
-            (Skip,  after,        b, Some(5), 0, false, true,  5, Continue),
+            (Discard,  after,        b, None,    0, false, true,  0, ScheduleRetry(5, own)),
+            (Discard,  after,        b, Some(2), 0, false, true,  2, ScheduleRetry(1, own)),
+            (Discard,  after,        b, Some(5), 0, false, true,  5, Continue),
             // If order must be kept, the retry happens in place.
-            (Skip,  after,        m, None,    0, false, false, 0, InPlace(DELAY)),
+            (Discard,  after,        m, None,    0, false, false, 0, InPlace(DELAY)),
             // Allowing out-of-order retries does not by itself cause one.
-            (Skip,  None,         m, None,    0, false, true,  1, Continue),
+            (Discard,  None,         m, None,    0, false, true,  1, Continue),
             (Dlq,   None,         m, None,    0, false, true,  0, Again),
-            (Skip,  Some(Blk),    m, None,    0, false, true,  0, Block),
+            (Discard,  Some(Blk),    m, None,    0, false, true,  0, Block),
         ];
 
         for (
@@ -534,7 +536,7 @@ mod tests {
     #[test]
     fn progress_is_kept_and_only_skip_advances_further() {
         for policy in [
-            OnError::Skip,
+            OnError::Discard,
             OnError::StopPartition,
             OnError::Fail,
             OnError::DeadLetter,

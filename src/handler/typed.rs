@@ -29,7 +29,7 @@ pub trait Schema {
     type Of<'a>;
 }
 
-/// Creates a handler for [`messages`](crate::consumer::ConsumerBuilder::messages) that decodes each body before it
+/// Creates a handler for [`handler_factory`](crate::consumer::ConsumerBuilder::handler_factory) that decodes each body before it
 /// calls `handle`. The value can borrow its strings, so decoding need not allocate.
 ///
 /// If decoding fails, `handle` is not called. The message then fails with an ordinary
@@ -50,7 +50,7 @@ pub trait Schema {
 ///     type Of<'a> = Order<'a>;
 /// }
 ///
-/// let billing = streams.consumer("orders").messages(|_partition| {
+/// let billing = streams.consumer("orders").handler_factory(|_partition| {
 ///     typed::<Order>(Json::default(), |order, message| {
 ///         println!("{} {} {}", message.id(), order.customer, order.cents);
 ///         Ok(())
@@ -101,7 +101,7 @@ pub fn typed_owned<T>(
     typed::<Owned<T>>(codec, handle)
 }
 
-/// Like [`typed`], for [`batches`](crate::consumer::ConsumerBuilder::batches). `values[i]` is decoded from
+/// Like [`typed`], for [`batch_handler_factory`](crate::consumer::ConsumerBuilder::batch_handler_factory). `values[i]` is decoded from
 /// `batch.get(i)`.
 ///
 /// Bodies are decoded sequentially on the lane's thread before `handle` is called. A small

@@ -92,7 +92,7 @@ pub struct PartitionStatus {
     pub behind_for: Option<Duration>,
     /// Messages handled successfully since start.
     pub handled: u64,
-    /// Messages skipped after a failure under `on_error = "skip"`.
+    /// Messages skipped after a failure under `on_error = "discard"`.
     pub skipped: u64,
     /// Messages dead-lettered since start. See [`Admin::dead_letters`](crate::admin::Admin::dead_letters).
     pub dead_lettered: u64,

@@ -133,8 +133,11 @@ impl PublishCounts {
     /// Records an error for the health check. Ignores invalid messages, backpressure and shutdown.
     #[cold]
     pub(crate) fn record_error(&self, e: &Error) {
-        use ErrorKind::{Argument, Full, Stopped, TooLarge, TopicFull};
-        if !matches!(e.kind(), Argument | TooLarge | Full | TopicFull | Stopped) {
+        use ErrorKind::{Argument, BufferFull, Stopped, TooLarge, TopicFull};
+        if !matches!(
+            e.kind(),
+            Argument | TooLarge | BufferFull | TopicFull | Stopped
+        ) {
             self.record_failure(Cause::of_publish(e), e);
         }
     }

@@ -116,11 +116,9 @@ impl Publisher {
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self {
-            shared: Arc::clone(&self.shared),
-            timeout: clamp_timeout(timeout),
-        }
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = clamp_timeout(timeout);
+        self
     }
 
     /// Returns the topic name.

@@ -118,8 +118,12 @@ impl<'a> HandlerTransaction<'a> {
 
     /// Returns a key for raw commands, in the transaction's cluster slot. It equals the [`state_key`](super::Outbox::state_key) of the
     /// consumer's topic.
-    pub fn state_key(&self, name: impl AsRef<[u8]>) -> Vec<u8> {
-        [self.keys.state(self.topic, "").as_bytes(), name.as_ref()].concat()
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is blank.
+    pub fn state_key(&self, name: impl AsRef<str>) -> Result<String> {
+        super::outbox::state_key(self.keys, self.topic, name.as_ref())
     }
 
     /// Runs a read-only command. If its reply changes before the commit, the handler is called again.

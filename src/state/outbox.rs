@@ -18,6 +18,7 @@ use crate::{
         SlotGuard, TopicConnection, error_of,
     },
     services::{Context, SetUp},
+    wire::Keys,
 };
 
 /// Returns the delay after a number of consecutive conflicts.
@@ -92,6 +93,16 @@ impl OutboxConnections {
     }
 }
 
+/// Returns the key of the application state `name` in the slot of `topic`.
+pub(super) fn state_key(keys: &Keys, topic: &str, name: &str) -> Result<String> {
+    if name.trim().is_empty() {
+        let description = format!("the state name {name:?} is blank");
+        return Err(Error::new(ErrorKind::Argument, "state_key", description).with_key(topic));
+    }
+
+    Ok(keys.state(topic, name))
+}
+
 impl Outbox {
     pub(crate) fn new(client: &Context, context: PublishContext) -> Result<Self> {
         let context = Arc::new(context);
@@ -121,19 +132,7 @@ impl Outbox {
     ///
     /// Fails if the name is blank.
     pub fn state_key(&self, name: impl AsRef<str>) -> Result<String> {
-        let name = name.as_ref();
-        if name.trim().is_empty() {
-            let description = format!("the state name {name:?} is blank");
-            return Err(
-                Error::new(ErrorKind::Argument, "outbox", description).with_key(self.topic())
-            );
-        }
-
-        Ok(self
-            .context
-            .topic
-            .keys
-            .state(&self.context.topic.name, name))
+        state_key(&self.context.topic.keys, self.topic(), name.as_ref())
     }
 
     /// Returns the key of a hash of views (read models) that belongs to the service `owner`, such as

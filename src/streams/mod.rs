@@ -145,7 +145,7 @@ impl Streams {
 
     /// Returns the buffered publisher for a topic, creating it unless one is open.
     ///
-    /// Uses the topic's entries in `publishers` and `topics`, or defaults.
+    /// Uses the topic's entries in `buffered_publishers` and `topics`, or defaults.
     /// Blocks like [`publisher`](Self::publisher).
     ///
     /// # Errors
@@ -153,7 +153,7 @@ impl Streams {
     /// Fails like `publisher`, or if the sender thread cannot be spawned.
     pub fn buffered(&self, topic: impl Into<String>) -> Result<BufferedPublisher> {
         let topic = topic.into();
-        let settings = self.settings().publisher_for(&topic);
+        let settings = self.settings().buffered_publisher_for(&topic);
         let known = self.publishers.buffered.lock().get(&topic).cloned();
         if let Some(publisher) = known.as_ref().and_then(BufferedPublisher::upgrade) {
             return Ok(publisher);

@@ -32,7 +32,7 @@ use serde::{Deserialize, Serialize};
 use streamlane::{
     Batch, Consumer, HandlerResult, Message, MessageType, Record, Result, Settings, StreamId,
     Streams,
-    config::{Commit, Delivery, EntryFormat, OnError, PublisherSettings, TopicSettings},
+    config::{BufferedPublisherSettings, Commit, Delivery, EntryFormat, OnError, TopicSettings},
     consumer::ConsumerBuilder,
     handler::{BatchHandler, Codec, Schema, typed, typed_batch},
     message::Json,
@@ -408,11 +408,15 @@ fn measure_buffered(
     enqueue: fn(&BufferedPublisher) -> Result<()>,
 ) -> Vec<AllocCount> {
     // Lingering makes the sender take a full batch while the server is paused.
-    let producer = PublisherSettings::new("buffered")
+    let producer = BufferedPublisherSettings::default()
         .linger(Duration::from_secs(1))
         .buffer_size(MAX_QUEUE as u32)
         .batch_size(MAX_BATCH as u32);
-    let settings = fixture.streams.settings().clone().with_publisher(producer);
+    let settings = fixture
+        .streams
+        .settings()
+        .clone()
+        .with_buffered_publisher("buffered", producer);
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.buffered("buffered").unwrap();
     let large = order().header("text", &LARGE);
@@ -544,7 +548,7 @@ fn check_message(m: &Message<'_>) -> HandlerResult {
 fn batch_read(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(true, |pacer| {
         let builder = fixture.reader("batches").commit_interval(FLUSH_INTERVAL);
-        builder.batches(move |_| {
+        builder.batch_handler_factory(move |_| {
             let mut pacer = pacer();
             move |b: &Batch<'_>| -> HandlerResult {
                 b.each(check_message)?;
@@ -595,7 +599,7 @@ fn reading_messages(
     builder: ConsumerBuilder,
     pacer: Box<dyn Fn() -> Pacer + Send + Sync>,
 ) -> ConsumerBuilder {
-    builder.messages(move |_| {
+    builder.handler_factory(move |_| {
         let mut pacer = pacer();
         move |m: &Message<'_>| -> HandlerResult {
             check_message(m)?;
@@ -637,7 +641,7 @@ impl Schema for Order<'static> {
 fn json_handler(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(true, |pacer| {
         let builder = fixture.reader("json").commit_interval(FLUSH_INTERVAL);
-        builder.messages(move |_| {
+        builder.handler_factory(move |_| {
             let mut pacer = pacer();
             typed::<Order>(Json::default(), move |order, _| {
                 assert!(order.id == 4711 && order.customer == "a customer's name");
@@ -670,7 +674,7 @@ fn several_types_handler(fixture: &Fixture) -> Vec<AllocCount> {
 
     measure_lanes(true, |pacer| {
         let builder = fixture.reader("types").commit_interval(FLUSH_INTERVAL);
-        builder.messages(move |_| {
+        builder.handler_factory(move |_| {
             let mut pacer = pacer();
             move |m: &Message<'_>| {
                 assert!(m.typed::<OrderId>()?.is_some_and(|order| order.id == 4711));
@@ -703,7 +707,7 @@ fn json_batch_handler(fixture: &Fixture) -> Vec<AllocCount> {
         let builder = fixture
             .reader("json-batches")
             .commit_interval(FLUSH_INTERVAL);
-        builder.batches(move |_| orders(Json::default(), pacer()))
+        builder.batch_handler_factory(move |_| orders(Json::default(), pacer()))
     })
 }
 
@@ -728,7 +732,7 @@ impl<'a> Codec<'a, Order<'a>> for CopyingCodec {
 fn codec_handler(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(true, |pacer| {
         let builder = fixture.reader("codec").commit_interval(FLUSH_INTERVAL);
-        builder.messages(move |_| {
+        builder.handler_factory(move |_| {
             let mut pacer = pacer();
             typed::<Order>(CopyingCodec, move |order, _| {
                 assert!(order.id == 4711 && order.customer == "a customer's name");
@@ -744,7 +748,7 @@ fn codec_batch_handler(fixture: &Fixture) -> Vec<AllocCount> {
         let builder = fixture
             .reader("codec-batches")
             .commit_interval(FLUSH_INTERVAL);
-        builder.batches(move |_| orders(CopyingCodec, pacer()))
+        builder.batch_handler_factory(move |_| orders(CopyingCodec, pacer()))
     })
 }
 
@@ -762,7 +766,7 @@ fn worker(fixture: &Fixture, name: &str) -> ConsumerBuilder {
 
 fn group_batches(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(false, |pacer| {
-        worker(fixture, "group-batches").batches(move |_| {
+        worker(fixture, "group-batches").batch_handler_factory(move |_| {
             let mut pacer = pacer();
             move |b: &Batch<'_>| -> HandlerResult {
                 b.each(check_message)?;
@@ -783,7 +787,7 @@ fn external_read(fixture: &Fixture) -> Vec<AllocCount> {
             .batch_size(BATCH as u32)
             .commit_interval(FLUSH_INTERVAL);
 
-        builder.messages(move |_| {
+        builder.handler_factory(move |_| {
             let mut pacer = pacer();
             move |m: &Message<'_>| -> HandlerResult {
                 assert!(m.body() == EXTERNAL_BODY);

@@ -174,7 +174,7 @@ fn commands_are_routed_to_each_topics_node() {
             .name("billing")
             .on_error(OnError::DeadLetter)
             .retries(0);
-        let consumer = consumer.messages(|_| {
+        let consumer = consumer.handler_factory(|_| {
             |m: &Message<'_>| match m.body() {
                 b"bad" => Err("no such account".into()),
                 _ => Ok(()),

@@ -20,7 +20,7 @@ fn consume(streams: &Streams, topic: &str, name: &str, n: u64) -> Consumer {
     let consumer = streams
         .consumer(topic)
         .name(name)
-        .messages(|_| noop)
+        .handler_factory(|_| noop)
         .start()
         .unwrap();
     let handled = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>() >= n;
@@ -81,7 +81,7 @@ fn status_succeeds_for_work_queue_without_owners() {
         .consumer("work")
         .name("sender")
         .delivery(Delivery::WorkQueue);
-    let consumer = consumer.messages(|_| noop).start().unwrap();
+    let consumer = consumer.handler_factory(|_| noop).start().unwrap();
     let output = run(&server, &["status", "work", "sender", "--json"])
         .objects(0)
         .remove(0);
@@ -218,7 +218,7 @@ fn reset_with_pending_messages_requires_pending_flag() {
 
     // A stop could leave entries pending.
     consumer
-        .messages(|_| noop)
+        .handler_factory(|_| noop)
         .start()
         .unwrap()
         .drain(TIMEOUT)

@@ -250,7 +250,7 @@ fn list_fails_for_unknown_consumer() {
     let server = server();
     let streams = seed_topic(&server, "lost", 1, 1);
     let consumer = streams.consumer("lost").name("billing");
-    let consumer = consumer.messages(|_| |_: &Message<'_>| Ok(()));
+    let consumer = consumer.handler_factory(|_| |_: &Message<'_>| Ok(()));
     consumer.start().unwrap().drain(TIMEOUT).unwrap();
     dead_letters(&server, "list", &[]).stdout(0);
     let wrong = run(&server, &["dead-letters", "list", "lost", "biling"]).stderr(1);

@@ -375,7 +375,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "skipped message",
-        configure: |b| b.on_error(OnError::Skip),
+        configure: |b| b.on_error(OnError::Discard),
         fault: |n| Ok(fail_if(n == 1)?),
         first: "warning: orders[0] / billing: lost: skipped a failed message",
         words: &["the ledger is down"],
@@ -384,7 +384,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "every message is skipped",
-        configure: |b| b.on_error(OnError::Skip),
+        configure: |b| b.on_error(OnError::Discard),
         fault: |_| Ok(fail_if(true)?),
         stage: |s| {
             s.add(MESSAGES);

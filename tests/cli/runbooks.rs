@@ -202,7 +202,7 @@ fn consume(streams: &Streams, name: &str) -> (Consumer, Ids) {
     let handled = Ids::default();
     let ids = handled.clone();
     let consumer = streams.consumer("orders").name(name);
-    let consumer = consumer.messages(move |_| {
+    let consumer = consumer.handler_factory(move |_| {
         let ids = ids.clone();
         move |m: &Message<'_>| -> HandlerResult {
             if m.body() == b"bad" {
@@ -552,7 +552,7 @@ fn dead_letters(runbook: &mut Runbook) {
         .name("billing")
         .on_error(OnError::DeadLetter)
         .retries(0);
-    let consumer = consumer.messages(|_| |_: &Message<'_>| Err("no such account".into()));
+    let consumer = consumer.handler_factory(|_| |_: &Message<'_>| Err("no such account".into()));
     let consumer = consumer.start().unwrap();
     let all_stored = || number(&server, &format!("XLEN {LETTERS}")) == 2;
     assert!(eventually(TIMEOUT, all_stored));
@@ -613,7 +613,7 @@ fn cluster(runbook: &mut Runbook) {
         .name("billing")
         .on_error(OnError::DeadLetter)
         .retries(0);
-    let consumer = consumer.messages(|_| {
+    let consumer = consumer.handler_factory(|_| {
         |m: &Message<'_>| match m.body() {
             b"poison" => Err("no such account".into()),
             _ => Ok(()),

@@ -109,7 +109,7 @@ fn table_is_listed_read_exported_and_deleted_only_on_request() {
         let deleted = cli("state delete copy --all -y --discard --force --json");
         assert_eq!(deleted.object(0)["values"], 2499);
 
-        consumer.stop();
+        let _ = consumer.stop();
         let cancelled = streams.admin().on_progress(|deleted| deleted == 0);
         let first = cancelled
             .delete_state("balances")

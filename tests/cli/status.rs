@@ -42,7 +42,7 @@ fn status_matches_stored_positions() {
     let consumer = streams
         .consumer("far")
         .name("billing")
-        .messages(|_| noop)
+        .handler_factory(|_| noop)
         .start()
         .unwrap();
 
@@ -119,7 +119,7 @@ fn status_reports_gap_and_position_ahead() {
     let consumer = streams
         .consumer("odd")
         .name("billing")
-        .messages(|_| noop)
+        .handler_factory(|_| noop)
         .start()
         .unwrap();
     let handled = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>() >= 40;
@@ -161,7 +161,7 @@ fn status_matches_consumer_group_state() {
         }
         Ok(())
     };
-    let consumer = consumer.messages(move |_| blocked).start().unwrap();
+    let consumer = consumer.handler_factory(move |_| blocked).start().unwrap();
     let pending =
         |p: u32| query(&server, &format!("XPENDING re:s:{{work}}:{p} billing")).items()[0].int();
     let is_blocked = || run(&server, &["status", "work", "billing"]).status == 1;
@@ -270,7 +270,7 @@ fn status_distinguishes_unknown_from_stopped_consumer() {
     };
 
     let consumer = streams.consumer("names").name("billing");
-    let consumer = consumer.messages(|_| noop).start().unwrap();
+    let consumer = consumer.handler_factory(|_| noop).start().unwrap();
     consumer.drain(TIMEOUT).unwrap();
     assert!(known("billing") && !known("biling"));
 }
@@ -315,7 +315,7 @@ fn status_endpoint_and_cli_agree() {
     let _consumer = streams
         .consumer("t")
         .name("billing")
-        .messages(|_| noop)
+        .handler_factory(|_| noop)
         .start()
         .unwrap();
     let http = streams.serve_http("127.0.0.1:0").unwrap();

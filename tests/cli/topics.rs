@@ -124,7 +124,7 @@ fn topic_with_running_consumer_is_not_deleted() {
     let consumer = streams
         .consumer("used")
         .name("billing")
-        .messages(|_| noop)
+        .handler_factory(|_| noop)
         .start()
         .unwrap();
 
@@ -159,7 +159,7 @@ fn trim_keeps_unread_messages() {
     let consumer = streams
         .consumer("long")
         .name("billing")
-        .messages(|_| noop)
+        .handler_factory(|_| noop)
         .start()
         .unwrap();
     let handled = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>() == 100;
@@ -270,7 +270,7 @@ fn consumers_can_be_listed_and_deleted() {
     let consumer = streams
         .consumer("read")
         .name("billing")
-        .messages(|_| noop)
+        .handler_factory(|_| noop)
         .start()
         .unwrap();
     let handled = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>() == 10;

@@ -47,7 +47,7 @@ fn consume_if_child(mode: Mode, configure: fn(ConsumerBuilder) -> ConsumerBuilde
         let mut lanes = instance.streams.partitions().into_iter();
         lanes.any(|p| p.dead_lettered > 0 || p.state == LaneState::Stopped)
     });
-    instance.stop();
+    let _ = instance.stop();
     process::exit(0);
 }
 
@@ -255,7 +255,7 @@ pub fn resume_allows_one_more_call_after_max_deliveries(mode: Mode) {
         &fixed.wait_for_state(LaneState::Stopped).reason,
         &[&command],
     );
-    fixed.stop();
+    let _ = fixed.stop();
 
     admin.resume(&case.topic, "c", Some(0)).unwrap();
     case.start(configure).finish();

@@ -155,7 +155,7 @@ pub fn replay_stays_unprocessed_while_it_blocks_or_stops(mode: Mode) {
         for _ in 0..4 {
             let instance = case.start(|b| b.max_deliveries(3));
             instance.wait_for_state(state);
-            instance.stop();
+            let _ = instance.stop();
         }
         assert_eq!(case.dead_letters().len(), 1);
         assert_eq!(bodies(&case.restart()), [body]);
@@ -522,7 +522,7 @@ pub fn message_stays_unprocessed_until_its_dead_letter_is_stored(mode: Mode) {
         instance.wait_for_cause(Cause::Refused);
 
         if restarts {
-            instance.stop();
+            let _ = instance.stop();
             case.redis(&format!("DEL {key}"));
             assert_eq!(bodies(&case.restart()), ["dead"]);
             continue;

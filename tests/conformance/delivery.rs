@@ -151,14 +151,14 @@ pub fn external_payload_reaches_every_attempt_and_the_dead_letter(mode: Mode) {
 }
 
 pub fn missing_payload_fails_without_a_call_or_retry(mode: Mode) {
-    for policy in retrying_policies(mode).chain([OnError::Skip]) {
+    for policy in retrying_policies(mode).chain([OnError::Discard]) {
         let case = Case::with_topic(mode, claim_check_settings());
         let reference = format!("{} 2000", "a".repeat(32));
         case.append(0, "b first t T");
         case.append_fields(0, &["b", "", "t", "T", "x", &reference]);
         case.append(0, "b last t T");
 
-        let end = if policy == OnError::Skip {
+        let end = if policy == OnError::Discard {
             Skipped
         } else {
             DeadLettered
@@ -208,7 +208,7 @@ pub fn fields_of_an_existing_stream_are_mapped(mode: Mode) {
 pub fn entry_without_the_body_field_is_not_skipped(mode: Mode) {
     let mut case = Case::with_topic(mode, existing_stream());
     case.append(0, "key 1 op insert Value a");
-    let best_effort = |b: ConsumerBuilder| b.on_error(OnError::Skip);
+    let best_effort = |b: ConsumerBuilder| b.on_error(OnError::Discard);
     if mode.is_double {
         case.expect(best_effort, &[Blocked]);
     } else {
@@ -246,7 +246,7 @@ pub fn instances_share_the_messages_without_duplicates(mode: Mode) {
     publish_numbers(&case, 4, 100);
     case.processed.wait_for(100);
     for instance in &instances {
-        instance.stop();
+        let _ = instance.stop();
     }
     assert_eq!(bodies(&case.calls.all()), sorted(numbers(0..100)));
     assert_eq!(case.restart().len(), 0);
@@ -260,7 +260,7 @@ pub fn other_instance_takes_over_from_a_stopped_one(mode: Mode) {
     let _second = case
         .start_as("b", |b| b.lease_renew(SHORT), |_| Ok(()))
         .unwrap();
-    first.stop();
+    let _ = first.stop();
     let call = case.processed.wait_for(1).remove(0);
     assert_eq!((&*call.pod, &*call.body), ("b", "hold"));
 }
@@ -331,7 +331,7 @@ pub fn max_in_flight_limits_calls_and_starves_no_partition(mode: Mode) {
 pub fn start_from_now_skips_only_before_the_first_start(mode: Mode) {
     let case = Case::new(mode, 1);
     publish_to(&case.streams, &case.topic, 0, &["old"]);
-    case.start(|b| b.start_from(StartFrom::Now)).stop();
+    let _ = case.start(|b| b.start_from(StartFrom::Now)).stop();
     case.publish(0, &["new"]);
     case.start(|b| b.start_from(StartFrom::Now)).finish();
     assert_eq!(bodies(&case.calls.all()), ["new"]);
@@ -447,7 +447,7 @@ pub fn message_that_is_trimmed_during_its_call_is_still_retried(mode: Mode) {
         case.processed.wait_for(1);
         instance.wait_for_all(LaneState::Running);
 
-        instance.stop();
+        let _ = instance.stop();
         assert_eq!(instance.total(|p| p.lost), 0);
     }
 }
@@ -456,7 +456,7 @@ pub fn metrics_count_each_outcome_once(mode: Mode) {
     let case = Case::new(mode, 2);
     case.publish(0, &["a", "fail", "x"]);
     case.publish(1, &["a", "dead", "x", "x", "a"]);
-    let instance = case.start(|b| b.on_error(OnError::Skip).filter(["a", "fail", "dead"]));
+    let instance = case.start(|b| b.on_error(OnError::Discard).filter(["a", "fail", "dead"]));
     let names = [
         "consumed",
         "filtered",

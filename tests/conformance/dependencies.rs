@@ -59,11 +59,11 @@ pub fn failing_calls_are_reported_under_every_policy(mode: Mode) {
     } else {
         &["a", "b", "fail"]
     };
-    for policy in retrying_policies(mode).chain([OnError::Skip]) {
+    for policy in retrying_policies(mode).chain([OnError::Discard]) {
         let case = Case::new(mode, 1);
         case.publish(0, &bodies.repeat(12));
         let instance = case.start(|b| match policy {
-            OnError::Skip => b.on_error(policy),
+            OnError::Discard => b.on_error(policy),
             _ => retrying(policy, 1)(b),
         });
         wait_for_reason(&case, &instance, Cause::Failing, "calls fail; last error: ");
@@ -180,8 +180,8 @@ pub fn rebalance_does_not_wait_for_an_overdue_call(mode: Mode) {
     // Neither the late result nor the cancelled call of the new owner is committed.
     is_released.turn_on();
     case.processed.wait_for(2);
-    first.stop();
-    second.stop();
+    let _ = first.stop();
+    let _ = second.stop();
     let unprocessed: Vec<_> = case.restart().iter().map(|c| c.partition).collect();
     assert_eq!(unprocessed, [calls[2].partition]);
 }

@@ -284,7 +284,7 @@ pub fn only_the_owner_calls_the_handler_one_call_at_a_time(mode: Mode) {
     publish();
     case.processed.wait_for(80);
     publish();
-    b.stop();
+    let _ = b.stop();
     case.processed.wait_for(120);
 
     a.finish();
@@ -313,7 +313,7 @@ pub fn position_ahead_of_the_stream_is_unhealthy_until_it_is_moved(mode: Mode) {
     assert_eq!(e.kind(), ErrorKind::Timeout, "{e}");
     assert_eq!(case.calls.len(), 0);
 
-    instance.stop();
+    let _ = instance.stop();
     let reset = case.streams.admin().reset(topic, "c", ResetTo::Start);
     reset.apply().unwrap();
     let instance = case.start(|b| b);

@@ -103,7 +103,7 @@ pub fn job_that_is_no_longer_pending_is_not_called_again(mode: Mode) {
     case.publish(0, &["new"; 10]);
     case.processed.wait_for(10);
     instance.wait_for_all(LaneState::Running);
-    instance.stop();
+    let _ = instance.stop();
     assert_eq!(bodies(&case.processed.all()), ["new"; 10]);
 }
 
@@ -120,7 +120,7 @@ pub fn jobs_of_a_stopped_instance_wait_for_no_periodic_search(mode: Mode) {
     let second = case.start_as("b", |b| b, |_| Ok(())).unwrap();
     second.wait_for_all(LaneState::Running);
 
-    first.stop();
+    let _ = first.stop();
     let call = case.processed.wait_for(1).remove(0);
     assert_eq!((&*call.pod, call.attempt), ("b", 1));
 }

@@ -39,7 +39,8 @@ pub fn stop_interrupts_blocking_reads(mode: Mode) {
                 reports
             })
         });
-        assert!(reports.iter().all(|report| *report == reports[0]));
+        let first = format!("{:?}", reports[0]);
+        assert!(reports.iter().all(|report| format!("{report:?}") == first));
         assert!(reports[0].still_running.is_empty() && reports[0].uncommitted.is_empty());
         instance.wait_for_all(LaneState::Stopped);
     }
@@ -73,7 +74,7 @@ pub fn stop_commits_processed_messages_and_starts_no_more_calls(mode: Mode) {
             .unwrap();
         case.calls.wait_for(case.calls.len() + 10);
 
-        instance.stop();
+        let _ = instance.stop();
         let calls = case.calls.len();
         assert_eq!(case.processed.len(), calls);
 
@@ -96,7 +97,7 @@ pub fn messages_pass_a_deferred_one_and_are_not_repeated_by_the_next_owner(mode:
         let pod = format!("pod{round}");
         let instance = case.start_as(&pod, configure, case.handler()).unwrap();
         case.processed.wait_for(100 * round as usize);
-        instance.stop();
+        let _ = instance.stop();
     }
     assert_eq!(bodies(&case.processed.all()), sorted(numbers(0..300)));
 
@@ -106,12 +107,12 @@ pub fn messages_pass_a_deferred_one_and_are_not_repeated_by_the_next_owner(mode:
 
 pub fn error_of_a_cancelled_call_is_not_a_failure(mode: Mode) {
     let case = Case::new(mode, 1);
-    let instance = case.start(|b| b.on_error(OnError::Skip));
+    let instance = case.start(|b| b.on_error(OnError::Discard));
     case.publish(0, &["a", "hold"]);
     case.processed.wait_for(1);
     case.gate.wait_for(0);
 
-    instance.stop();
+    let _ = instance.stop();
     assert_eq!(
         (
             instance.total(|p| p.handled),
@@ -136,7 +137,7 @@ pub fn handler_can_stop_its_own_consumer(mode: Mode) {
     case.publish(0, &["a", "b", "c"]);
 
     instance.wait_for_all(LaneState::Stopped);
-    assert_prompt("stop", || instance.stop());
+    let _ = assert_prompt("stop", || instance.stop());
     assert!(case.calls.len() == 1 || mode.has_pool);
     assert_eq!(case.processed.len(), case.calls.len());
     assert_eq!(
@@ -342,7 +343,7 @@ pub fn stored_pause_survives_a_restart_and_is_reported(mode: Mode) {
     });
 
     admin.pause(topic, "c", None).unwrap();
-    first.stop();
+    let _ = first.stop();
     case.publish(0, &["a"]);
     case.publish(1, &["b"]);
     let second = case.start(|b| b);
@@ -449,11 +450,11 @@ pub fn rebalance_hooks_surround_the_calls_of_each_owner(mode: Mode) {
     let first = start("a");
     case.gate.wait_for(0);
     let second = start("b");
-    first.stop();
+    let _ = first.stop();
     case.gate.open();
     case.processed.wait_for(1);
 
-    second.stop();
+    let _ = second.stop();
     let of =
         |pod| ["assigned", "called", "returned", "Released"].map(|event| format!("{pod} {event}"));
     assert_eq!(events.all(), [of("a"), of("b")].concat());
@@ -496,6 +497,6 @@ pub fn nothing_is_delivered_until_on_assigned_succeeds(mode: Mode) {
     let instance = case.start_as("a", configure, handler).unwrap();
     assert_eq!(events.wait_for(3), ["assigned", "assigned", "called"]);
 
-    instance.stop();
+    let _ = instance.stop();
     case.only_line(&["event=panicked", "on_revoked"]);
 }

@@ -17,11 +17,11 @@ use super::{
 use crate::support::*;
 
 pub fn deferral_uses_no_attempt_and_replaces_the_backoff(mode: Mode) {
-    for policy in retrying_policies(mode).chain([OnError::Skip, OnError::Fail]) {
+    for policy in retrying_policies(mode).chain([OnError::Discard, OnError::Fail]) {
         let case = Case::new(mode, 1);
         case.publish(0, &["later 3"]);
         let configure = |b: ConsumerBuilder| match policy {
-            OnError::Skip | OnError::Fail => b.on_error(policy),
+            OnError::Discard | OnError::Fail => b.on_error(policy),
             _ => retrying(policy, 0)(b).retry_backoff_with(|_| HOUR),
         };
         assert_eq!(
@@ -65,7 +65,7 @@ pub fn deferred_message_stays_unprocessed(mode: Mode) {
 
     let instance = case.start(|b| b);
     case.calls.wait_for(2);
-    instance.stop();
+    let _ = instance.stop();
     assert!(!case.logged(&["WARN", "event=message_deferred"]).is_empty());
     assert_eq!(bodies(&case.restart()), ["later"]);
 }
@@ -131,7 +131,7 @@ pub fn waiting_for_the_rate_limit_is_no_stall_or_delivery(mode: Mode) {
     assert_eq!(instance.metric("streams.in_flight"), 0);
     assert_eq!(instance.total(|p| p.is_rate_limited.into()), 1);
 
-    other.stop();
+    let _ = other.stop();
     for _ in 0..3 {
         let report = assert_prompt("stop", || instance.stop());
         assert!(report.still_running.is_empty() && report.uncommitted.is_empty());
@@ -139,7 +139,7 @@ pub fn waiting_for_the_rate_limit_is_no_stall_or_delivery(mode: Mode) {
         instance.wait_for_all(LaneState::Running);
     }
 
-    instance.stop();
+    let _ = instance.stop();
     let attempts: Vec<_> = case.restart().iter().map(|call| call.attempt).collect();
     assert_eq!((case.calls.len(), attempts.len()), (1, 2));
 

@@ -133,7 +133,7 @@ pub fn lost_registration_is_restored(mode: Mode) {
 
     // The publisher keeps the topic in use.
     let _publisher = instance.streams.publisher(&case.topic).unwrap();
-    instance.with(Consumer::stop);
+    let _ = instance.with(Consumer::stop);
     thread::sleep(5 * SHORT);
     case.redis(&format!("DEL {key}"));
     thread::sleep(5 * SHORT);

@@ -21,7 +21,7 @@ use crate::support::*;
 pub fn best_effort_skips_only_the_failed_message(mode: Mode) {
     let case = Case::new(mode, 1);
     let ids = case.publish(0, &["a", "fail", "b"]);
-    let best_effort = |b: ConsumerBuilder| b.on_error(OnError::Skip);
+    let best_effort = |b: ConsumerBuilder| b.on_error(OnError::Discard);
     assert_eq!(
         case.expect(best_effort, &[Processed, Skipped, Processed]),
         1
@@ -35,7 +35,7 @@ pub fn best_effort_skips_only_the_failed_message(mode: Mode) {
 pub fn failure_logs_are_throttled(mode: Mode) {
     let case = Case::new(mode, 1);
     case.publish(0, &["fail"; 50]);
-    case.expect(|b| b.on_error(OnError::Skip), &[Skipped; 50]);
+    case.expect(|b| b.on_error(OnError::Discard), &[Skipped; 50]);
     case.only_line(&["ERROR"]);
     assert_eq!(case.logged(&["handler failed"]).len(), 50);
 }
@@ -227,7 +227,7 @@ pub fn queue_reads_no_new_jobs_while_too_many_retries_wait(mode: Mode) {
 }
 
 pub fn requested_dead_letter_overrides_the_policy(mode: Mode) {
-    let policies = [OnError::Skip, OnError::StopPartition, OnError::Fail];
+    let policies = [OnError::Discard, OnError::StopPartition, OnError::Fail];
     for policy in policies.into_iter().chain(retrying_policies(mode)) {
         let case = Case::new(mode, 1);
         case.publish(0, &["a", "dead", "b", "fail", "c"]);
@@ -247,7 +247,7 @@ pub fn requested_dead_letter_overrides_the_policy(mode: Mode) {
 
 pub fn retry_does_not_wait_for_a_blocking_read(mode: Mode) {
     let case = Case::new(mode, 1);
-    let instance = case.start(|b| b.block_timeout(LONG_BLOCK).on_error(OnError::Skip));
+    let instance = case.start(|b| b.block_timeout(LONG_BLOCK).on_error(OnError::Discard));
     instance.wait_for_all(LaneState::Running);
     thread::sleep(SHORT); // The first read of a lane is short.
     case.publish(0, &["later 1"]);
@@ -277,7 +277,7 @@ pub fn custom_backoff_receives_the_retry_number(mode: Mode) {
 }
 
 pub fn publisher_can_only_lower_the_retry_limit(mode: Mode) {
-    for policy in retrying_policies(mode).chain([OnError::Skip]) {
+    for policy in retrying_policies(mode).chain([OnError::Discard]) {
         let case = Case::new(mode, 1);
         let record = |body| Record::new("T", body).partition(0);
         case.send(&record("fail none").max_attempts(0));
@@ -287,7 +287,7 @@ pub fn publisher_can_only_lower_the_retry_limit(mode: Mode) {
             case.send(&record("fail odd").header("streamlane-max-attempts", garbage));
         }
 
-        if policy == OnError::Skip {
+        if policy == OnError::Discard {
             assert_eq!(case.expect(|b| b.on_error(policy), &[Skipped; 7]), 7);
             continue;
         }
@@ -302,11 +302,11 @@ pub fn publisher_can_only_lower_the_retry_limit(mode: Mode) {
 pub fn stopped_or_blocked_message_stays_unprocessed(mode: Mode) {
     let never_skip = |b: ConsumerBuilder| b.classify(|_| Some(Action::NeverSkip));
     for (body, policy, outcome) in [
-        ("stop", OnError::Skip, PartitionStopped),
+        ("stop", OnError::Discard, PartitionStopped),
         ("fail", OnError::StopPartition, PartitionStopped),
         ("fail", OnError::Fail, ConsumerFailed),
         ("block", OnError::DeadLetter, Blocked),
-        ("fail", OnError::Skip, Blocked),
+        ("fail", OnError::Discard, Blocked),
     ] {
         let case = Case::new(mode, 1);
         case.publish(0, &[body]);
@@ -351,7 +351,7 @@ pub fn blocked_message_holds_up_other_keys_only_without_a_pool(mode: Mode) {
 pub fn stopped_partition_is_reported(mode: Mode) {
     for (body, policy, cause) in [
         ("fail", OnError::StopPartition, "on_error stop_partition"),
-        ("stop", OnError::Skip, "stop requested"),
+        ("stop", OnError::Discard, "stop requested"),
     ] {
         let case = Case::new(mode, 2);
         let id = case.publish(0, &[body])[0].to_string();
@@ -498,7 +498,7 @@ pub fn panic_affects_only_its_message(mode: Mode) {
 
     case.publish(0, &["a", "panic", "b"]);
     let expected = [Processed, Skipped, Processed];
-    assert_eq!(case.expect(|b| b.on_error(OnError::Skip), &expected), 1);
+    assert_eq!(case.expect(|b| b.on_error(OnError::Discard), &expected), 1);
 
     case.only_line(&["ERROR", "the handler panicked: out of ink"]);
     for policy in retrying_policies(mode) {
@@ -529,12 +529,12 @@ pub fn handler_state_lasts_until_a_panic(mode: Mode) {
         }
     };
 
-    case.run(|b| match b.on_error(OnError::Skip) {
-        b if mode.has_batch_handler => b.batches(move |p| {
+    case.run(|b| match b.on_error(OnError::Discard) {
+        b if mode.has_batch_handler => b.batch_handler_factory(move |p| {
             let handler = factory(p);
             move |batch: &Batch<'_>| batch.each(&handler)
         }),
-        b => b.messages(factory),
+        b => b.handler_factory(factory),
     });
 
     if mode.has_pool {
@@ -617,10 +617,10 @@ pub fn malformed_entry_fails_without_a_call_unless_it_is_in_a_batch(mode: Mode) 
         return;
     }
 
-    for policy in retrying_policies(mode).chain([OnError::Skip]) {
+    for policy in retrying_policies(mode).chain([OnError::Discard]) {
         let case = Case::new(mode, 1);
         add_malformed(&case);
-        let end = if policy == OnError::Skip {
+        let end = if policy == OnError::Discard {
             Skipped
         } else {
             DeadLettered
@@ -659,13 +659,13 @@ fn work_queue_delivers_the_retries_that_a_leased_queue_has_left(mode: Mode) {
 }
 
 pub fn long_error_is_shortened(mode: Mode) {
-    for policy in [OnError::Skip, OnError::StopPartition, OnError::Fail] {
+    for policy in [OnError::Discard, OnError::StopPartition, OnError::Fail] {
         let case = Case::new(mode, 1);
         case.publish(0, &["a"]);
         let handler = |_: &Message<'_>| Err("é".repeat(100_000).into());
         let instance = case.start_as("a", |b| b.on_error(policy), handler).unwrap();
         let event = match policy {
-            OnError::Skip => "event=message_skipped",
+            OnError::Discard => "event=message_skipped",
             OnError::Fail => "event=consumer_failed",
             _ => "event=partition_stopped",
         };

@@ -85,7 +85,7 @@ fn copy_keeps_pauses_and_messages_processed_after_the_position() {
     case.send(&Record::new("T", "a").key("other").partition(0));
     let instance = case.start(|b| b);
     case.processed.wait_for(1);
-    instance.stop();
+    let _ = instance.stop();
     case.redis(&format!("HSET re:pa:{{{topic}}}:c all 1"));
 
     let copy = case.streams.admin().copy_consumer(topic, "c", "new");
@@ -207,7 +207,7 @@ pub fn forward_reset_repeats_no_committed_message(mode: Mode) {
             case.publish(0, &["b"]);
             instance.wait_until_committed();
             if is_stopped {
-                instance.stop();
+                let _ = instance.stop();
             }
         });
         if is_stopped {
@@ -250,7 +250,7 @@ pub fn forward_reset_repeats_nothing_if_the_instance_stops_before_applying_it(mo
     reset_to_end(&case, || ());
     case.publish(0, &["b"]);
     wait_until("both messages", || instance.total(|p| p.handled) == 2);
-    instance.stop();
+    let _ = instance.stop();
 
     case.publish(0, &["c"]);
     case.start(|b| b).finish();
@@ -280,7 +280,7 @@ fn stop_during_a_reset_commits_the_running_call_unless_it_is_rewound() {
                 reset_to_end(&case, start_call);
             }
             wait_for_log(&["event=reset_found", &format!("topic={} ", case.topic)]);
-            instance.stop();
+            let _ = instance.stop();
 
             assert_eq!(case.processed.len(), 1);
             assert_eq!(case.restart().len(), usize::from(is_rewound));

@@ -215,7 +215,7 @@ fn assert_handover(case: &Case, may_return: &Switch, first: &[u32], all: &[u32])
     wait_until("the last partition", || owned() == all);
     case.publish(first[0], &["next"]);
     case.processed.wait_for(3);
-    next.stop();
+    let _ = next.stop();
     assert_eq!(bodies(&case.calls.all()), ["done", "hang", "next"]);
 }
 

@@ -67,7 +67,7 @@ pub fn silent_owner_starts_no_call_once_it_can_be_replaced(mode: Mode) {
 
     // The successor has come and gone, so only the script can report the takeover.
     thread::sleep(5 * SHORT);
-    b.stop();
+    let _ = b.stop();
     relay.heal();
     assert_eq!(revoked.wait_for(1), [(0, RevokeCause::Lost)]);
     a.wait_for_cause(Cause::Healthy);

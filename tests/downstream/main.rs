@@ -82,7 +82,7 @@ fn assert_round_trip(streams: &Streams, topic: &str) {
         .start()
         .unwrap();
     let _packed = consumer(&packed)
-        .messages(move |_| typed_owned(codec.clone(), handler.clone()))
+        .handler_factory(move |_| typed_owned(codec.clone(), handler.clone()))
         .start()
         .unwrap();
 

@@ -29,7 +29,7 @@ topic = "orders"
 delivery = "work_queue"
 start_from = 1970-01-02T00:00:00Z
 
-[streamlane.publishers.orders]
+[streamlane.buffered_publishers.orders]
 linger = "5ms"
 "#;
 
@@ -41,7 +41,7 @@ const VARIABLES: [(&str, &str); 5] = [
         "APP__STREAMLANE__CONSUMERS__BILLING__COMMIT_INTERVAL",
         "250ms",
     ),
-    ("APP__STREAMLANE__PUBLISHERS__ORDERS__DROP_OLDEST", "true"),
+    ("APP__STREAMLANE__BUFFERED_PUBLISHERS__ORDERS__DROP_OLDEST", "true"),
 ];
 
 type Load = fn(&str) -> Result<App, String>;
@@ -76,12 +76,12 @@ fn file_is_loaded_and_all_errors_are_reported() {
         assert_eq!(s.consumers[0].delivery, Delivery::WorkQueue);
         let day = std::time::UNIX_EPOCH + Duration::from_hours(24);
         assert_eq!(s.consumers[0].start_from, Some(StartFrom::Timestamp(day)));
-        assert_eq!(s.publishers[0].linger, Some(Duration::from_millis(5)));
+        assert_eq!(s.buffered_publishers["orders"].linger, Some(Duration::from_millis(5)));
 
         let e = load(&FILE.replace("url", "ur").replace("5ms", "5")).unwrap_err();
         assert!(e.contains("ur: unknown key; did you mean url?"), "{e}");
         assert!(
-            e.contains("publishers.orders.linger: \"5\" is not allowed"),
+            e.contains("buffered_publishers.orders.linger: \"5\" is not allowed"),
             "{e}"
         );
         assert!(!e.contains("hunter2"), "{e}");
@@ -116,7 +116,7 @@ fn environment_overrides_the_file() {
         );
         assert_eq!(s.consumers[0].filter, ["Placed", "Paid"]);
         assert_eq!(s.consumers[0].commit_interval, Duration::from_millis(250));
-        assert!(s.publishers[0].drop_oldest);
+        assert!(s.buffered_publishers["orders"].drop_oldest);
 
         // The overlay is in lower case, so it misses the table.
         let e = load(&FILE.replace("topics.orders", "topics.Orders")).unwrap_err();

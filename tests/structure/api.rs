@@ -15,7 +15,9 @@ use streamlane::{
         Admin,
         reset::{PartitionPreview, Reset, ResetPreview, ResetTo},
     },
-    config::{ConnectionString, ConsumerSettings, PublisherSettings, Secret, TopicSettings},
+    config::{
+        BufferedPublisherSettings, ConnectionString, ConsumerSettings, Secret, TopicSettings,
+    },
     consumer::{ConsumerBuilder, Gap, GapCause, LaneState, Position, ShutdownReport},
     handler::{Action, BatchHandler, MessageHandler, Schema, typed, typed_batch},
     health::{Health, PartitionStatus},
@@ -64,7 +66,7 @@ fn public_types_implement_expected_traits() {
     owned::<Settings>();
     owned::<ConsumerSettings>();
     owned::<TopicSettings>();
-    owned::<PublisherSettings>();
+    owned::<BufferedPublisherSettings>();
     owned::<ConnectionString>();
     owned::<Secret>();
 

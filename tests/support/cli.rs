@@ -276,7 +276,7 @@ pub(crate) fn dead_letter_all(streams: &Streams, server: &PrivateServer, message
         .name("billing")
         .on_error(OnError::DeadLetter)
         .retries(0)
-        .messages(|_| |_: &Message<'_>| Err("no such\taccount".into()))
+        .handler_factory(|_| |_: &Message<'_>| Err("no such\taccount".into()))
         .start()
         .unwrap();
     let all_stored = || number(server, &format!("XLEN {DEAD_LETTERS}")) == i64::from(messages);

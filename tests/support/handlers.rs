@@ -57,7 +57,7 @@ impl<T: Clone> Seen<T> {
 /// Adds a handler that records each message body as a string.
 pub fn recording(builder: ConsumerBuilder, seen: &Seen<String>) -> ConsumerBuilder {
     let seen = seen.clone();
-    builder.messages(move |_| {
+    builder.handler_factory(move |_| {
         let seen = seen.clone();
         move |m: &Message<'_>| -> HandlerResult {
             seen.push(String::from_utf8_lossy(m.body()).into_owned());

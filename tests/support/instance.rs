@@ -88,13 +88,12 @@ impl Instance {
 
     /// Processes the backlog and stops the consumer.
     #[track_caller]
-    pub fn finish(&self) -> ShutdownReport {
+    pub fn finish(&self) {
         if let Handle::Polled(_) = self.handle {
             self.wait_until_committed();
         }
-        let report = self.with(|consumer| consumer.drain(WAIT_TIMEOUT)).unwrap();
-        self.stopped_at.push(report.positions.clone());
-        report
+        self.with(|consumer| consumer.drain(WAIT_TIMEOUT)).unwrap();
+        self.stopped_at.push(self.with(Consumer::stop).positions);
     }
 
     /// Waits until Redis has no unprocessed messages for the consumer.

@@ -65,7 +65,7 @@ impl Admin {
     ///
     /// `RedisEvents` consumers are found by a paced `SCAN`, which ends after about 10,000 keys unless the topic is
     /// [known to be shared](crate::guide::interoperability#limits). If it is denied or takes half of the timeout, they are
-    /// omitted and an error is logged. Changes nothing. Blocks for at most the [timeout](Admin::timeout).
+    /// omitted and an error is logged. Changes nothing. Blocks for at most the [timeout](Admin::with_timeout).
     ///
     /// # Errors
     ///
@@ -90,7 +90,7 @@ impl Admin {
     /// Lists the live consumer instances of other libraries, such as `RedisEvents`, as `consumer/pod`.
     ///
     /// They read the partition count only at start, so restart them after [`grow`](Self::grow). An instance is
-    /// live if it has a heartbeat or used its consumer group in the last minute. Blocks for at most the [timeout](Admin::timeout).
+    /// live if it has a heartbeat or used its consumer group in the last minute. Blocks for at most the [timeout](Admin::with_timeout).
     ///
     /// # Errors
     ///

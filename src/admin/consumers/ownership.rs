@@ -12,7 +12,7 @@ use crate::{
 impl Admin {
     /// Returns the current owner of each partition, according to the consumer's leases.
     ///
-    /// Blocks for a few round trips, at most the [timeout](Admin::timeout).
+    /// Blocks for a few round trips, at most the [timeout](Admin::with_timeout).
     ///
     /// # Errors
     ///

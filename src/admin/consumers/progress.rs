@@ -210,7 +210,7 @@ impl Admin {
     /// Returns the state, position, lag and owner of each partition of a consumer.
     ///
     /// Reads from Redis, so the consumer need not be running. Blocks for a few round trips, at most
-    /// the [timeout](Admin::timeout).
+    /// the [timeout](Admin::with_timeout).
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {

@@ -83,7 +83,7 @@ enum Location {
 impl Skip {
     /// Reports whether the message is waiting or has passed, without changing anything.
     ///
-    /// May read all the consumer's retries. The [timeout](Admin::timeout) applies to each round trip.
+    /// May read all the consumer's retries. The [timeout](Admin::with_timeout) applies to each round trip.
     ///
     /// # Errors
     ///

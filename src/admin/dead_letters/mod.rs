@@ -82,7 +82,7 @@ impl Admin {
 
 /// A filtered view of a consumer's dead letters, created by [`Admin::dead_letters`].
 ///
-/// Each call opens its own connection, and the [timeout](Admin::timeout) applies to each round trip.
+/// Each call opens its own connection, and the [timeout](Admin::with_timeout) applies to each round trip.
 /// Only a [replay](Self::replay) to the topic can scan the keyspace.
 #[derive(Clone, Debug)]
 #[must_use = "this handle does nothing until one of its methods is called"]

@@ -36,7 +36,7 @@ impl Admin {
     /// Returns the entry with this ID, if it exists.
     ///
     /// Fetches an external payload (`claim_check_above`) of any size. Blocks for a few round trips plus
-    /// one per MiB of payload, each at most the [timeout](Admin::timeout).
+    /// one per MiB of payload, each at most the [timeout](Admin::with_timeout).
     ///
     /// # Errors
     ///
@@ -90,7 +90,7 @@ impl Admin {
     /// Returns the newest entries across all partitions, newest first.
     ///
     /// `limit` is clamped to `1..=1000`, and the result ends early after 16 MiB. Blocks for a few
-    /// round trips per partition, at most the [timeout](Admin::timeout).
+    /// round trips per partition, at most the [timeout](Admin::with_timeout).
     ///
     /// # Errors
     ///
@@ -106,7 +106,7 @@ impl Admin {
 /// A query for the entries of a partition, created by [`Admin::entries`].
 ///
 /// Each call opens its own connection. Each round trip requests about 1 MiB to avoid blocking the
-/// server, and has its own [timeout](Admin::timeout). External payloads (`claim_check_above`) are included.
+/// server, and has its own [timeout](Admin::with_timeout). External payloads (`claim_check_above`) are included.
 #[derive(Clone, Debug)]
 #[must_use = "this query does nothing until `page` is called"]
 pub struct Entries {

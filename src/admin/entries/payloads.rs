@@ -79,7 +79,7 @@ impl Admin {
     /// reaches 16 MiB.
     ///
     /// All entries must belong to one topic. Returns the number of entries covered, which is at
-    /// least 1 for a non-empty slice. Blocks for one round trip per MiB, each at most the [timeout](Admin::timeout).
+    /// least 1 for a non-empty slice. Blocks for one round trip per MiB, each at most the [timeout](Admin::with_timeout).
     ///
     /// # Errors
     ///

@@ -27,7 +27,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 impl Admin {
     /// Starts tailing all partitions of a topic at `from`.
     ///
-    /// Writes no position, consumer group or lease. Blocks for a few round trips, at most the [timeout](Admin::timeout).
+    /// Writes no position, consumer group or lease. Blocks for a few round trips, at most the [timeout](Admin::with_timeout).
     ///
     /// ```no_run
     /// use std::time::Duration;
@@ -113,7 +113,7 @@ impl Tail {
     /// Returns the next entries of all partitions, sorted by ID.
     ///
     /// Returns an empty vector if none arrive within `wait`; a zero `wait` polls. Blocks for at
-    /// most `wait` plus the [timeout](Admin::timeout). External payloads (`claim_check_above`) are included.
+    /// most `wait` plus the [timeout](Admin::with_timeout). External payloads (`claim_check_above`) are included.
     ///
     /// # Errors
     ///

@@ -4,7 +4,7 @@
 //! [`Admin::state_tables`], [`Admin::export_state`], [`Admin::import_state`] or [`Admin::delete_state`].
 //!
 //! A table has no index, so calls on a whole table use a throttled `SCAN`. They take a few seconds per million keys on
-//! the server, and the [timeout](Admin::timeout) applies to each round trip.
+//! the server, and the [timeout](Admin::with_timeout) applies to each round trip.
 
 mod change;
 

@@ -192,7 +192,7 @@ impl AlterTopic {
 
             // The check above has passed, but consumers may have fallen behind since.
             let Operation { admin, discard, .. } = &self.operation;
-            let admin = admin.timeout(client.timeout());
+            let admin = admin.clone().with_timeout(client.timeout());
             let trim = admin.trim(topic, TrimTo::Length(after.max_len));
             let trim = if *discard { trim.discard() } else { trim };
             let partitions = trim.apply()?;

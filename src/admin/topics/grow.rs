@@ -108,7 +108,7 @@ impl GrowTopic {
     /// Reports what the change would reorder, without changing anything.
     ///
     /// Blocks for a few round trips, and to read the [progress](Admin::progress) of each [consumer](Admin::consumers).
-    /// The [timeout](Admin::timeout) applies to each of these steps.
+    /// The [timeout](Admin::with_timeout) applies to each of these steps.
     ///
     /// # Errors
     ///

@@ -117,7 +117,7 @@ impl Admin {
     ///
     /// `after` is the previous page's `next`, or `None` for the first page. `limit` is clamped to
     /// `1..=1000`. Lists only topics that streamlane has used or [adopted](Self::adopt), without
-    /// scanning the keyspace. Blocks for one round trip, at most the [timeout](Admin::timeout).
+    /// scanning the keyspace. Blocks for one round trip, at most the [timeout](Admin::with_timeout).
     ///
     /// # Errors
     ///
@@ -145,7 +145,7 @@ impl Admin {
 
     /// Describes a topic, or returns `None` if it has neither metadata nor a stream.
     ///
-    /// Blocks for at most the [timeout](Admin::timeout), usually for a few round trips for every 64 partitions.
+    /// Blocks for at most the [timeout](Admin::with_timeout), usually for a few round trips for every 64 partitions.
     ///
     /// # Errors
     ///
@@ -182,7 +182,7 @@ impl Admin {
     ///
     /// Returns `false` and leaves the topic unchanged if it already exists. Streams without metadata, such as
     /// those that another client has created with `MKSTREAM`, become the topic's partitions. Publishers and
-    /// consumers also create topics automatically. Blocks for a few round trips, at most the [timeout](Admin::timeout).
+    /// consumers also create topics automatically. Blocks for a few round trips, at most the [timeout](Admin::with_timeout).
     ///
     /// # Errors
     ///
@@ -193,7 +193,7 @@ impl Admin {
         check_topic(topic)?;
         let mut all = self.context.settings.clone();
         all.consumers = Vec::new();
-        all.publishers = Vec::new();
+        all.buffered_publishers.clear();
         all = all.with_topic(topic, settings);
         all.check()?;
 
@@ -219,7 +219,7 @@ impl Admin {
     /// their names.
     ///
     /// Blocks during a throttled `SCAN`, which takes a few seconds per million keys. Each round
-    /// trip takes at most the [timeout](Admin::timeout).
+    /// trip takes at most the [timeout](Admin::with_timeout).
     ///
     /// # Errors
     ///

@@ -11,7 +11,7 @@ use self::names::{Conversion, Converted, Entry, Row};
 use super::{
     consumer::ConsumerSettings,
     problem::{Problems, are_lookalikes, printable},
-    publisher::PublisherSettings,
+    publisher::BufferedPublisherSettings,
     root::Settings,
     section::Section,
     topic::TopicSettings,
@@ -276,10 +276,14 @@ impl Import {
 
         for (i, entry) in &self.producers {
             let at = format!("Streams:Producers:{i}:");
-            let publisher = PublisherSettings::new(converter.require_topic(&at, entry));
-            settings
-                .publishers
-                .push(converter.convert(publisher, &at, entry, names::PRODUCERS));
+            let topic = converter.require_topic(&at, entry);
+            let publisher = BufferedPublisherSettings::default();
+            let publisher = converter.convert(publisher, &at, entry, names::PRODUCERS);
+            let earlier = settings.buffered_publishers.insert(topic.into(), publisher);
+            if earlier.is_some() && !topic.is_empty() {
+                let text = "is listed twice; remove one";
+                converter.problems.reject(format!("{at}Topic"), text);
+            }
         }
 
         settings.import_warnings = converter.warnings;

@@ -100,7 +100,7 @@ pub(super) const CONSUMERS: &[Row] = &[
     ("BlockMs", "block_timeout", With(|e, ms| {
         if e.is("ReadMode", "Poll") { Ignored("reads do not block") } else { with_unit(ms, "ms") }
     })),
-    ("OnError", "on_error", Choice(&[("BestEffort", "skip"), ("StopPartition", "stop_partition"), ("Fail", "fail")])),
+    ("OnError", "on_error", Choice(&[("BestEffort", "discard"), ("StopPartition", "stop_partition"), ("Fail", "fail")])),
     ("UnhealthyBlockSeconds", "unhealthy_blocked", Unit("s")),
     ("UnhealthyStoppedSeconds", "", NO_CONFLICTS),
     ("UnhealthyBehindSeconds", "unhealthy_behind", Unit("s")),

@@ -25,7 +25,7 @@ fn every_row_names_a_setting() {
     check::<Settings>(names::ROOT);
     check::<TopicSettings>(names::TOPICS);
     check::<ConsumerSettings>(names::CONSUMERS);
-    check::<PublisherSettings>(names::PRODUCERS);
+    check::<BufferedPublisherSettings>(names::PRODUCERS);
 }
 
 #[test]
@@ -85,8 +85,13 @@ fn file_is_converted() {
         .lease_ttl(seconds(6))
         .lease_renew(seconds(1));
     assert_eq!(s.consumers, [consumer]);
-    let publisher = PublisherSettings::new("p").linger(ms(1)).batch_size(2);
-    assert_eq!(s.publishers, [publisher.buffer_size(3).drop_oldest(true)]);
+    let publisher = BufferedPublisherSettings::default()
+        .linger(ms(1))
+        .batch_size(2);
+    assert_eq!(
+        Vec::from_iter(s.buffered_publishers),
+        [("p".into(), publisher.buffer_size(3).drop_oldest(true))]
+    );
 }
 
 #[test]
@@ -107,14 +112,14 @@ fn defaults_are_those_of_redis_events() {
     let consumer = ConsumerSettings::new("t").resolved(s.has_redis_events_defaults);
     assert_eq!(
         (consumer.on_error, consumer.max_deliveries),
-        (OnError::Skip, 0)
+        (OnError::Discard, 0)
     );
 
     let json = r#"{"Producers": [{"Topic": "listed"}, {"Topic": "immediate", "MaxWaitMs": 0}]}"#;
     let s = import(json, &[]).unwrap();
     for (topic, ms) in [("listed", 20), ("unlisted", 20), ("immediate", 0)] {
         assert_eq!(
-            s.publisher_for(topic).linger.unwrap().as_millis(),
+            s.buffered_publisher_for(topic).linger.unwrap().as_millis(),
             ms,
             "{topic}"
         );

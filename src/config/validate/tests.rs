@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::config::{PartitionFilter, PublisherSettings};
+use crate::config::{BufferedPublisherSettings, PartitionFilter};
 
 /// Returns the lines of the validation error, if any.
 fn error_lines(s: &Settings) -> Vec<String> {
@@ -69,7 +69,7 @@ fn conflicting_consumer_settings_are_rejected() {
         (json!({"assignment": "stateful_set 2", "max_partitions": 1}), &["max_partitions: assignment is lease"]),
         (json!({"release_stalled": true, "degraded_stalled": 0}), &["release_stalled: degraded_stalled is 0"]),
         (json!({"on_error": "retry"}), &["on_error: reorders"]),
-        (json!({"on_error": "skip", "retries": 5, "retry_backoff": "1s", "retry_backoff_max": "1m"}),
+        (json!({"on_error": "discard", "retries": 5, "retry_backoff": "1s", "retry_backoff_max": "1m"}),
             &["retries: dead_letter or retry", "retry_backoff: dead_letter or retry", "retry_backoff_max: dead_letter"]),
         (json!({"retry_backoff": "3s", "retry_backoff_max": "2s"}), &["retry_backoff_max: less than"]),
         (json!({"retries": 3, "retry_backoff": "1h", "lease_ttl": "200ms"}), &[]),
@@ -111,8 +111,7 @@ fn values_from_code_are_checked_and_all_errors_are_reported_together() {
                 .name("other")
                 .assignment(Assignment::Static { index: 2, count: 2 }),
         )
-        .with_publisher(PublisherSettings::new("t").batch_size(0))
-        .with_publisher(PublisherSettings::new("t"));
+        .with_buffered_publisher("t", BufferedPublisherSettings::default().batch_size(0));
 
     let lines = error_lines(&s);
     let paths: Vec<_> = lines
@@ -130,8 +129,7 @@ fn values_from_code_are_checked_and_all_errors_are_reported_together() {
         "consumers.svc.partition_filter",
         "consumers.svc.name",
         "consumers.other.assignment",
-        "publishers.t.batch_size",
-        "publishers.t",
+        "buffered_publishers.t.batch_size",
     ];
     assert_eq!(paths, expected, "{lines:#?}");
 }
@@ -140,10 +138,10 @@ fn values_from_code_are_checked_and_all_errors_are_reported_together() {
 fn entry_with_another_spelling_is_an_error_when_its_topic_is_used() {
     let s = Settings::default()
         .with_topic("ORDERS", TopicSettings::default())
-        .with_publisher(PublisherSettings::new("eu_ticks"));
+        .with_buffered_publisher("eu_ticks", BufferedPublisherSettings::default());
     for (topic, entry) in [
         ("orders", "topics.ORDERS"),
-        ("eu-ticks", "publishers.eu_ticks"),
+        ("eu-ticks", "buffered_publishers.eu_ticks"),
     ] {
         let consumer = s.check_consumer(&ConsumerSettings::new(topic));
         for e in [s.check_topic(topic), consumer].map(Result::unwrap_err) {

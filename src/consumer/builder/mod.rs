@@ -91,7 +91,7 @@ impl ConsumerBuilder {
     /// Sets a closure that receives one message at a time.
     ///
     /// All lanes call the same closure concurrently. For mutable state without a lock, use
-    /// [`messages`](Self::messages), which creates a handler for each partition.
+    /// [`handler_factory`](Self::handler_factory), which creates a handler for each partition.
     ///
     /// `?` accepts any error, including `anyhow::Error`, so wrap a function with its own error type as
     /// `|message| Ok(audit(message)?)`. See [error handling](crate::guide::error_handling).
@@ -100,7 +100,7 @@ impl ConsumerBuilder {
         F: Fn(&Message<'_>) -> HandlerResult + Send + Sync + 'static,
     {
         let handle = Arc::new(handle);
-        self.messages(move |_| {
+        self.handler_factory(move |_| {
             let handle = Arc::clone(&handle);
             move |m: &Message<'_>| handle(m)
         })
@@ -113,14 +113,14 @@ impl ConsumerBuilder {
     /// use [`Message::variant`].
     ///
     /// If decoding fails, the closure is not called and the error policy applies. For values that
-    /// borrow their strings, or for another codec, pass [`typed`](crate::handler::typed) to [`messages`](Self::messages).
+    /// borrow their strings, or for another codec, pass [`typed`](crate::handler::typed) to [`handler_factory`](Self::handler_factory).
     pub fn json_handler<T, F>(self, handle: F) -> Self
     where
         T: DeserializeOwned + 'static,
         F: Fn(T, &Message<'_>) -> HandlerResult + Send + Sync + 'static,
     {
         let handle = Arc::new(handle);
-        self.messages(move |_| {
+        self.handler_factory(move |_| {
             let handle = Arc::clone(&handle);
             typed_owned(Json::default(), move |value, m| handle(value, m))
         })
@@ -132,18 +132,18 @@ impl ConsumerBuilder {
         F: Fn(&Batch<'_>) -> HandlerResult + Send + Sync + 'static,
     {
         let handle = Arc::new(handle);
-        self.batches(move |_| {
+        self.batch_handler_factory(move |_| {
             let handle = Arc::clone(&handle);
             move |b: &Batch<'_>| handle(b)
         })
     }
 
-    /// Sets a handler that receives messages in batches.
+    /// Sets a function that creates handlers which receive messages in batches.
     ///
     /// Each lane has its own handler. `make` is called on the lane's thread with the partition
     /// number, when the lane starts and after the handler panics. If `make` itself panics, the lane
     /// keeps its current handler, or restarts after one second if it has none.
-    pub fn batches<F, B>(self, make: F) -> Self
+    pub fn batch_handler_factory<F, B>(self, make: F) -> Self
     where
         F: Fn(u32) -> B + Send + Sync + 'static,
         B: BatchHandler + 'static,
@@ -151,11 +151,11 @@ impl ConsumerBuilder {
         self.with_handler(Arc::new(move |p| Handler::Batches(Box::new(make(p)))))
     }
 
-    /// Sets a handler that receives one message at a time.
+    /// Sets a function that creates handlers which receive one message at a time.
     ///
-    /// See [`batches`](Self::batches) for `make`. A closure must annotate its argument type:
-    /// `.messages(|_partition| |m: &Message<'_>| Ok(()))`.
-    pub fn messages<F, M>(self, make: F) -> Self
+    /// See [`batch_handler_factory`](Self::batch_handler_factory) for `make`. A closure must annotate its argument type:
+    /// `.handler_factory(|_partition| |m: &Message<'_>| Ok(()))`.
+    pub fn handler_factory<F, M>(self, make: F) -> Self
     where
         F: Fn(u32) -> M + Send + Sync + 'static,
         M: MessageHandler + 'static,

@@ -37,7 +37,7 @@ use crate::{
         fork, log,
         thread::{ThreadRole, spawn},
     },
-    config::PublisherSettings,
+    config::BufferedPublisherSettings,
     error::{Error, ErrorKind, Result},
     metrics::PublishCounter,
     services::Context,
@@ -49,7 +49,7 @@ use crate::{
 /// round trip.
 ///
 /// Created by [`Streams::buffered`](crate::Streams::buffered) and configured by the topic's entry
-/// in `publishers`. All handles for a topic share one queue, thread and connection.
+/// in `buffered_publishers`. All handles for a topic share one queue, thread and connection.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
@@ -120,7 +120,7 @@ impl BufferedPublisher {
     pub(crate) fn start(
         client: &Context,
         context: PublishContext,
-        settings: PublisherSettings,
+        settings: BufferedPublisherSettings,
         shutdown: &Arc<BufferedShutdown>,
     ) -> Result<Self> {
         let shared = Arc::new(SharedQueue::new(context, settings));
@@ -183,7 +183,7 @@ impl BufferedPublisher {
     ///
     /// - [`ErrorKind::TooLarge`]: the message exceeds the size limit.
     /// - [`ErrorKind::Argument`]: the message is invalid. It must have a type and no dedupe ID.
-    /// - [`ErrorKind::Full`]: the queue stayed full until the timeout.
+    /// - [`ErrorKind::BufferFull`]: the queue stayed full until the timeout.
     /// - [`ErrorKind::Stopped`]: the publisher is closed.
     pub fn enqueue(&self, record: &Record<'_>) -> Result<()> {
         self.shared()
@@ -402,7 +402,7 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(20);
 
-    fn shared(settings: PublisherSettings) -> Arc<SharedQueue> {
+    fn shared(settings: BufferedPublisherSettings) -> Arc<SharedQueue> {
         let target = Arc::new(Target::parse("redis://127.0.0.1:1").expect("a URL"));
         let service = Arc::new(ServiceHandle::new("unused", "test", &target, LONG));
         let topics = Arc::new(ActiveTopics::unreachable());
@@ -436,7 +436,7 @@ mod tests {
 
     #[test]
     fn sender_panic_unblocks_all_waiters() {
-        let shared = shared(PublisherSettings::new("orders"));
+        let shared = shared(BufferedPublisherSettings::default());
         let publisher = handle(&shared);
         let m = Record::new("T", "B");
         let mut tracked: Vec<_> = (0..5)
@@ -486,7 +486,7 @@ mod tests {
 
     #[test]
     fn reclaimed_message_is_unchanged() {
-        let shared = shared(PublisherSettings::new("orders"));
+        let shared = shared(BufferedPublisherSettings::default());
         let publisher = handle(&shared);
         let full = Record::new("T\0", "b\r\n$1")
             .key("k")
@@ -517,7 +517,7 @@ mod tests {
 
     #[test]
     fn enqueue_during_close_never_removes_another_callers_message() {
-        let shared = shared(PublisherSettings::new("orders"));
+        let shared = shared(BufferedPublisherSettings::default());
         let publisher = handle(&shared);
 
         // The first half of `enqueue`; `reject_if_late` is the second.
@@ -557,7 +557,7 @@ mod tests {
 
     #[test]
     fn enqueue_after_final_drain_is_rejected() {
-        let shared = shared(PublisherSettings::new("orders").buffer_size(1));
+        let shared = shared(BufferedPublisherSettings::default().buffer_size(1));
         let publisher = handle(&shared);
         let m = Record::new("T", "B");
         publisher.enqueue(&m).unwrap();

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     base::{LogThrottle, clock, fork::Condvar, log},
-    config::PublisherSettings,
+    config::BufferedPublisherSettings,
     error::{Error, ErrorKind, Outcome, Result},
     metrics::PublishCounter,
     net::{Interrupt, STOP},
@@ -35,7 +35,7 @@ const SPARE_BUFFERS: usize = 64;
 
 pub(super) struct SharedQueue {
     pub(super) context: Arc<PublishContext>,
-    pub(super) settings: PublisherSettings,
+    pub(super) settings: BufferedPublisherSettings,
     /// The receiving end is owned by [`Accounting`].
     pub(super) queue: Sender<BoxedMessage>,
     pub(super) pool: BufferPool,
@@ -59,7 +59,7 @@ pub(super) enum OverflowPolicy {
 }
 
 impl SharedQueue {
-    pub(super) fn new(context: PublishContext, settings: PublisherSettings) -> Self {
+    pub(super) fn new(context: PublishContext, settings: BufferedPublisherSettings) -> Self {
         let capacity = settings.buffer_size as usize;
         let batch = settings.batch_size as usize;
         let (queue, messages) = bounded(capacity);
@@ -313,7 +313,7 @@ impl SharedQueue {
             self.settings.buffer_size,
             waited.as_millis()
         );
-        self.error(ErrorKind::Full, description)
+        self.error(ErrorKind::BufferFull, description)
     }
 
     #[cold]
@@ -322,7 +322,7 @@ impl SharedQueue {
             "message dropped because the queue is full ({} messages) and drop_oldest is set",
             self.settings.buffer_size
         );
-        self.error(ErrorKind::Full, description)
+        self.error(ErrorKind::BufferFull, description)
     }
 
     /// Waits until the messages queued so far have completed.

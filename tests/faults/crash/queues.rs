@@ -423,7 +423,7 @@ return {n, missing}";
             exclusive: false,
             ..Rules::default()
         });
-        self.control.stop();
+        let _ = self.control.stop();
         key_audit::assert_only_documented_keys(&self.server, TOPIC, &[CONSUMER, CONTROL_GROUP]);
         report
     }
@@ -540,7 +540,7 @@ return {n, missing}";
         );
         groups.wait_until_drained(CONSUMER);
 
-        consumer.stop();
+        let _ = consumer.stop();
         let seen = mem::take(&mut *seen.lock());
         assert_eq!(seen.len(), letters.len(), "each replay is delivered once");
         assert!(seen.iter().all(|(_, body)| body == b"body"));

@@ -90,7 +90,8 @@ fn kill_server_repeatedly() {
     }
 
     eprintln!("slowest: {slowest:?}; {}", fixture.load.finish());
-    let stopped = fixture.consumer.drain(WAIT_TIMEOUT).unwrap();
+    fixture.consumer.drain(WAIT_TIMEOUT).unwrap();
+    let stopped = fixture.consumer.stop();
     assert!(stopped.uncommitted.is_empty() && stopped.still_running.is_empty());
 
     // The consumer was never killed, so no duplicates are allowed.

@@ -102,7 +102,7 @@ fn stopped_consumer_can_restart_immediately() {
             .handler(|_: &Message<'_>| Ok(()))
             .start();
         let consumer = consumer.unwrap_or_else(|e| panic!("round {round}: {e}"));
-        consumer.stop();
+        let _ = consumer.stop();
         stopped.push(consumer); // A stopped handle must not block the next start.
     }
 }

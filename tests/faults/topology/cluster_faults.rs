@@ -120,7 +120,13 @@ fn redirected_write_is_confirmed_only_by_the_replica_of_its_new_node() {
     let settings = settings.with_topic("orders", topic);
     let streams = Streams::open(settings.publish_timeout(2 * SECOND)).unwrap();
     let publisher = streams.publisher("orders").unwrap();
-    let publish = || publisher.with_timeout(LONG).publish("k", "T", "x").unwrap();
+    let publish = || {
+        publisher
+            .clone()
+            .with_timeout(LONG)
+            .publish("k", "T", "x")
+            .unwrap()
+    };
     publish();
 
     let nodes = cluster.nodes();

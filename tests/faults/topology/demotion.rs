@@ -207,7 +207,7 @@ fn transactional_handler_applies_each_message_once() {
         wait_until(&format!("the last commit, {case:?}"), || {
             stored_position(replica, "in", "c", 0) == Some(last)
         });
-        consumer.stop();
+        let _ = consumer.stop();
 
         let applied = run_command(replica, &["LRANGE", "applied", "0", "-1"]);
         let applied: Vec<_> = applied.items().iter().map(testing::Reply::text).collect();
@@ -271,7 +271,7 @@ fn queue_on_a_spread_topic_keeps_its_dead_letter() {
         wait_until("the acknowledgements", || {
             pending_count(replica, "re:s:in:0") == 0
         });
-        consumer.stop();
+        let _ = consumer.stop();
 
         let letters = dead_letters(&direct);
         assert_eq!(seen.all(), ["a"], "{case:?}");

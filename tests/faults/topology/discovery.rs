@@ -243,7 +243,7 @@ fn startup_waits_for_a_failover() {
             s.spawn(move || {
                 let streams = open(url, TOPIC, 1);
                 let consumer = recording(streams.consumer(TOPIC).name("c"), &Seen::default());
-                consumer.start().unwrap().stop();
+                let _ = consumer.start().unwrap().stop();
             })
         });
 

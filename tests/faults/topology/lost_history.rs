@@ -324,7 +324,7 @@ fn stop_during_a_call_does_not_acknowledge_new_jobs_with_the_same_ids() {
         deployment.switch_address();
         gate.release(1);
         gate.wait_for(1);
-        consumer.stop();
+        let _ = consumer.stop();
         assert_eq!(pending_count(replica, &key), 2);
     });
 }
@@ -393,7 +393,7 @@ fn stop_does_not_acknowledge_jobs_that_a_worker_finished_before_the_failover() {
         first_job.open();
         new_job.wait_for(0);
 
-        consumer.stop();
+        let _ = consumer.stop();
         assert_eq!(pending_count(replica, &key), 1);
     });
 }
@@ -788,7 +788,7 @@ fn running_jobs_of_a_pool_do_not_acknowledge_new_jobs_with_the_same_ids() {
 
         gate.open();
         deployment.wait_for(5..6);
-        consumer.stop();
+        let _ = consumer.stop();
         assert_eq!(pending(), 1);
     });
 }

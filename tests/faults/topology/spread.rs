@@ -98,7 +98,7 @@ fn stop_with_a_hung_call_acknowledges_finished_jobs_on_their_own_node() {
     let hung_id = last.items()[0].items()[0].text();
     run_command(node, &["XDEL", &key, &hung_id]);
 
-    consumer.stop();
+    let _ = consumer.stop();
     let before_hung = format!("({hung_id}");
     let pending = run_command(node, &["XPENDING", &key, "c", "-", &before_hung, "9"]);
     assert_eq!(pending.items().len(), 0);

@@ -51,7 +51,7 @@ fn with_dead_letters(server: &PrivateServer, topic: &str, letters: usize) -> Adm
         .name("c")
         .on_error(OnError::DeadLetter)
         .retries(0);
-    let consumer = consumer.messages(|_| |_: &Message<'_>| Err("no luck".into()));
+    let consumer = consumer.handler_factory(|_| |_: &Message<'_>| Err("no luck".into()));
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
 
     let key = format!("re:d:{{{topic}}}:c");

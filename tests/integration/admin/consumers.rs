@@ -130,7 +130,7 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
             .delivery(Delivery::WorkQueue);
         let c = c.on_error(on).lease_ttl(5 * SECOND).lease_renew(ms(300));
 
-        c.messages(|_| {
+        c.handler_factory(|_| {
             |m: &Message<'_>| -> HandlerResult {
                 match m.body() {
                     b"0" => Err(std::io::Error::other("no")).or_dead_letter(),

@@ -334,7 +334,7 @@ fn group_inspection_includes_retries() {
 
     gate.store(true, Relaxed);
     seen.wait_for(1);
-    consumer.stop();
+    let _ = consumer.stop();
 }
 
 #[test]

@@ -139,7 +139,8 @@ fn inspect(admin: &Admin) {
 
     assert!(admin.entry("million", 0, id(700_000)).unwrap().is_some());
     let reset = admin
-        .timeout(HOUR) // Counting stops after half of the timeout.
+        .clone()
+        .with_timeout(HOUR) // Counting stops after half of the timeout.
         .reset("million", "o", ResetTo::Id(id(MILLION / 2)));
     let preview = reset.preview().unwrap();
     let p = &preview.partitions[0];

@@ -438,7 +438,7 @@ fn forced_reset_is_not_overwritten_by_concurrent_commits() {
             .commit(commit)
             .commit_interval(Duration::from_millis(2));
         let consumer = builder
-            .messages(move |_| {
+            .handler_factory(move |_| {
                 let record = record.clone();
                 move |m: &Message<'_>| -> HandlerResult {
                     record.push(String::from_utf8_lossy(m.body()).into_owned());
@@ -468,7 +468,8 @@ fn forced_reset_is_not_overwritten_by_concurrent_commits() {
         wait_until("the last replay to end", || {
             seen.all()[last - 1..].contains(&"49".into())
         });
-        let stopped = consumer.drain(WAIT_TIMEOUT).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        let stopped = consumer.stop();
         assert_eq!(
             stored_position(&server, topic, "c", 0),
             Some(stopped.positions[0])

@@ -37,7 +37,7 @@ fn admin_operations_do_not_scan_keyspace() {
         .retries(0);
     let consumer = consumer.handler(|_| Err("never")?).start().unwrap();
     let dead = wait_for_dead_letters(&streams, "no-key-scan", 3);
-    consumer.stop();
+    let _ = consumer.stop();
     run_command(&server, &["CONFIG", "RESETSTAT"]);
 
     let admin = streams.admin();
@@ -85,7 +85,7 @@ fn trim_and_delete_use_bounded_reads() {
     let consumer = consumer.handler(|_| Err("never")?).start().unwrap();
     wait_for_dead_letters(&streams, "bounded-reads", 5);
 
-    consumer.stop();
+    let _ = consumer.stop();
     let copy = "
         local letter = redis.call('XRANGE', KEYS[1], '-', '+', 'COUNT', 1)[1][2]
         for _ = 1, 1200 do redis.call('XADD', KEYS[1], '*', unpack(letter)) end";
@@ -132,7 +132,7 @@ fn reading_dead_letters_does_not_modify_them() {
         .handler(|_| Err("never")?);
     let consumer = consumer.start().unwrap();
     let first = wait_for_dead_letters(&streams, "peek-dlq", 3);
-    consumer.stop();
+    let _ = consumer.stop();
     let stored = || run_command(&server, &["XINFO", "STREAM", "re:d:{peek-dlq}:c", "FULL"]);
     let before = stored();
 

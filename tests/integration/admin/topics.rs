@@ -386,7 +386,7 @@ fn populated_topic(server: &PrivateServer, topic: &str) -> Streams {
         let seen = Seen::default();
         let consumer = streams.consumer(topic).name(name).delivery(delivery);
         let handled = seen.clone();
-        let consumer = consumer.messages(move |_| {
+        let consumer = consumer.handler_factory(move |_| {
             let handled = handled.clone();
             move |m: &Message<'_>| -> HandlerResult {
                 handled.push(m.id());

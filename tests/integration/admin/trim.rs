@@ -181,7 +181,7 @@ fn million_entries_are_trimmed_in_small_steps() {
 
     client.command(&["CONFIG", "RESETSTAT"]).unwrap();
     let admin = connect_admin(&server);
-    let admin = admin.timeout(WAIT_TIMEOUT * 3);
+    let admin = admin.with_timeout(WAIT_TIMEOUT * 3);
     let listed = admin.consumers("million").unwrap();
     assert_eq!(listed, ["old"]);
     assert_eq!(admin.progress("million", "old").unwrap().pending(), 200_000);

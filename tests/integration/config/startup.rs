@@ -143,11 +143,11 @@ fn duplicate_consumer_name_in_one_process_is_rejected() {
         assert!(next.is_err());
     }
 
-    first.stop();
+    let _ = first.stop();
     drop(first);
     for _ in 0..10 {
         let next = start(&streams, "once", "c").expect("the previous consumer has stopped");
-        next.stop();
+        let _ = next.stop();
     }
     drop(others);
 }

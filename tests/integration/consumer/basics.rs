@@ -23,7 +23,7 @@ fn messages_are_processed_in_key_order_and_committed() {
     let consumer = streams
         .consumer("orders")
         .name("billing")
-        .messages(move |_| {
+        .handler_factory(move |_| {
             let seen = handler_seen.clone();
             move |m: &Message<'_>| {
                 seen.push((m.key().to_string(), m.id()));
@@ -32,7 +32,8 @@ fn messages_are_processed_in_key_order_and_committed() {
         })
         .start()
         .unwrap();
-    let stopped = consumer.drain(WAIT_TIMEOUT).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    let stopped = consumer.stop();
     assert!(stopped.uncommitted.is_empty() && stopped.still_running.is_empty());
     let seen = seen.all();
     assert_eq!(seen.len(), 1000);

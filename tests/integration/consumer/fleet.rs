@@ -124,7 +124,7 @@ in_modes!(one_instance_checks_each_stream: ordered, work_queue, leased_queue);
 fn work_queue_is_trimmed_after_its_elected_instance_stops() {
     let fleet = Fleet::start(3, |b| b.delivery(Delivery::WorkQueue));
     thread::sleep(WINDOW); // Every instance trims until its first refresh.
-    fleet.elected().stop();
+    let _ = fleet.elected().stop();
 
     add_many(&fleet.server, &stream_key(TOPIC, 0), 0..300);
     wait_until("a trim", || stream_len(&fleet.server, TOPIC, 0) < 300);
@@ -246,7 +246,7 @@ fn monitoring_transfers_no_bodies(mode: Mode) {
 
     // A stopped consumer keeps the message beyond its age limit, which the janitor reports.
     let stopped = streams.consumer(topic).name("stopped");
-    stopped.handler(|_| Ok(())).start().unwrap().stop();
+    let _ = stopped.handler(|_| Ok(())).start().unwrap().stop();
 
     let seen = Seen::default();
     let builder = mode.configure(streams.consumer(topic));

@@ -7,7 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Commit, OnError, PublisherSettings},
+    config::{BufferedPublisherSettings, Commit, OnError},
     consumer::LaneState,
     health::Status,
     *,
@@ -52,9 +52,9 @@ fn a_handler_may_hold_the_last_handle_of_its_consumer() {
 fn stop_and_wait_flush_buffered_publishers_after_the_last_handler() {
     for is_failed in [false, true] {
         let server = server();
-        let lingering = PublisherSettings::new("out").linger(Duration::from_mins(1));
+        let lingering = BufferedPublisherSettings::default().linger(Duration::from_mins(1));
         let settings = Settings::default().url(server.url());
-        let streams = Streams::open(settings.with_publisher(lingering)).unwrap();
+        let streams = Streams::open(settings.with_buffered_publisher("out", lingering)).unwrap();
         let out = streams.buffered("out").unwrap();
         let seen = Seen::default();
         let output = out.clone();
@@ -86,9 +86,10 @@ fn stop_and_wait_flush_buffered_publishers_after_the_last_handler() {
 #[test]
 fn stop_and_wait_report_buffered_messages_that_are_not_stored() {
     let server = server();
-    let impatient = PublisherSettings::new("out").shutdown_timeout(Duration::from_millis(50));
+    let impatient =
+        BufferedPublisherSettings::default().shutdown_timeout(Duration::from_millis(50));
     let settings = Settings::default().url(server.url());
-    let streams = Streams::open(settings.with_publisher(impatient)).unwrap();
+    let streams = Streams::open(settings.with_buffered_publisher("out", impatient)).unwrap();
     let out = streams.buffered("out").unwrap();
     server.kill();
     out.enqueue(&Record::new("T", "unsent")).unwrap();
@@ -129,7 +130,7 @@ fn handler_can_publish_query_health_and_control_other_consumers() {
         let third = all.consumer("chatty").name("third");
         let third = recording(third, &Seen::default()).start()?;
         third.drain(WAIT_TIMEOUT)?;
-        stopped.stop();
+        let _ = stopped.stop();
         record.push(n);
         Ok(())
     });
@@ -285,7 +286,7 @@ fn start_and_stop_consumers() {
             thread_names().iter().filter(|t| *t == "positions").count(),
             1
         );
-        consumer.stop();
+        let _ = consumer.stop();
     };
 
     let descriptors = || fs::read_dir("/proc/self/fd").unwrap().count();
@@ -372,7 +373,7 @@ fn dropping_a_handle_warns_unless_the_consumer_was_stopped() {
 
     drop(start("dropped"));
     drop(builder("polled").start_polling().unwrap());
-    start("stopped").stop();
+    let _ = start("stopped").stop();
     start("drained").drain(WAIT_TIMEOUT).unwrap();
     let last = start("last");
     streams.stop().unwrap();

@@ -136,7 +136,8 @@ fn reader_resumes_after_given_ids_and_reports_trimmed_messages() {
 
     let Recording { reader, seen, gaps } =
         start(streams.reader("t").start_after([first[1], second[0]]));
-    let positions = reader.drain(WAIT_TIMEOUT).unwrap().positions;
+    reader.drain(WAIT_TIMEOUT).unwrap();
+    let positions = reader.stop().positions;
     assert_eq!(sorted(seen.all()), ["2", "6", "7"]);
     let gaps: Vec<_> = gaps.all().iter().map(|g| (g.partition, g.cause)).collect();
     assert_eq!(gaps, [(1, GapCause::Uncounted)]);

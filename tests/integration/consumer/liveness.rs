@@ -271,7 +271,7 @@ fn panic_in_handler_drop_does_not_restart_failed_lane(Mode { delivery, .. }: Mod
     let seen = Seen::default();
     let enter = seen.clone();
     let consumer = streams.consumer(topic).delivery(delivery).name("c");
-    let consumer = consumer.on_error(OnError::Fail).messages(move |_| {
+    let consumer = consumer.on_error(OnError::Fail).handler_factory(move |_| {
         let enter = enter.clone();
         let bomb = PanicOnDrop;
         move |m: &Message<'_>| -> HandlerResult {

@@ -82,8 +82,7 @@ fn entry() {
         lanes.wait();
         Ok(())
     });
-    let stopped = consumer.start().unwrap().drain(WAIT_TIMEOUT * 3).unwrap();
-    assert!(stopped.uncommitted.is_empty());
+    consumer.start().unwrap().drain(WAIT_TIMEOUT * 3).unwrap();
     eprintln!("{}", peak.load(Relaxed));
 }
 

@@ -43,7 +43,7 @@ fn only_committed_messages_are_stored_as_processed(Mode { delivery, .. }: Mode) 
     let mut consumer = start();
     assert_eq!(process(&mut consumer, 100), numbers(0..100));
     assert_eq!(next(&mut consumer).get(0).unwrap().attempt(), 1);
-    assert_prompt("stop", || consumer.stop());
+    let _ = assert_prompt("stop", || consumer.stop());
     assert_eq!(consumer.try_poll().unwrap_err().kind(), ErrorKind::Stopped);
     assert!(delivery != Delivery::Ordered || is_committed(&server, delivery, topic, 0, ids[99]));
 
@@ -122,7 +122,7 @@ fn each_commits_only_up_to_a_failure_or_cancellation() {
                 Ok(())
             });
         });
-        consumer.stop();
+        let _ = consumer.stop();
         assert_eq!(calls, if cancel { 2 } else { 3 });
         assert_eq!(stored_position(&server, topic, "c", 0), Some(ids[1]));
     }
@@ -144,7 +144,7 @@ fn poll_returns_the_failure_that_stopped_the_consumer() {
         "{e}"
     );
 
-    consumer.stop();
+    let _ = consumer.stop();
     assert_eq!(stored_position(&server, "poll-stop", "c", 0), Some(ids[0]));
 }
 
@@ -281,7 +281,7 @@ fn on_ready_reports_every_batch_and_the_end(Mode { delivery, .. }: Mode) {
             }
             if batches == 20 && !fails {
                 let _ = woken.try_recv();
-                consumer.stop();
+                let _ = consumer.stop();
             }
         };
 

@@ -55,7 +55,8 @@ fn drain_finishes_with_empty_or_deleted_tail() {
         wait_until("the drain to be waiting", || !drain.is_finished());
         delete(ids[2]);
         drop(hold);
-        assert_eq!(drain.join().unwrap().unwrap().positions, [ids[1]]);
+        drain.join().unwrap().unwrap();
+        assert_eq!(consumer.stop().positions, [ids[1]]);
     });
     assert_eq!(entered.all(), ids[..2]);
 }
@@ -181,7 +182,7 @@ fn lane_thread_is_named_and_runs_on_assigned() {
         .consumer("orders-of-ours")
         .name("c")
         .on_assigned(move |p| hook.push((p, name())))
-        .messages(move |p| {
+        .handler_factory(move |p| {
             let record = record.clone();
             record.push((p, name()));
             move |_: &Message<'_>| {
@@ -221,7 +222,7 @@ fn lane_thread_is_named_and_runs_on_assigned() {
         thread_names()
     );
     assert_eq!(lanes(), 3);
-    consumer.stop();
+    let _ = consumer.stop();
 
     // The kernel still lists a thread briefly after it is joined.
     wait_until("the lane threads to exit", || lanes() == 0);

@@ -47,7 +47,7 @@ fn partition_is_revoked_before_it_is_assigned_elsewhere(Mode { delivery, .. }: M
     events.wait_for(5);
 
     let p = handled.owned()[0];
-    handled.stop();
+    let _ = handled.stop();
     let expected = [
         "a Released",
         "b assigned",

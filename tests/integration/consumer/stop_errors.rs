@@ -1,9 +1,9 @@
-//! `Streams::stop` and `Streams::wait` fail if messages or commits were abandoned.
+//! `Streams::stop`, `Streams::wait` and `Consumer::drain` fail if messages or commits were abandoned.
 
 use std::thread;
 
 use streamlane::{
-    config::{Delivery, PublisherSettings},
+    config::{BufferedPublisherSettings, Delivery},
     testing::PrivateServer,
     *,
 };
@@ -24,8 +24,8 @@ fn assert_stop_fails(streams: &Streams, text: &str) {
 }
 
 /// Opens a client with one message in `in`, on a server that rejects further messages.
-fn open_without_xadd(server: &PrivateServer, publisher: PublisherSettings) -> Streams {
-    let settings = settings(&server.url(), "in", 1).with_publisher(publisher);
+fn open_without_xadd(server: &PrivateServer, publisher: BufferedPublisherSettings) -> Streams {
+    let settings = settings(&server.url(), "in", 1).with_buffered_publisher("outputs", publisher);
     let streams = Streams::open(settings).unwrap();
     publish_to(&streams, "in", 0, &["x"]);
     run_command(server, &["ACL", "SETUSER", "default", "-xadd"]);
@@ -38,7 +38,7 @@ fn publisher_that_only_a_handler_holds() {
         let server = server();
         let streams = open_without_xadd(
             &server,
-            PublisherSettings::new("outputs").shutdown_timeout(SHORT),
+            BufferedPublisherSettings::default().shutdown_timeout(SHORT),
         );
         let outputs = streams.buffered("outputs").unwrap();
         let builder = streams.consumer("in").name("c");
@@ -61,7 +61,7 @@ fn message_that_expires_while_the_consumers_stop() {
         let server = server();
         let streams = open_without_xadd(
             &server,
-            PublisherSettings::new("outputs").delivery_timeout(SHORT),
+            BufferedPublisherSettings::default().delivery_timeout(SHORT),
         );
         let outputs = streams.buffered("outputs").unwrap();
         let _kept = keeps_handle.then(|| outputs.clone());
@@ -106,10 +106,34 @@ fn rejected_final_commit(Mode { delivery, .. }: Mode) {
 
         run_command(&server, &["ACL", "SETUSER", "default", "-@scripting"]);
         assert_stop_fails(&streams, "without committing");
-        assert_eq!(consumer.stop().uncommitted, [0]);
+        let report = consumer.stop();
+        assert_eq!(report.uncommitted, [0]);
+        assert_eq!(report.into_result().unwrap_err().kind(), ErrorKind::Stopped);
     }
 }
 in_modes!(rejected_final_commit: ordered, work_queue, leased_queue);
+
+#[test]
+fn drain_fails_if_the_final_commit_is_rejected() {
+    let topic = &*unique_topic();
+    let (server, streams, _) = topic_with_messages(topic, 1);
+    let (calls, replies) = (Seen::default(), Seen::default());
+    let (record, may_return) = (calls.clone(), replies.clone());
+    let builder = streams.consumer(topic).name("c").handler(move |_| {
+        record.push(0);
+        may_return.wait_for(1);
+        Ok(())
+    });
+    let consumer = builder.commit_interval(HOUR).start().unwrap();
+    calls.wait_for(1);
+
+    run_command(&server, &["ACL", "SETUSER", "default", "-@scripting"]);
+    replies.push(0);
+
+    let e = consumer.drain(WAIT_TIMEOUT).unwrap_err();
+    assert!(e.to_string().contains("without committing"), "{e}");
+    assert_eq!(consumer.stop().uncommitted, [0]);
+}
 
 #[test]
 fn lane_that_outlasts_the_shutdown_timeout() {

@@ -80,7 +80,7 @@ fn best_effort_skips_whole_batch_unless_progress_is_reported() {
         let consumer = streams
             .consumer(topic)
             .name("c")
-            .on_error(config::OnError::Skip)
+            .on_error(config::OnError::Discard)
             .batch_size(5)
             .batch_handler(move |batch| {
                 record.push(texts(batch));
@@ -153,7 +153,8 @@ fn blocked_batch_resumes_at_first_unprocessed_message() {
 
     committed.turn_on();
     assert_eq!(seen.wait_for(3), ["0 1 2 3 4 (1)", "2 3 4 (2)", "3 4 (2)"]);
-    assert_eq!(consumer.drain(WAIT_TIMEOUT).unwrap().positions, [ids[4]]);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(consumer.stop().positions, [ids[4]]);
     assert_eq!(consumer.partitions()[0].handled, 5);
 }
 

@@ -46,7 +46,7 @@ fn every_form_infers_its_types_and_keeps_the_error_for_classify() {
             })
         },
         |c| c.json_handler(|order, _| Ok(bill(order)?)),
-        |c| c.messages(move |_| typed_owned(Json::default(), |order, _| Ok(bill(order)?))),
+        |c| c.handler_factory(move |_| typed_owned(Json::default(), |order, _| Ok(bill(order)?))),
         |c| c.batch_handler(|batch| Ok(batch.each(handle)?)),
     ];
     let orders = ["1", "-1", "invalid"]
@@ -55,7 +55,7 @@ fn every_form_infers_its_types_and_keeps_the_error_for_classify() {
     for form in forms {
         let configure = |c| {
             form(c)
-                .on_error(OnError::Skip)
+                .on_error(OnError::Discard)
                 .classify(|e| e.is::<TryFromIntError>().then_some(Action::DeadLetter))
         };
         let mut consumer = TestConsumer::new("orders", configure).unwrap();

@@ -79,7 +79,7 @@ fn published_json_is_consumed_as_the_same_value() {
         let seen = Seen::default();
         let record = seen.clone();
         let builder = streams.consumer("transfers").name(format!("{mode:?}"));
-        let builder = builder.delivery(mode).messages(move |_| {
+        let builder = builder.delivery(mode).handler_factory(move |_| {
             let record = record.clone();
             typed::<Transfer>(Json::default(), move |transfer, _| {
                 record.push(transfer);

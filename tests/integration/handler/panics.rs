@@ -204,7 +204,7 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, site: &'static str, twic
     });
 
     let bodies = seen.clone();
-    let builder = builder.messages(move |_| {
+    let builder = builder.handler_factory(move |_| {
         made.at("the handler factory");
         Handler {
             fault: Arc::clone(&made),
@@ -232,7 +232,7 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, site: &'static str, twic
     wait_until(&description, || letters.count().unwrap() == 2);
     wait_until(&description, || streams.health().is_ready());
 
-    consumer.stop();
+    let _ = consumer.stop();
     assert!(!fault.armed.load(SeqCst), "{description}");
 
     // The kernel still lists a thread briefly after it is joined.
@@ -281,18 +281,20 @@ fn panic_follows_the_policy_although_the_handler_panics_again_on_drop() {
     let calls = Seen::default();
     let record = calls.clone();
     let builder = streams.consumer("broken-drop").name("c").retries(0);
-    let builder = builder.on_error(OnError::DeadLetter).messages(move |_| {
-        let record = record.clone();
-        let mut broken = None;
-        move |m: &Message<'_>| -> HandlerResult {
-            record.push(body_text(m));
-            if m.body() == b"0" {
-                broken.get_or_insert_with(|| PanicOnDrop);
-                panic!("the handler panics");
+    let builder = builder
+        .on_error(OnError::DeadLetter)
+        .handler_factory(move |_| {
+            let record = record.clone();
+            let mut broken = None;
+            move |m: &Message<'_>| -> HandlerResult {
+                record.push(body_text(m));
+                if m.body() == b"0" {
+                    broken.get_or_insert_with(|| PanicOnDrop);
+                    panic!("the handler panics");
+                }
+                Ok(())
             }
-            Ok(())
-        }
-    });
+        });
     let consumer = builder.start().unwrap();
 
     assert_eq!(calls.wait_for(2), ["0", "1"]);

@@ -47,7 +47,7 @@ fn topic_of(server: &PrivateServer, topic: &str, words: &str) -> (Streams, Vec<S
 }
 
 fn skipping(streams: &Streams, topic: &str) -> ConsumerBuilder {
-    streams.consumer(topic).name("c").on_error(OnError::Skip)
+    streams.consumer(topic).name("c").on_error(OnError::Discard)
 }
 
 /// Asserts that the orders match the batch's messages, and returns their IDs joined by spaces.
@@ -83,7 +83,7 @@ fn decode_error_skips_only_that_message() {
         let seen = Seen::default();
         let record = seen.clone();
         let builder = skipping(&streams, topic).name("batches").batch_size(6);
-        let consumer = builder.batches(move |_| {
+        let consumer = builder.batch_handler_factory(move |_| {
             let record = record.clone();
             typed_batch::<Order>(Json::default(), move |orders, batch| {
                 record.push(words(orders, batch));
@@ -91,7 +91,8 @@ fn decode_error_skips_only_that_message() {
             })
         });
         let consumer = consumer.start().unwrap();
-        let stopped = consumer.drain(WAIT_TIMEOUT).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        let stopped = consumer.stop();
         assert_eq!(seen.all(), calls, "{topic}");
         assert_eq!(stopped.positions, [ids[5]], "{topic}");
 
@@ -110,7 +111,7 @@ fn decode_error_skips_only_that_message() {
         let record = seen.clone();
         let consumer = skipping(&streams, topic)
             .name("messages")
-            .messages(move |_| {
+            .handler_factory(move |_| {
                 let record = record.clone();
                 typed::<Order>(Json::default(), move |order, message| {
                     record.push(order.id.to_string());
@@ -207,7 +208,7 @@ fn handler_result_applies_only_to_delivered_messages() {
         let seen = Seen::default();
         let record = seen.clone();
         let builder = skipping(&streams, topic).batch_size(6);
-        let consumer = builder.batches(move |_| {
+        let consumer = builder.batch_handler_factory(move |_| {
             let record = record.clone();
             typed_batch::<Order>(Json::default(), move |orders, batch| {
                 record.push(words(orders, batch));
@@ -218,7 +219,8 @@ fn handler_result_applies_only_to_delivered_messages() {
             })
         });
         let consumer = consumer.start().unwrap();
-        let stopped = consumer.drain(WAIT_TIMEOUT).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        let stopped = consumer.stop();
         assert_eq!(seen.all(), calls, "{topic}");
         assert_eq!(stopped.positions, [ids[5]], "{topic}");
 
@@ -239,7 +241,7 @@ fn strict_policy_stops_at_undecodable_message() {
         let seen = Seen::default();
         let record = seen.clone();
         let builder = streams.consumer(topic).name("c").on_error(policy);
-        let consumer = builder.batches(move |_| {
+        let consumer = builder.batch_handler_factory(move |_| {
             let record = record.clone();
             typed_batch::<Order>(Json::default(), move |orders, batch| {
                 record.push(words(orders, batch));
@@ -273,7 +275,7 @@ fn malformed_entry_is_treated_as_decode_error() {
     xadd(&["b", &good(2), "t", "T", "k", ""]);
     let seen = Seen::default();
     let record = seen.clone();
-    let consumer = skipping(&streams, "no-message").batches(move |_| {
+    let consumer = skipping(&streams, "no-message").batch_handler_factory(move |_| {
         let record = record.clone();
         typed_batch::<Order>(Json::default(), move |orders, batch| {
             record.push(words(orders, batch));
@@ -326,7 +328,7 @@ fn serde_codec_borrows_from_body() {
     };
 
     let consumer = skipping(&streams, "straight")
-        .messages(one_by_one)
+        .handler_factory(one_by_one)
         .start()
         .unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
@@ -446,7 +448,8 @@ fn custom_codec_decodes_into_scratch_buffer() {
         let record = seen.clone();
         let batches = skipping(&streams, topic).name("batches");
         let shift = codec();
-        let batches = batches.batches(move |_| collect_batches(shift.clone(), record.clone()));
+        let batches =
+            batches.batch_handler_factory(move |_| collect_batches(shift.clone(), record.clone()));
         assert_eq!(outcome(batches), skipped, "{topic}");
         assert_eq!(seen.all(), calls, "{topic}");
 
@@ -454,7 +457,7 @@ fn custom_codec_decodes_into_scratch_buffer() {
         let record = seen.clone();
         let messages = skipping(&streams, topic).name("messages");
         let shift = codec();
-        let messages = messages.messages(move |_| collect(shift.clone(), record.clone()));
+        let messages = messages.handler_factory(move |_| collect(shift.clone(), record.clone()));
         assert_eq!(outcome(messages), skipped, "{topic}");
         assert_eq!(seen.all().join(" "), calls.join(" "), "{topic}");
     }
@@ -488,7 +491,7 @@ fn classify_hook_can_inspect_codec_error() {
     let record = seen.clone();
     let builder = skipping(&streams, "classified")
         .classify(classify)
-        .batches(move |_| collect_batches(codec.clone(), record.clone()));
+        .batch_handler_factory(move |_| collect_batches(codec.clone(), record.clone()));
     let consumer = builder.start().unwrap();
     let status = wait_for_state(&consumer, 0, LaneState::Stopped);
     assert_eq!(
@@ -505,7 +508,7 @@ fn handler_is_reused_if_factory_panics() {
     let made = AtomicU32::new(0);
     let record = seen.clone();
     let builder = streams.consumer("stays").name("c").batch_size(2);
-    let consumer = builder.batches(move |_| {
+    let consumer = builder.batch_handler_factory(move |_| {
         // The factory panics on its second call.
         assert_eq!(made.fetch_add(1, SeqCst), 0);
         let record = record.clone();

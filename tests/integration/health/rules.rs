@@ -230,7 +230,7 @@ fn one_stopped_partition_is_degraded_and_all_stopped_is_unhealthy() {
     });
     let health = poller.wait_for(Cause::Stopped);
     assert_eq!((health.is_live(), health.is_ready()), (true, true));
-    consumer.stop();
+    let _ = consumer.stop();
 
     // The rule stays, because the error policy stopped the lanes before `stop` did.
     assert_eq!(poller.wait_for(Cause::Stopped).status, Status::Unhealthy);
@@ -249,7 +249,7 @@ fn stopped_consumer_is_not_ready_until_dropped() {
     let poller = HealthPoller::of(&streams);
     poller.wait_for(Cause::Healthy);
 
-    consumer.stop();
+    let _ = consumer.stop();
     let health = poller.wait_for(Cause::Stopped);
     assert!(health.is_live() && !health.is_ready());
 
@@ -427,7 +427,7 @@ fn trimmed_unread_messages_are_counted_in_health() {
         stored_position(&server, "unread-trimmed", "c", 0) == Some(ids[9])
     });
 
-    consumer.stop();
+    let _ = consumer.stop();
     drop(consumer);
     let trim = |n: &str| {
         let trim = ["XTRIM", "re:s:{unread-trimmed}:0", "MAXLEN", "=", n];
@@ -751,7 +751,7 @@ fn blocked_or_failed_start_is_reported() {
 }
 
 fn missing_payload_degrades_health_under_every_policy(Mode { delivery, .. }: Mode) {
-    use streamlane::config::OnError::{DeadLetter, Skip};
+    use streamlane::config::OnError::{DeadLetter, Discard};
 
     let topic = &*unique_topic();
     let server = server();
@@ -762,7 +762,7 @@ fn missing_payload_degrades_health_under_every_policy(Mode { delivery, .. }: Mod
         &["XADD", &key, "*", "b", "", "t", "T", "x", reference],
     );
 
-    for policy in [Skip, DeadLetter] {
+    for policy in [Discard, DeadLetter] {
         let streams = open(&server.url(), topic, 1);
         let mut builder = streams.consumer(topic).name(format!("{policy:?}"));
         if delivery == Delivery::WorkQueue {

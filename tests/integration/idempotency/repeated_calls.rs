@@ -58,7 +58,7 @@ fn loop_blocks_its_partition_until_the_calls_are_numbered() {
         &reason,
         &["1 record(s) of the first", "SourcePosition::part"],
     );
-    consumer.stop();
+    let _ = consumer.stop();
     assert_eq!(shipped(&server), ["0.0"]);
 
     // The second run is a redelivery of every message.

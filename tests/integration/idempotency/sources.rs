@@ -297,7 +297,7 @@ fn unordered_source_blocks_instead_of_dead_lettering() {
             let mut lanes = consumer.partitions().into_iter();
             lanes.any(|p| p.state == LaneState::Blocked && p.reason.contains("concurrency"))
         });
-        consumer.stop();
+        let _ = consumer.stop();
         assert!(read_dead_letters(&streams, "orders").is_empty());
     }
 }

@@ -11,7 +11,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Assignment, OnError, PublisherSettings, TopicSettings, Trim},
+    config::{Assignment, BufferedPublisherSettings, OnError, TopicSettings, Trim},
     consumer::LaneState,
     metrics::{Metrics, Value},
     publisher::DeliveryTime,
@@ -116,11 +116,11 @@ fn buffered(peaks: &mut Peaks) {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let topic = "m-buffer";
-    let buffering = PublisherSettings::new(topic)
+    let buffering = BufferedPublisherSettings::default()
         .buffer_size(100)
         .batch_size(10)
         .drop_oldest(true);
-    let settings = settings(&relay.url(), topic, 1).with_publisher(buffering);
+    let settings = settings(&relay.url(), topic, 1).with_buffered_publisher(topic, buffering);
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.buffered(topic).unwrap();
     let message = Record::new("T", "x").key("k");
@@ -200,7 +200,7 @@ fn consuming(peaks: &mut Peaks) {
         .block_timeout(SHORT)
         .lease_renew(ms(200))
         .lease_ttl(ms(2000))
-        .on_error(config::OnError::Skip);
+        .on_error(config::OnError::Discard);
     let consumer = builder.handler(handle).start().unwrap();
     wait_until("two partitions", || consumer.owned().len() == 2);
 
@@ -434,7 +434,7 @@ fn gaps(peaks: &mut Peaks) {
         let consumer = recording(builder(), &seen).start().unwrap();
         seen.wait_for(3);
 
-        consumer.stop();
+        let _ = consumer.stop();
         publish_to(&streams, topic, 0, &["3", "4", "5"]);
         if !counted {
             // Another implementation commits a position without an ordinal.
@@ -574,7 +574,7 @@ fn busy_gauge_grows_while_handler_is_stuck() {
     wait_until("the message to be counted", || {
         of("streams.consumed", "0") == Some(1.0)
     });
-    consumer.stop();
+    let _ = consumer.stop();
 
     // A normal stop removes a lane's series. A lane stopped by an error keeps them until the handle
     // is dropped.
@@ -676,14 +676,14 @@ fn label_cardinality_is_bounded() {
         .assignment(Assignment::Static { index: 0, count: 1 });
     let ordered = ordered.block_timeout(SHORT).lease_renew(ms(200));
     let ordered = ordered
-        .on_error(config::OnError::Skip)
+        .on_error(config::OnError::Discard)
         .handler(handle)
         .start()
         .unwrap();
 
     let queue = worker(&streams, topic)
         .name("q")
-        .on_error(config::OnError::Skip)
+        .on_error(config::OnError::Discard)
         .handler(handle);
     let queue = queue.start().unwrap();
 

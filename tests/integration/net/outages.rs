@@ -677,6 +677,6 @@ fn repeated_disconnects_leak_no_sockets_or_threads(Mode { delivery, .. }: Mode) 
         let lines = warned(&format!("topic={topic} partition={p} "));
         assert!(lines.len() <= 1, "{lines:?}");
     }
-    consumer.stop();
+    let _ = consumer.stop();
 }
 in_modes!(repeated_disconnects_leak_no_sockets_or_threads: ordered, work_queue, leased_queue);

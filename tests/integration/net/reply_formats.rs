@@ -306,7 +306,7 @@ fn one_at_a_time(streams: &Streams, sender: Sender<StreamId>) -> Consumer {
             Ok(())
         }
     };
-    builder.messages(one).start().unwrap()
+    builder.handler_factory(one).start().unwrap()
 }
 
 #[test]

@@ -58,7 +58,7 @@ fn late_reply_is_not_matched_to_next_request() {
     let address = relay.addr().to_string();
     assert_timeout_message(&e, &["publish on re:s:{late}:0", &address, "500 ms"]);
 
-    let patient = publisher.with_timeout(WAIT_TIMEOUT);
+    let patient = publisher.clone().with_timeout(WAIT_TIMEOUT);
     let id = patient.publish("k", "T", "next").unwrap();
     assert_eq!(body_of(&server, "late", id), "next");
 }
@@ -383,7 +383,7 @@ fn xread_blocks_for_the_configured_time_plus_jitter() {
                 .take(10)
                 .any(|t| t > wanted || wanted < 10)
         );
-        consumer.stop();
+        let _ = consumer.stop();
 
         // Discard the remaining MONITOR output of this consumer.
         let mark = wanted.to_string();

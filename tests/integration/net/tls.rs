@@ -44,7 +44,7 @@ fn every_publisher_and_consumer_works_with_mutual_tls(Mode { delivery, .. }: Mod
             }
         }
         assert!(seen.wait_for(sent.len()) == sent);
-        assert_prompt("stopping a blocked read", || consumer.stop());
+        let _ = assert_prompt("stopping a blocked read", || consumer.stop());
     }
 }
 in_modes!(every_publisher_and_consumer_works_with_mutual_tls: ordered, work_queue, leased_queue);

@@ -12,7 +12,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{PublisherSettings, TopicSettings},
+    config::{BufferedPublisherSettings, TopicSettings},
     publisher::{FlushReport, Receipt},
     testing::{Direction, Fault, PrivateServer, Relay},
     *,
@@ -27,18 +27,15 @@ fn open_with_publisher(
     url: &str,
     topic: &str,
     partitions: u32,
-    publisher: PublisherSettings,
+    publisher: BufferedPublisherSettings,
 ) -> Streams {
-    Streams::open(settings(url, topic, partitions).with_publisher(publisher)).unwrap()
-}
-
-fn publisher_settings(topic: &str) -> PublisherSettings {
-    PublisherSettings::new(topic)
+    Streams::open(settings(url, topic, partitions).with_buffered_publisher(topic, publisher))
+        .unwrap()
 }
 
 /// Sends only when a batch is full or flushed.
-fn lingering(topic: &str) -> PublisherSettings {
-    publisher_settings(topic).linger(HOUR)
+fn lingering() -> BufferedPublisherSettings {
+    BufferedPublisherSettings::default().linger(HOUR)
 }
 
 fn message(body: &str) -> Record<'_> {
@@ -64,7 +61,12 @@ fn report_counts(f: &FlushReport) -> [u64; 6] {
 #[test]
 fn enqueued_message_is_stored_unchanged() {
     let server = server();
-    let streams = open_with_publisher(&server.url(), "orders", 4, publisher_settings("orders"));
+    let streams = open_with_publisher(
+        &server.url(),
+        "orders",
+        4,
+        BufferedPublisherSettings::default(),
+    );
     let orders = streams.buffered("orders").unwrap();
     let key = "order-\u{e9}";
     let mut receipt = {
@@ -146,7 +148,7 @@ fn messages_do_not_linger_by_default() {
 #[test]
 fn full_batch_is_sent_and_partial_batch_waits() {
     let server = server();
-    let settings = publisher_settings("orders")
+    let settings = BufferedPublisherSettings::default()
         .batch_size(4)
         .linger(Duration::from_mins(1));
     let orders = open_with_publisher(&server.url(), "orders", 1, settings)
@@ -178,7 +180,7 @@ fn full_batch_is_sent_and_partial_batch_waits() {
 #[test]
 fn max_wait_is_measured_from_oldest_message() {
     let server = server();
-    let settings = publisher_settings("orders").linger(Duration::from_millis(150));
+    let settings = BufferedPublisherSettings::default().linger(Duration::from_millis(150));
     let orders = open_with_publisher(&server.url(), "orders", 1, settings)
         .buffered("orders")
         .unwrap();
@@ -205,7 +207,7 @@ fn max_wait_is_measured_from_oldest_message() {
 #[test]
 fn concurrent_enqueues_are_stored_once_in_key_order() {
     let server = server();
-    let settings = publisher_settings("ticks").buffer_size(5000);
+    let settings = BufferedPublisherSettings::default().buffer_size(5000);
     let streams = open_with_publisher(&server.url(), "ticks", 4, settings);
     let ticks = streams.buffered("ticks").unwrap();
     thread::scope(|s| {
@@ -254,12 +256,12 @@ fn concurrent_enqueues_are_stored_once_in_key_order() {
 #[test]
 fn flush_reports_earlier_failures_once_per_handle() {
     let server = server();
-    let settings = publisher_settings("orders").linger(Duration::from_mins(1));
+    let settings = BufferedPublisherSettings::default().linger(Duration::from_mins(1));
 
     // Until the partition count is known, only the sender thread detects the invalid partition.
     let all = Settings::default()
         .url(server.url())
-        .with_publisher(settings);
+        .with_buffered_publisher("orders", settings);
     let streams = Streams::open(all).unwrap();
     server.kill();
     let orders = streams.buffered("orders").unwrap();
@@ -311,14 +313,16 @@ fn overflow_the_queue() {
     let relay = Relay::to(&server).unwrap();
 
     // Send only full batches, so that the number in flight is predictable.
-    let settings = |topic: &str| {
-        let p = publisher_settings(topic).buffer_size(200).batch_size(50);
+    let settings = || {
+        let p = BufferedPublisherSettings::default()
+            .buffer_size(200)
+            .batch_size(50);
         p.linger(Duration::from_hours(1))
     };
     let all = two_topic_settings(&relay.url())
         .publish_timeout(Duration::from_millis(300))
-        .with_publisher(settings("waits"))
-        .with_publisher(settings("drops").drop_oldest(true));
+        .with_buffered_publisher("waits", settings())
+        .with_buffered_publisher("drops", settings().drop_oldest(true));
     let streams = Streams::open(all).unwrap();
     let waits = streams.buffered("waits").unwrap();
     let drops = streams.buffered("drops").unwrap();
@@ -351,7 +355,7 @@ fn overflow_the_queue() {
         let e = f().unwrap_err();
         assert_eq!(
             (e.kind(), e.outcome()),
-            (ErrorKind::Full, Outcome::NotApplied),
+            (ErrorKind::BufferFull, Outcome::NotApplied),
             "{e}"
         );
         assert!(
@@ -391,7 +395,7 @@ fn overflow_the_queue() {
     let part = drops.flush(Duration::from_millis(50));
     assert!((1700..=1800).contains(&part.dropped), "{part:?}");
     assert_eq!(part.dropped + part.queued, 2000);
-    assert_eq!(part.error.unwrap().kind(), ErrorKind::Full);
+    assert_eq!(part.error.unwrap().kind(), ErrorKind::BufferFull);
     let counted = streams.publish_stats();
     assert_eq!(counted[0].dropped, part.dropped, "{counted:?}");
     assert_eq!(counted[0].queued, part.queued);
@@ -423,7 +427,7 @@ fn assert_stored_or_dropped(receipts: &mut [Receipt]) {
         .filter_map(|r| r.wait(WAIT_TIMEOUT).expect("receipt should resolve").err())
     {
         assert!(
-            e.kind() == ErrorKind::Full && e.to_string().contains("drop_oldest"),
+            e.kind() == ErrorKind::BufferFull && e.to_string().contains("drop_oldest"),
             "{e}"
         );
     }
@@ -444,7 +448,8 @@ fn resident() -> u64 {
 fn flush_close_and_drop_time_out_during_outage() {
     let server = server();
     let url = server.url();
-    let settings = publisher_settings("alone").shutdown_timeout(Duration::from_millis(300));
+    let settings =
+        BufferedPublisherSettings::default().shutdown_timeout(Duration::from_millis(300));
     let streams = open_with_publisher(&url, "alone", 1, settings);
     server.kill();
 
@@ -526,14 +531,9 @@ fn flush_close_and_drop_time_out_during_outage() {
 fn close_aborts_unresponsive_connection() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let orders = open_with_publisher(
-        &relay.url(),
-        "orders",
-        1,
-        lingering("orders").batch_size(10),
-    )
-    .buffered("orders")
-    .unwrap();
+    let orders = open_with_publisher(&relay.url(), "orders", 1, lingering().batch_size(10))
+        .buffered("orders")
+        .unwrap();
     orders.enqueue(&message("0")).unwrap();
     assert!(orders.flush(WAIT_TIMEOUT).is_clean());
 
@@ -570,7 +570,7 @@ fn close_aborts_unresponsive_connection() {
 #[test]
 fn transient_rejections_are_retried_in_order() {
     let server = server();
-    let streams = open_with_publisher(&server.url(), "later", 2, lingering("later").batch_size(10));
+    let streams = open_with_publisher(&server.url(), "later", 2, lingering().batch_size(10));
     let orders = streams.buffered("later").unwrap();
     orders.enqueue(&message("0")).unwrap();
     assert!(orders.flush(WAIT_TIMEOUT).is_clean());
@@ -616,7 +616,8 @@ fn transient_rejections_are_retried_in_order() {
 #[test]
 fn retries_stop_after_retry_for() {
     let server = server();
-    let settings = publisher_settings("orders").delivery_timeout(Duration::from_millis(100));
+    let settings =
+        BufferedPublisherSettings::default().delivery_timeout(Duration::from_millis(100));
     let orders = open_with_publisher(&server.url(), "orders", 1, settings)
         .buffered("orders")
         .unwrap();
@@ -635,7 +636,12 @@ fn retries_stop_after_retry_for() {
 #[test]
 fn handles_share_one_queue_per_topic_until_closed() {
     let server = server();
-    let streams = open_with_publisher(&server.url(), "solo", 1, publisher_settings("solo"));
+    let streams = open_with_publisher(
+        &server.url(),
+        "solo",
+        1,
+        BufferedPublisherSettings::default(),
+    );
     let a = streams.buffered("solo").unwrap();
     let b = streams.buffered("solo").unwrap();
     a.enqueue(&message("0")).unwrap();
@@ -669,7 +675,7 @@ fn queued_messages_can_be_reclaimed_and_enqueued_again() {
         &relay.url(),
         "orders",
         4,
-        publisher_settings("orders").batch_size(3),
+        BufferedPublisherSettings::default().batch_size(3),
     );
     let orders = streams.buffered("orders").unwrap();
     relay.refuse_new(true).unwrap();
@@ -717,7 +723,8 @@ fn queued_messages_can_be_reclaimed_and_enqueued_again() {
 fn queued_and_returned_messages_are_reported_as_errors() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let all = settings(&relay.url(), "orders", 1).with_publisher(publisher_settings("orders"));
+    let all = settings(&relay.url(), "orders", 1)
+        .with_buffered_publisher("orders", BufferedPublisherSettings::default());
     let streams = Streams::open(all.publish_timeout(Duration::from_millis(100))).unwrap();
     relay.refuse_new(true).unwrap();
     relay.reset();
@@ -767,8 +774,10 @@ fn temporary_auth_failure_loses_no_messages() {
     let user = |words: &[&str]| server.command(&[&["ACL", "SETUSER", "app"], words].concat());
     user(&["on", ">old", "~*", "&*", "+@all"]).unwrap();
     let url = server.url().replacen("://", "://app:old@", 1);
-    let all =
-        settings(&url, "orders", 1).with_publisher(publisher_settings("orders").batch_size(10));
+    let all = settings(&url, "orders", 1).with_buffered_publisher(
+        "orders",
+        BufferedPublisherSettings::default().batch_size(10),
+    );
     let streams = Streams::open(all).unwrap();
     let orders = streams.buffered("orders").unwrap();
     orders.enqueue(&message("0")).unwrap();
@@ -805,12 +814,12 @@ fn temporary_auth_failure_loses_no_messages() {
 fn logger_can_enqueue_to_the_publisher_that_is_logging() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let settings = publisher_settings("lines")
+    let settings = BufferedPublisherSettings::default()
         .buffer_size(10)
         .batch_size(2)
         .drop_oldest(true);
     let all = two_topic_settings(&relay.url()).publish_timeout(Duration::from_millis(100));
-    let streams = Streams::open(all.with_publisher(settings)).unwrap();
+    let streams = Streams::open(all.with_buffered_publisher("lines", settings)).unwrap();
     relay.refuse_new(true).unwrap();
     relay.reset();
     let lines = Arc::new(streams.buffered("lines").unwrap());
@@ -849,7 +858,9 @@ fn logger_can_enqueue_to_the_publisher_that_is_logging() {
 fn enqueues_racing_with_close_are_all_accounted_for() {
     let server = server();
     for round in 0..8 {
-        let settings = publisher_settings("orders").buffer_size(20).batch_size(7);
+        let settings = BufferedPublisherSettings::default()
+            .buffer_size(20)
+            .batch_size(7);
         let streams = open_with_publisher(
             &server.url(),
             "orders",

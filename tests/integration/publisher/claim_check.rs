@@ -68,14 +68,14 @@ fn read_by(streams: &Streams, topic: &str, kind: &str) -> Vec<(StreamId, Vec<u8>
     let builder = streams.consumer(topic).name(kind);
     let to = seen.clone();
     let consumer = match kind {
-        "messages" => builder.messages(move |_| {
+        "messages" => builder.handler_factory(move |_| {
             let to = to.clone();
             move |m: &Message<'_>| -> HandlerResult {
                 to.push((m.id(), m.body().to_vec()));
                 Ok(())
             }
         }),
-        "batches" => builder.batches(move |_| {
+        "batches" => builder.batch_handler_factory(move |_| {
             let to = to.clone();
             move |batch: &Batch<'_>| -> HandlerResult {
                 for m in batch {
@@ -84,7 +84,7 @@ fn read_by(streams: &Streams, topic: &str, kind: &str) -> Vec<(StreamId, Vec<u8>
                 Ok(())
             }
         }),
-        _ => builder.messages(move |_| {
+        _ => builder.handler_factory(move |_| {
             let to = to.clone();
             typed::<Doc<'_>>(Json::default(), move |doc, m| {
                 assert!(m.body().ends_with(format!("{}\"}}", doc.text).as_bytes()) && doc.n < 1000);
@@ -504,7 +504,7 @@ fn payload_above_max_message_bytes_blocks_partition() {
     });
     assert_eq!(seen.all(), ["first"], "earlier messages are processed");
 
-    consumer.stop();
+    let _ = consumer.stop();
     start_dead_lettering(&streams, "oversized", &seen)
         .drain(WAIT_TIMEOUT)
         .unwrap();
@@ -843,7 +843,7 @@ fn payload_fetches_respect_batch_bytes() {
         let to = seen.clone();
         let name = format!("c{max_batch}");
         let builder = streams.consumer("many").name(&name).batch_bytes(bytes);
-        let consumer = builder.batches(move |_| {
+        let consumer = builder.batch_handler_factory(move |_| {
             let to = to.clone();
             move |batch: &Batch<'_>| -> HandlerResult {
                 assert!(batch.iter().all(|m| m.body().len() == MB));

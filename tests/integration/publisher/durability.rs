@@ -3,7 +3,7 @@
 use std::{thread, time::Duration};
 
 use streamlane::{
-    config::{PublisherSettings, TopicSettings},
+    config::{BufferedPublisherSettings, TopicSettings},
     idempotency::SourcePosition,
     publisher::DeliveryTime,
     publisher::Unconfirmed,
@@ -18,8 +18,13 @@ use crate::support::{
 
 fn open_durable(server: &PrivateServer, topic: TopicSettings, timeout: Duration) -> Streams {
     let settings = settings(&server.url(), "t", 1).with_topic("t", topic);
-    let publisher = PublisherSettings::new("t").delivery_timeout(timeout);
-    Streams::open(settings.with_publisher(publisher).publish_timeout(timeout)).unwrap()
+    let publisher = BufferedPublisherSettings::default().delivery_timeout(timeout);
+    Streams::open(
+        settings
+            .with_buffered_publisher("t", publisher)
+            .publish_timeout(timeout),
+    )
+    .unwrap()
 }
 
 fn one_replica() -> TopicSettings {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{PublisherSettings, TopicSettings},
+    config::{BufferedPublisherSettings, TopicSettings},
     health::{Cause, Status},
     publisher::DeliveryTime,
     testing::{Direction, Fault, PrivateServer, Relay},
@@ -21,12 +21,12 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_millis(300);
 
 fn open_with(url: &str, topic: &str, timeout: Duration, retry_for: Duration) -> Streams {
     // Lingering makes the first batch large enough to fill the socket buffer.
-    let publisher = PublisherSettings::new(topic).linger(Duration::from_millis(20));
+    let publisher = BufferedPublisherSettings::default().linger(Duration::from_millis(20));
     let publisher = publisher.delivery_timeout(retry_for);
     Streams::open(
         settings(url, topic, 1)
             .publish_timeout(timeout)
-            .with_publisher(publisher),
+            .with_buffered_publisher(topic, publisher),
     )
     .unwrap()
 }

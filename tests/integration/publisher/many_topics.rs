@@ -268,8 +268,10 @@ fn only_the_last_command_of_a_partition_trims_and_has_a_token() {
             .url(server.url())
             .with_topic(topic, limits);
         if topic == "buffered" {
-            settings =
-                settings.with_publisher(config::PublisherSettings::new(topic).linger(WAIT_TIMEOUT));
+            settings = settings.with_buffered_publisher(
+                topic,
+                config::BufferedPublisherSettings::default().linger(WAIT_TIMEOUT),
+            );
         }
 
         let streams = Streams::open(settings).unwrap();

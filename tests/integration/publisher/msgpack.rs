@@ -158,7 +158,7 @@ fn each_message_of_a_batch_is_compressed_and_consumed_separately() {
     assert!(results.iter().all(Result::is_ok));
 
     let (sender, received) = mpsc::channel();
-    let consumer = worker(&streams, "t").messages(move |_| {
+    let consumer = worker(&streams, "t").handler_factory(move |_| {
         let sender = sender.clone();
         typed_owned(CODEC, move |value: Value, m| {
             Ok(sender.send((value, m.body()[0] == 0x92))?)

@@ -8,7 +8,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{EntryFormat, PublisherSettings, TopicSettings},
+    config::{BufferedPublisherSettings, EntryFormat, TopicSettings},
     publisher::DeliveryTime,
     testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply, eventually},
     *,
@@ -308,7 +308,7 @@ fn short_timeouts_report_true_outcomes_and_fail_no_other_caller() {
     let stop = AtomicBool::new(false);
     let results = Seen::default();
     let publish = |api: Api, timeout: Duration| {
-        let mut send = api.of(&streams, publisher.with_timeout(timeout));
+        let mut send = api.of(&streams, publisher.clone().with_timeout(timeout));
         for round in (0..u32::MAX).take_while(|_| !stop.load(Relaxed)) {
             let bodies = [0, 1].map(|n| format!("{api:?} {timeout:?} {round} {n}"));
             let ids = send(&bodies.each_ref().map(|body| Record::new("T", body)));
@@ -361,10 +361,15 @@ struct Connected {
 impl Connected {
     /// `rules` restrict the user.
     fn new(api: Api, rules: &str, timeout: Duration) -> Self {
-        Self::with_buffer(api, rules, timeout, PublisherSettings::new("t"))
+        Self::with_buffer(api, rules, timeout, BufferedPublisherSettings::default())
     }
 
-    fn with_buffer(api: Api, rules: &str, timeout: Duration, buffer: PublisherSettings) -> Self {
+    fn with_buffer(
+        api: Api,
+        rules: &str,
+        timeout: Duration,
+        buffer: BufferedPublisherSettings,
+    ) -> Self {
         capture_logs();
         let user = format!("user app on >pw ~* +@all {rules}");
         let server = PrivateServer::builder().config(user).start().unwrap();
@@ -373,8 +378,12 @@ impl Connected {
             .username("app")
             .password("pw");
         let buffer = buffer.linger(HOUR).batch_size(2);
-        let streams =
-            Streams::open(settings.with_publisher(buffer).publish_timeout(timeout)).unwrap();
+        let streams = Streams::open(
+            settings
+                .with_buffered_publisher("t", buffer)
+                .publish_timeout(timeout),
+        )
+        .unwrap();
         let mut send = api.open(&streams, "t");
         assert!(send(&records(&["a", "b"])).iter().all(Result::is_ok));
 
@@ -476,8 +485,10 @@ fn buffered_message_whose_payload_is_refused_is_not_overtaken() {
         .partitions(1)
         .claim_check_above(1024);
     let settings = Settings::default().url(server.url()).with_topic("t", topic);
-    let streams =
-        Streams::open(settings.with_publisher(PublisherSettings::new("t").linger(HOUR))).unwrap();
+    let streams = Streams::open(
+        settings.with_buffered_publisher("t", BufferedPublisherSettings::default().linger(HOUR)),
+    )
+    .unwrap();
     let buffered = streams.buffered("t").unwrap();
     run_command(&server, &["ACL", "SETUSER", "default", "-set"]);
     for body in ["x".repeat(2000), "small".into()] {
@@ -574,7 +585,7 @@ fn miss_in_a_deleted_range_is_unknown_or_a_counted_duplicate() {
 fn buffered_message_that_may_be_stored_stays_unknown_when_its_resend_is_refused() {
     // The search cannot decide if the message was trimmed, or if the old connection may be open.
     let test = |rules: &str, is_trimmed: bool| {
-        let buffer = PublisherSettings::new("t").delivery_timeout(3 * SECOND);
+        let buffer = BufferedPublisherSettings::default().delivery_timeout(3 * SECOND);
         let mut client = Connected::with_buffer(Api::Buffered, rules, WAIT_TIMEOUT, buffer);
         let results = client.lose_reply(|server| {
             let key = stream_key("t", 0);

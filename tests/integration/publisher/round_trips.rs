@@ -203,7 +203,7 @@ fn call_that_cannot_be_repeated_replaces_a_socket_that_went_silent_while_idle() 
     let claim = |id| ids().claim(id, HOUR).unwrap().acquired().unwrap();
     let (to_begin, to_claim) = (ids(), ids());
     let (to_complete, to_release) = (claim("complete"), claim("release"));
-    let admin = streams.admin().timeout(TIMEOUT);
+    let admin = streams.admin().with_timeout(TIMEOUT);
     let mut session = admin.session().unwrap();
     let mut tail = admin.tail(TOPIC, ResetTo::Start).unwrap();
     let monitoring = admin.for_monitoring();
@@ -274,8 +274,8 @@ fn concurrent_flushes_share_a_round_trip() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let settings = settings(&relay.url(), TOPIC, 1).publish_timeout(3 * WAIT_TIMEOUT);
-    let lingering = config::PublisherSettings::new(TOPIC).linger(NEVER);
-    let streams = Streams::open(settings.with_publisher(lingering)).unwrap();
+    let lingering = config::BufferedPublisherSettings::default().linger(NEVER);
+    let streams = Streams::open(settings.with_buffered_publisher(TOPIC, lingering)).unwrap();
     let buffered = streams.buffered(TOPIC).unwrap();
     let send = || {
         buffered.enqueue(&record()).unwrap();

@@ -163,7 +163,7 @@ fn handle_has_its_own_timeout_and_keeps_the_shared_connection() {
     let streams = open_with_timeout(&relay.url(), "t", HOUR);
     let patient = streams.publisher("t").unwrap();
     patient.publish("k", "T", "first").unwrap();
-    let hasty = patient.with_timeout(ms(2));
+    let hasty = patient.clone().with_timeout(ms(2));
 
     relay.fault(Direction::Replies, Fault::BlackHole);
     thread::scope(|s| {
@@ -273,7 +273,7 @@ fn short_timeout_on_a_full_socket_fails_no_other_caller() {
     let server = server();
     let streams = open_with_timeout(&server.url(), "t", 2 * WAIT_TIMEOUT);
     let patient = streams.publisher("t").unwrap();
-    let hasty = patient.with_timeout(ms(5));
+    let hasty = patient.clone().with_timeout(ms(5));
 
     server.pause().unwrap();
     thread::scope(|s| {

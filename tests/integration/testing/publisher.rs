@@ -159,10 +159,10 @@ fn injected_failures_apply_once() {
     let id = publish("c").unwrap();
     assert_eq!(id, publisher.messages()[0].message().id());
 
-    publisher.fail_next(error(ErrorKind::Full, Outcome::NotApplied));
+    publisher.fail_next(error(ErrorKind::BufferFull, Outcome::NotApplied));
     publisher.fail_next_flush(error(ErrorKind::Connect, Outcome::NotApplied));
     let enqueue = |body: &str| publisher.enqueue(&Record::new("T", body));
-    assert_eq!(enqueue("d").unwrap_err().kind(), ErrorKind::Full);
+    assert_eq!(enqueue("d").unwrap_err().kind(), ErrorKind::BufferFull);
 
     enqueue("e").unwrap();
     assert!(publisher.flush(HOUR).into_result().is_err());

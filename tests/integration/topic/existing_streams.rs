@@ -491,7 +491,7 @@ fn entry_without_a_required_field_reaches_no_handler(Mode { delivery, .. }: Mode
         xadd(&server, "cdc", "value 2 op c");
         let fields = raw(&["cdc"]).body_field(body).type_field(kind);
         let streams = open_with_topic(&server.url(), topic, fields);
-        let policy = config::OnError::Skip;
+        let policy = config::OnError::Discard;
         for name in ["messages", "batches", "polling"] {
             let builder = streams.consumer(topic).name(name).delivery(delivery);
             let builder = builder.filter(["c"]).on_error(policy).block_timeout(SHORT);

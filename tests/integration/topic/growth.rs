@@ -227,7 +227,7 @@ fn new_partition_is_read_from_start_regardless_of_start_from() {
     };
     let runs = start("runs");
     let stopped = start("stopped");
-    stopped.stop();
+    let _ = stopped.stop();
 
     let unstored = streams
         .consumer("early")
@@ -563,7 +563,11 @@ fn topic_under_other_keys_is_refused_instead_of_created_again() {
             &["XADD", &format!("re:s:{topic}:0"), "*", "b", "x"],
         );
 
-        let start = |b: ConsumerBuilder| b.messages(|_| |_: &Message<'_>| Ok(())).start().map(drop);
+        let start = |b: ConsumerBuilder| {
+            b.handler_factory(|_| |_: &Message<'_>| Ok(()))
+                .start()
+                .map(drop)
+        };
         let publish = || streams.publisher(topic)?.publish("k", "T", "B").map(drop);
         for result in [
             start(streams.consumer(topic)),

@@ -223,7 +223,7 @@ fn consumer_resumes_within_an_entry_and_lag_counts_messages() {
                 && lane.lag_entries == Some(25)
         });
 
-        blocked.stop();
+        let _ = blocked.stop();
         assert_eq!(drain(builder()), numbers(65..90));
         assert_eq!(logged(&["gap_detected", &fixture.topic]), [""; 0]);
     }
@@ -313,7 +313,7 @@ fn entry_above_the_size_limit_blocks_until_the_limit_is_raised() {
             .any(|p| p.reason.contains("raise max_message_bytes"))
     });
 
-    consumer.stop();
+    let _ = consumer.stop();
     assert!(drain(fixture.consumer()) == bodies);
 }
 
@@ -796,7 +796,7 @@ fn running_client_keeps_the_format_after_the_server_loses_all_data() {
         },
         &|| {
             let consumer = streams.consumer(&topic).name("c");
-            consumer.handler(|_| Ok(())).start().unwrap().stop();
+            let _ = consumer.handler(|_| Ok(())).start().unwrap().stop();
         },
     ];
     for set_up in set_up {
@@ -997,6 +997,6 @@ fn failover_is_reported_only_if_it_loses_an_entry() {
             thread::sleep(3 * SHORT);
             assert!(!has_loss(&writer) && !has_loss(&reader));
         }
-        consumer.stop();
+        let _ = consumer.stop();
     }
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use streamlane::{
-    config::PublisherSettings,
+    config::BufferedPublisherSettings,
     publisher::DeliveryTime,
     testing::PrivateServer,
     trace::{Span, SpanEnd, SpanHooks, Traceparent},
@@ -101,9 +101,9 @@ impl SpanHooks for Recorder {
 
 fn traced(server: &PrivateServer, topic: &str) -> (Streams, Recorder) {
     // Make the buffered publisher send only on flush, and only once.
-    let buffered = PublisherSettings::new(topic).linger(Duration::from_mins(1));
+    let buffered = BufferedPublisherSettings::default().linger(Duration::from_mins(1));
     let buffered = buffered.delivery_timeout(Duration::ZERO);
-    let settings = settings(&server.url(), topic, 2).with_publisher(buffered);
+    let settings = settings(&server.url(), topic, 2).with_buffered_publisher(topic, buffered);
     let streams = Streams::open(settings).unwrap();
     let recorder = Recorder::default();
     streams.trace_spans(recorder.clone()).unwrap();
@@ -222,7 +222,7 @@ fn handler_span_is_child_of_message_trace() {
     publish("panics", Some(traceparent(2, 2)));
 
     let consumer = streams.consumer("spans-in").name("spans-c");
-    let consumer = consumer.messages(|_| {
+    let consumer = consumer.handler_factory(|_| {
         |m: &Message<'_>| -> HandlerResult {
             match m.body() {
                 b"fails" => Err("no luck")?,
@@ -276,7 +276,7 @@ fn batch_span_has_parent_for_one_trace_and_links_for_several() {
         let consumer = streams
             .consumer(topic)
             .name("c")
-            .batches(|_| |_: &Batch<'_>| HandlerResult::Ok(()));
+            .batch_handler_factory(|_| |_: &Batch<'_>| HandlerResult::Ok(()));
         consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
         let span = spans.only(&format!("streams.process {topic}"));
         let n = traces.len().to_string();

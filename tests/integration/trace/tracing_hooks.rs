@@ -41,7 +41,7 @@ fn context_crosses_topics_and_does_not_outlive_its_message() {
         .unwrap();
 
     let invoices = streams.publisher("invoices").unwrap();
-    let consumer = worker(&streams, "orders").on_error(streamlane::config::OnError::Skip);
+    let consumer = worker(&streams, "orders").on_error(streamlane::config::OnError::Discard);
     let consumer = consumer.handler(move |m| {
         tracing::info!("in the handler");
         invoices.send(&Record::new("Invoice", "").partition(0))?;

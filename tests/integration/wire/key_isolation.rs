@@ -79,7 +79,7 @@ fn topic_and_consumer_names_never_collide_in_keys() {
         let letter = of.page(None, 2).unwrap().items.remove(0);
         assert_eq!(letter.body(), Some(topic.as_bytes()), "{topic} {name}");
         assert!(letter.error.contains("no such account"), "{letter}");
-        consumer.stop();
+        let _ = consumer.stop();
         assert_eq!(bodies(&seen.all()), [*topic, *topic], "{name}");
     }
 
@@ -126,7 +126,7 @@ fn all_keys_use_configured_prefix() {
     assert_eq!(seen.wait_for(6).len(), 6);
     assert_eq!(command_int(&server, &["XLEN", "own:s:{own-prefix}:0"]), 3);
 
-    consumer.stop();
+    let _ = consumer.stop();
     let keys = run_command(&server, &["KEYS", "*"]);
     let foreign = keys
         .items()
@@ -179,7 +179,7 @@ fn deletion_spares_similarly_named_keys() {
         2
     );
 
-    consumer.stop();
+    let _ = consumer.stop();
     for key in decoys {
         assert_eq!(run_command(&server, &["GET", key]).text(), "decoy", "{key}");
     }

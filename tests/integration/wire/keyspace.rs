@@ -156,7 +156,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
         .into_iter()
         .map(|(streams, topic)| {
             let consumer = streams.consumer(topic).name("ordered");
-            consumer.messages(move |_| fails).start().unwrap()
+            consumer.handler_factory(move |_| fails).start().unwrap()
         })
         .collect();
 
@@ -167,7 +167,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
         .retries(3)
         .retry_backoff(SHORT)
         .retry_backoff_max(SHORT)
-        .messages(|_| {
+        .handler_factory(|_| {
             |m: &Message<'_>| -> HandlerResult {
                 match (m.body(), m.attempt()) {
                     (b"a", 1) => Err("later").or_retry_after(HOUR)?,
@@ -184,7 +184,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
     let limited = streams.consumer("used").name("limited").rate_limit(1, HOUR);
     let _limited = limited.handler(|_| Ok(())).start().unwrap();
     let leased = streams.consumer("used").name("leased");
-    let leased = leased.delivery(Delivery::LeasedQueue).messages(|_| {
+    let leased = leased.delivery(Delivery::LeasedQueue).handler_factory(|_| {
         |m: &Message<'_>| -> HandlerResult {
             if m.body() == b"a" {
                 Err("never").or_dead_letter()?;
@@ -236,7 +236,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
     let conflicting = streams.consumer("used").name("transactional");
     let conflicting = conflicting.transactional_handler(move |_, tx| {
         tx.set(state::KeyedState::new("calls"), "last", &1)?;
-        let key = tx.state_key("hot");
+        let key = tx.state_key("hot")?;
         tx.read(&Command::new("GET").key(&key))?;
         if !locked.is_on() {
             let _ = other
@@ -251,7 +251,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
 
     is_locked.turn_on();
     wait_until("the keyed state", || has_scanned("kv:{STATE}:ID"));
-    conflicting.stop();
+    let _ = conflicting.stop();
 
     // Dead letter replay.
     for (name, n) in [("ordered", 1), ("queue", 2), ("leased", 1)] {
@@ -277,7 +277,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
     streams.admin().pause("used", "stopped", None).unwrap();
 
     for consumer in consumers.into_iter().chain([queue, leased]) {
-        consumer.stop();
+        let _ = consumer.stop();
     }
 }
 

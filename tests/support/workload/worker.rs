@@ -222,12 +222,12 @@ impl WorkerConfig {
             epoch: now_ns(),
         };
         let consumer = if batches {
-            consumer.batches(move |p| {
+            consumer.batch_handler_factory(move |p| {
                 let handler = handler(p);
                 move |b: &Batch<'_>| b.each(|m| handler.handle(m))
             })
         } else {
-            consumer.messages(move |p| {
+            consumer.handler_factory(move |p| {
                 let handler = handler(p);
                 move |m: &Message<'_>| handler.handle(m)
             })
@@ -371,7 +371,7 @@ fn entry() {
     io::stdin().read_line(&mut command).unwrap();
     match command.trim_end() {
         "stop" => {
-            consumer.stop();
+            let _ = consumer.stop();
         }
         "drain" => {
             consumer.drain(WAIT_TIMEOUT).unwrap();

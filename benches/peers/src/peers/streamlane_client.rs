@@ -62,7 +62,7 @@ impl Peer for Streamlane {
             .start_from(StartFrom::Beginning);
         let meter = meter.clone();
         let builder = match self.style {
-            Style::Batches(_) => builder.batches(move |_| {
+            Style::Batches(_) => builder.batch_handler_factory(move |_| {
                 let mut lane_meter = meter.lane(0);
                 move |batch: &Batch<'_>| {
                     for m in batch {
@@ -71,7 +71,7 @@ impl Peer for Streamlane {
                     Ok(())
                 }
             }),
-            Style::Messages(_) => builder.messages(move |_| {
+            Style::Messages(_) => builder.handler_factory(move |_| {
                 let mut lane_meter = meter.lane(0);
                 move |m: &Message<'_>| {
                     lane_meter.record(m.body());

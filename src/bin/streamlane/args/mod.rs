@@ -162,7 +162,7 @@ impl GlobalArgs {
     }
 
     pub(crate) fn admin(&self) -> Result<Admin> {
-        Ok(self.open()?.admin().timeout(self.timeout))
+        Ok(self.open()?.admin().with_timeout(self.timeout))
     }
 }
 

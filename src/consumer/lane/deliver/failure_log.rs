@@ -41,7 +41,7 @@ impl FailureLog {
     ) {
         let (action_text, event) = match next {
             NextAction::Continue => (
-                "skipped (on_error skip does not retry)",
+                "skipped (on_error discard does not retry)",
                 "event=message_skipped",
             ),
             NextAction::Defer(_) | NextAction::ScheduleRetry(_, Some(_)) => (

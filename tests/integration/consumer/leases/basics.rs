@@ -54,7 +54,7 @@ fn rebalance_is_even_and_restarts_only_moved_lanes() {
     });
 
     let left = Instant::now();
-    b.consumer.stop();
+    let _ = b.consumer.stop();
     wait_until_balanced(&[&a, &c]);
 
     println!("rebalanced after {:?}", left.elapsed());
@@ -88,7 +88,7 @@ fn graceful_stop_transfers_partitions_without_duplicates() {
     wait_until_balanced(&[&a, &b]);
     a.seen.wait_for(1);
 
-    a.consumer.stop();
+    let _ = a.consumer.stop();
     let began = Instant::now();
     wait_until("the takeover of all partitions", || b.lanes().len() == 8);
 
@@ -210,7 +210,7 @@ fn newer_instance_supersedes_older_with_same_pod_name() {
     second.seen.wait_for(8);
     assert_eq!(first.seen.len(), 0);
 
-    second.consumer.stop();
+    let _ = second.consumer.stop();
     wait_until("the first instance to take over again", || {
         first.lanes().len() == 8
     });
@@ -243,7 +243,7 @@ fn assignment_respects_partition_limits_and_filters() {
         even_ones.lanes().iter().all(|p| p % 2 == 0)
     });
 
-    all.consumer.stop();
+    let _ = all.consumer.stop();
     wait_until("the limited members to take their share", || {
         owned().iter().collect::<BTreeSet<_>>().len() >= 4
             && few.owned_count() == 1
@@ -342,7 +342,7 @@ fn renewals_and_commits_succeed_during_oom() {
         (0..8).all(|p| at(p) == memory(p))
     });
 
-    a.consumer.stop();
+    let _ = a.consumer.stop();
     assert_eq!(lease_fields(&server, "oom-leases"), [""; 0]);
 }
 
@@ -498,7 +498,7 @@ fn partitions_acquired_while_paused_start_paused() {
     wait_until_balanced(&[&a, &b]);
 
     b.consumer.pause();
-    a.consumer.stop();
+    let _ = a.consumer.stop();
     wait_until("the takeover of all partitions", || b.lanes().len() == 8);
 
     fill(&server, "held", &["0"]);
@@ -525,7 +525,7 @@ fn reacquired_partition_resumes_from_committed_position() {
         b.seen.len() == 8 && a.seen.len() == 16
     });
 
-    b.consumer.stop();
+    let _ = b.consumer.stop();
     wait_until_balanced(&[&a]);
     fill(&server, "back", &["3"]);
     a.seen.wait_for(24);
@@ -559,7 +559,7 @@ fn rebalancing_leaks_no_connections() {
     for n in 0..5 {
         let b = join(&server.tcp_url(), &format!("b{n}"), "traffic");
         wait_until_balanced(&[&a, &b]);
-        b.consumer.stop();
+        let _ = b.consumer.stop();
         wait_until_balanced(&[&a]);
     }
     wait_until_running(&a.consumer);

@@ -79,7 +79,7 @@ fn restart_without_a_name_takes_over_from_a_killed_process(Mode { delivery, .. }
         releases.len() == 2 && seen.all().contains(&"next".to_owned())
     });
 
-    consumer.stop();
+    let _ = consumer.stop();
     let leases = format!("re:o:{{{topic}}}:c");
     assert_eq!(command_int(&server, &["EXISTS", &leases]), 0);
 }
@@ -146,7 +146,7 @@ fn live_process_with_the_same_name_stops_before_its_next_renewal(Mode { delivery
     publish_to(&streams, topic, 0, &["next"]);
 
     // In a work queue, the older process may have fetched the message.
-    older.stop();
+    let _ = older.stop();
     assert_eq!(seen.wait_for(1), ["next"]);
     assert_eq!(stale.len(), 0);
 }

@@ -165,7 +165,7 @@ impl Takeover {
         wait_until("the loss of the lease", || {
             instance.with(Consumer::owned).is_empty()
         });
-        instance.stop();
+        let _ = instance.stop();
     }
 }
 

@@ -268,7 +268,7 @@ fn refused_wakeups_cost_only_time(mode: Mode) {
 
         let (a, b) = (start("a"), start("b"));
         wait_until(fault, || owned(&a) == [0] && owned(&b) == [1]);
-        a.stop();
+        let _ = a.stop();
         wait_until(fault, || owned(&b) == [0, 1]);
 
         assert_eq!(case.logged(&["event=lease_renewal_failed"]), [""; 0]);
@@ -291,7 +291,7 @@ fn member_polls_only_beside_a_foreign_member() {
 
     // The foreign member appends no wake-up, so only the join of `b` reveals it.
     add_foreign_member(&case.server, &case.topic, "3600000", &[]);
-    start(&case, "b").stop();
+    let _ = start(&case, "b").stop();
     let members = || a.with(|c| c.ownership().members.len());
     wait_until("the foreign member", || members() == 2 && polls() > 0);
 

@@ -482,7 +482,7 @@ fn late_release_or_renewal_does_not_affect_new_owner() {
 
         relay.fault(Direction::Requests, Fault::BlackHole);
         if stops {
-            a.consumer.stop();
+            let _ = a.consumer.stop();
         }
 
         let b = join(&server.url(), "b", &topic);

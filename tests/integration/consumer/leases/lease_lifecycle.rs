@@ -58,7 +58,7 @@ fn new_partitions_are_balanced_and_read_from_start() {
         }
     }
 
-    b.consumer.stop();
+    let _ = b.consumer.stop();
     wait_until_balanced(&[&a]);
     fill(&server, "added", &["2"]);
     wait_until("all messages to be processed", || {
@@ -138,7 +138,7 @@ fn partitions_are_not_kept_free_for_an_instance_that_is_stopping() {
         });
 
         let freed = quick.consumer.owned();
-        quick.consumer.stop();
+        let _ = quick.consumer.stop();
         let has_moved = testing::eventually(WAIT_TIMEOUT, || {
             freed.iter().all(|p| survivor.consumer.owned().contains(p))
         });
@@ -330,7 +330,7 @@ fn standby_member_is_healthy_and_takes_over() {
         "an unchanged assignment is logged once"
     );
 
-    a.consumer.stop();
+    let _ = a.consumer.stop();
     publish(&b.streams, "spare", 0..1);
     b.seen.wait_for(1);
     assert_eq!(
@@ -416,7 +416,7 @@ fn regained_partition_reports_no_loss_before_its_position_is_loaded() {
 
         // The new lanes cannot load their positions, while sampling continues.
         relay.fault_new(Direction::Replies, Fault::BlackHole);
-        b.consumer.stop();
+        let _ = b.consumer.stop();
         wait_for_samples();
         let missing: u64 = a.partitions().iter().map(|p| p.missing).sum();
         relay.heal();

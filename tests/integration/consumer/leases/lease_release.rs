@@ -55,7 +55,7 @@ fn leases_always_expire_and_release_removes_only_own() {
             .start()
             .unwrap();
             wait_until_running(&consumer);
-            consumer.stop();
+            let _ = consumer.stop();
         }
 
         stop_flag.store(true, SeqCst);
@@ -77,7 +77,7 @@ fn leases_always_expire_and_release_removes_only_own() {
 
     let successor = "0f0f0f0f-0000-4000-8000-000000000000|other#0badcafe";
     run_command(&server, &["HSET", hash, "1", successor]);
-    consumer.stop();
+    let _ = consumer.stop();
     assert_eq!(run_command(&server, &["HGET", hash, "1"]).text(), successor);
 
     // The wait is shorter than the lease TTL, so expiry cannot satisfy it.
@@ -119,7 +119,7 @@ fn late_shutdown_does_not_release_new_owners_lease() {
     publish_to(&publisher, "late-release", 0, &["slow"]);
     first.wait_for(1);
 
-    retired.stop();
+    let _ = retired.stop();
     let released = Switch::default();
     released.turn_on();
     let (successor, _streams) = start("b", &second, &released);
@@ -136,7 +136,7 @@ fn late_shutdown_does_not_release_new_owners_lease() {
     assert_eq!(bodies(&second.wait_for(2)), ["slow", "next"]);
     assert_eq!(first.len(), 1);
 
-    successor.stop();
+    let _ = successor.stop();
     wait_until("the lease to be released", || claim() == Reply::Nil);
 }
 

@@ -40,7 +40,7 @@ fn restarted_instance_continues_after_a_failover_restores_its_predecessor() {
         let start = || join_as(&server.url(), "a", topic, |b| configure(b).lease_ttl(HOUR));
         let predecessor = start();
         let roll_back = save_leases(&server, topic);
-        predecessor.consumer.stop();
+        let _ = predecessor.consumer.stop();
         let a = start();
         wait_until_running(&a.consumer);
 
@@ -74,7 +74,7 @@ fn failover_after_a_restart_with_other_partitions_leaves_none_unassigned() {
     wait_until_balanced(&[&predecessor, &b]);
 
     let roll_back = save_leases(&server, topic);
-    predecessor.consumer.stop();
+    let _ = predecessor.consumer.stop();
     wait_until_balanced(&[&b]);
     let a = join_as(&server.url(), "a", topic, slow);
     wait_until_balanced(&[&a, &b]);

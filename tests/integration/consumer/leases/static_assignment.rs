@@ -56,7 +56,7 @@ fn second_instance_with_the_same_index_is_a_standby() {
     first.seen.wait_for(8);
     thread::sleep(2 * RENEW);
     assert_eq!((first.owned_count(), second.owned_count()), (8, 0));
-    first.consumer.stop();
+    let _ = first.consumer.stop();
     fill(&server, topic, &["1"]);
     assert!(second.seen.wait_for(8).iter().all(|(_, body)| body == "1"));
 }

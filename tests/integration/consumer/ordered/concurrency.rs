@@ -287,7 +287,7 @@ fn processed_messages_are_skipped_only_for_the_same_position_and_entries() {
         replace_stream(&case, "c");
         let instance = case.start(|b| b);
         case.processed.wait_for(3);
-        instance.stop();
+        let _ = instance.stop();
         change(&case);
         case.consume(|b| b, |_| Ok(()));
         assert_eq!(bodies(&case.processed.all()[3..]), expected, "{name}");
@@ -302,7 +302,7 @@ fn processed_messages_survive_an_owner_that_has_not_reached_them() {
     publish_keys(&case, numbers(0..10));
     let first = case.start(|b| b);
     case.processed.wait_for(10);
-    first.stop();
+    let _ = first.stop();
 
     let obey = case.handler();
     let once = Switch::default();
@@ -313,7 +313,7 @@ fn processed_messages_survive_an_owner_that_has_not_reached_them() {
     };
     let second = case.start_as("b", |b| b.batch_size(1), handler).unwrap();
     case.processed.wait_for(11);
-    second.stop();
+    let _ = second.stop();
 
     let meta = format!("{}:meta", positions_key(&case.topic));
     let count = format!("0-0 {} 1", StreamId::MAX);
@@ -342,7 +342,7 @@ fn committed_messages_after_a_waiting_one_do_not_run_again_after_a_crash() {
         first.with(Consumer::owned).is_empty()
     });
 
-    first.stop();
+    let _ = first.stop();
     case.redis(&format!("HDEL {owners} 0"));
     case.consume(|b| b, |_| Ok(()));
     assert_eq!(bodies(&case.processed.all()[100..]), ["later"]);
@@ -481,7 +481,7 @@ fn message_of_a_replaced_stream_does_not_move_the_position() {
 
     case.gate.open();
     assert_eq!(case.processed.wait_for(2)[1].body, "new");
-    instance.stop();
+    let _ = instance.stop();
     assert_eq!(position(&case), Some(StreamId::new(5, 0)));
 }
 
@@ -500,7 +500,7 @@ fn restored_copy_of_the_stream_does_not_move_the_position_past_a_waiting_message
     publish_keys(&case, ["new"]);
     wait_until("the new message", || !case.attempts("new").is_empty());
 
-    instance.stop();
+    let _ = instance.stop();
     assert!(position(&case) < Some(ids[1]));
     assert_eq!(instance.total(|p| p.gaps), 1);
     assert_eq!(bodies(&case.restart()), ["b", "later", "new"]);
@@ -601,7 +601,7 @@ fn replays_use_all_workers_and_a_blocked_one_delays_only_the_replays_of_its_key(
             == Some(2)
     });
 
-    instance.stop();
+    let _ = instance.stop();
     let calls = case.restart().into_iter();
     let left: Vec<_> = calls.map(|call| call.body).collect();
     assert_eq!(left, ["block", "behind"]);

@@ -96,7 +96,7 @@ fn malformed_entry_is_dead_lettered_with_all_fields() {
             let e = e.downcast_ref::<Error>()?;
             (e.kind() == ErrorKind::Malformed).then_some(Action::DeadLetter)
         };
-        b.on_error(OnError::Skip).classify(malformed)
+        b.on_error(OnError::Discard).classify(malformed)
     };
 
     let server = server();
@@ -142,13 +142,13 @@ fn malformed_entry_is_dead_lettered_with_all_fields() {
         );
     }
 
-    // Under `skip` without the hook, malformed entries are skipped.
+    // Under `discard` without the hook, malformed entries are skipped.
     let streams = open(&server.url(), "odd-skip", 1);
     drop(streams.publisher("odd-skip").unwrap());
     odd_entries(&server, "odd-skip");
     let consumer = streams
         .consumer("odd-skip")
-        .on_error(OnError::Skip)
+        .on_error(OnError::Discard)
         .name("c")
         .handler(|_| Ok(()))
         .start()
@@ -295,7 +295,7 @@ fn dead_letter_commits_position_in_every_persist_mode() {
             assert_eq!(ordinal, format!("{} 2", ids[1]), "{topic}");
         }
 
-        consumer.stop();
+        let _ = consumer.stop();
         assert_eq!(read_dead_letters(&streams, topic).len(), 1, "{topic}");
     }
 }
@@ -326,7 +326,7 @@ fn dead_letters_are_trimmed_by_count_and_age() {
         wait_until("the dead letters", || {
             consumer.partitions()[0].dead_lettered == 300
         });
-        consumer.stop(); // The lane counts evictions after it counts the dead letter.
+        let _ = consumer.stop(); // The lane counts evictions after it counts the dead letter.
 
         // Approximate trimming removes whole nodes of 100 entries.
         let kept = read_dead_letters(&streams, topic);
@@ -404,7 +404,7 @@ fn dead_letter_settings_are_applied_and_validated() {
 
     let e = streams
         .consumer("dlq-settings")
-        .on_error(OnError::Skip)
+        .on_error(OnError::Discard)
         .handler(|_| Ok(()))
         .start()
         .map(drop)
@@ -474,7 +474,7 @@ fn stale_owner_cannot_write_dead_letter() {
         !read_dead_letters(&streams, "superseded").is_empty()
     });
 
-    consumer.stop();
+    let _ = consumer.stop();
     assert_eq!(last_ids(&read_dead_letters(&streams, "superseded")), ids);
     assert_eq!(stored_position(&server, "superseded", "c", 0), Some(ids[0]));
 }

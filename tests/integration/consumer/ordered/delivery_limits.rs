@@ -46,10 +46,14 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
 
     let cases: [(&str, Configure, Expected); 8] = [
         ("given-up-default", |b| b, Expected::DeadLettered),
-        ("given-up", |b| b.on_error(OnError::Skip), Expected::Skipped),
+        (
+            "given-up",
+            |b| b.on_error(OnError::Discard),
+            Expected::Skipped,
+        ),
         (
             "given-up-batches",
-            |b| b.on_error(OnError::Skip).batch_size(3),
+            |b| b.on_error(OnError::Discard).batch_size(3),
             Expected::Skipped,
         ),
         (
@@ -165,7 +169,7 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
     let builder = streams
         .consumer("given-up-hook")
         .name("c")
-        .on_error(OnError::Skip)
+        .on_error(OnError::Discard)
         .classify(classifier);
     let consumer = recording(builder, &seen).start().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();

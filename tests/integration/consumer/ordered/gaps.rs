@@ -69,7 +69,7 @@ fn handle(streams: &Streams, topic: &str, bodies: &[&str]) -> Vec<StreamId> {
     let ids = publish_to(streams, topic, 0, bodies);
     let recorder = GapRecorder::start(streams.consumer(topic));
     recorder.seen.wait_for(bodies.len());
-    recorder.consumer.stop();
+    let _ = recorder.consumer.stop();
     assert_eq!(recorder.gaps.len(), 0);
     assert_eq!(recorder.status().since_gap, None);
     ids
@@ -181,7 +181,7 @@ fn entries_removed_while_stopped_are_counted_exactly() {
         publish_to(&streams, topic, 0, &["later"]);
         recorder.seen.wait_for(kept + 1);
 
-        recorder.consumer.stop();
+        let _ = recorder.consumer.stop();
         assert_eq!(recorder.gaps.len(), 1);
         drop(recorder);
         handle(&streams, topic, &["after"]);
@@ -335,7 +335,7 @@ fn stream_recreated_while_running_is_read_from_start() {
             stored_position(&server, topic, "c", 0) == Some(StreamId::new(1, 3))
         });
         assert_eq!(recorder.status().unknown_gaps, 1);
-        recorder.consumer.stop();
+        let _ = recorder.consumer.stop();
     }
 }
 
@@ -387,7 +387,7 @@ fn gap_is_detected_before_first_processed_message() {
         .unwrap();
 
     let consumer = recording(streams.consumer("never").name("c"), &Seen::default());
-    consumer.start().unwrap().stop();
+    let _ = consumer.start().unwrap().stop();
     publish_to(&streams, "never", 0, &["lost", "lost", "kept"]);
     server
         .command(&["XTRIM", &stream_key("never", 0), "MAXLEN", "1"])
@@ -622,7 +622,7 @@ fn gap_without_ordinal_is_not_a_warning() {
     assert!(warned("topic=peer partition=0 consumer=c").is_empty());
 
     // Later gaps are counted again.
-    recorder.consumer.stop();
+    let _ = recorder.consumer.stop();
     publish_to(&streams, "peer", 0, &["lost", "kept"]);
     server
         .command(&["XTRIM", &stream_key("peer", 0), "MAXLEN", "1"])
@@ -659,7 +659,7 @@ fn deleted_positions_are_restored_from_memory() {
         ]);
         assert_eq!(lines.len(), 1, "{lines:?}");
 
-        recorder.consumer.stop();
+        let _ = recorder.consumer.stop();
         assert_eq!(recorder.gaps.len(), 0);
     }
 }
@@ -819,7 +819,7 @@ fn future_ids_are_consumed_normally() {
     add("18446744073709551615-18446744073709551615");
     recorder.seen.wait_for(3);
 
-    recorder.consumer.stop();
+    let _ = recorder.consumer.stop();
     drop(recorder);
 
     // After a restart the position is still valid, even if the stream is empty.
@@ -904,6 +904,6 @@ fn rewound_position_is_kept_during_slow_on_gap_hook() {
         stored_position(&server, "backwards", "c", 0) == end
     });
 
-    consumer.stop();
+    let _ = consumer.stop();
     assert_eq!(stored_position(&server, "backwards", "c", 0), end);
 }

@@ -95,7 +95,7 @@ fn running_consumer_applies_reset_marker() {
 
         publish(&streams, topic, 20..22);
         assert_eq!(seen.wait_for(32)[30..], numbers(20..22));
-        consumer.stop();
+        let _ = consumer.stop();
         assert_eq!(seen.len(), 32, "no second replay");
         let name = format!(
             "event=reset_found topic={topic} consumer=c partition=0 to={}",
@@ -145,7 +145,7 @@ fn gated_handler(
         ends.lock().unwrap().recv_timeout(WAIT_TIMEOUT).unwrap()
     };
     let builder = if batches {
-        builder.batches(move |_| {
+        builder.batch_handler_factory(move |_| {
             let one = one.clone();
             let begun = begun.clone();
             move |batch: &Batch<'_>| -> HandlerResult {
@@ -154,7 +154,7 @@ fn gated_handler(
             }
         })
     } else {
-        builder.messages(move |_| {
+        builder.handler_factory(move |_| {
             let one = one.clone();
             let begun = begun.clone();
             move |m: &Message<'_>| one(m, &begun)
@@ -269,7 +269,7 @@ fn reset_skips_blocking_message() {
     let tries = Seen::default();
     let record = seen.clone();
     let tried = tries.clone();
-    let builder = quick(&streams, "poison").messages(move |_| {
+    let builder = quick(&streams, "poison").handler_factory(move |_| {
         let record = record.clone();
         let tried = tried.clone();
         move |m: &Message<'_>| -> HandlerResult {
@@ -318,7 +318,7 @@ fn consecutive_identical_resets_are_all_applied() {
     });
     assert!(seen.len() > expected && seen.all().ends_with(&["5".into()]));
 
-    consumer.stop();
+    let _ = consumer.stop();
     assert_eq!(stored_position(&server, "row", "c", 0), Some(ids[5]));
 }
 
@@ -388,7 +388,7 @@ fn persist_none_ignores_markers() {
 
     set_marker(&server, "unkept", 0, "0-0");
     std::thread::sleep(SETTLE_TIME);
-    consumer.stop();
+    let _ = consumer.stop();
     assert!(seen.all().is_empty());
     assert_eq!(get(&server, "unkept", "__reset:0"), "0-0");
 }
@@ -456,13 +456,13 @@ fn unapplied_reset_waits_for_next_start() {
     let next = recording(quick(&streams, "later"), &seen).start().unwrap();
     assert_eq!(seen.wait_for(9)[5..], numbers(2..6));
     wait_until_cleared(&server, "later");
-    next.stop();
+    let _ = next.stop();
 
     // A partition stopped by the error policy.
     let fails = |_: u32| |_: &Message<'_>| -> HandlerResult { Err("no".into()) };
     let builder = quick(&streams, "later").on_error(OnError::StopPartition);
     publish(&streams, "later", 6..7);
-    let stopped = builder.messages(fails).start().unwrap();
+    let stopped = builder.handler_factory(fails).start().unwrap();
     wait_until("the partition to stop", || {
         stopped.partitions()[0].state == LaneState::Stopped
     });
@@ -471,7 +471,7 @@ fn unapplied_reset_waits_for_next_start() {
     std::thread::sleep(SETTLE_TIME);
     assert!(!get(&server, "later", "__reset:0").is_empty());
 
-    stopped.stop();
+    let _ = stopped.stop();
     let first = seen.len();
     let _next = recording(quick(&streams, "later"), &seen).start().unwrap();
     assert_eq!(seen.wait_for(first + 2)[first..], numbers(5..7));
@@ -507,7 +507,7 @@ fn pending_reset_survives_server_restart() {
     assert_eq!(seen.wait_for(9)[5..], numbers(2..6));
     wait_until_cleared(&server, "away");
 
-    consumer.stop();
+    let _ = consumer.stop();
     assert_eq!(stored_position(&server, "away", "c", 0), Some(ids[5]));
 }
 

@@ -147,7 +147,7 @@ fn ack_delete_waits_for_registered_group_that_is_missing() {
 
     other(&streams).drain(WAIT_TIMEOUT).unwrap();
     wait_until("all to be deleted", || lengths() == [0, 0]);
-    deleting.stop();
+    let _ = deleting.stop();
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn ack_delete_waits_for_stopped_group() {
             .start()
             .unwrap()
     };
-    other().stop();
+    let _ = other().stop();
 
     let builder = worker(&streams, "stopped-group").ack_delete(AckDelete::AllGroups);
     let _consumer = recording(builder, &seen).start().unwrap();
@@ -181,7 +181,7 @@ fn ack_delete_waits_for_stopped_group() {
     wait_until("all to be deleted", || {
         stream_len(&server, "stopped-group", 0) == 0
     });
-    other.stop();
+    let _ = other.stop();
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn ack_delete_keeps_pending_entries_and_external_trim_is_reported() {
         (2, 2)
     );
 
-    deleting.stop();
+    let _ = deleting.stop();
     run_command(&server, &["XTRIM", &key, "MAXLEN", "1"]);
     let seen = Seen::default();
     let builder = worker(&streams, "keep-pending")

@@ -158,7 +158,7 @@ fn large_batches_are_acknowledged_in_chunks() {
         pending_count(&server, &key) == 0
     });
 
-    consumer.stop();
+    let _ = consumer.stop();
     assert!(*seen.all().iter().max().unwrap() > 8000, "{:?}", seen.all());
     let log = server.command(&["SLOWLOG", "GET", "-1"]).unwrap();
     let of_scripts = log.items().iter().filter_map(|entry| {
@@ -223,7 +223,7 @@ fn lane_restart_does_not_redeliver_processed_entries() {
     };
 
     let consumer = worker(&streams, "lane-restart")
-        .on_error(config::OnError::Skip)
+        .on_error(config::OnError::Discard)
         .handler(handle)
         .start()
         .unwrap();
@@ -299,7 +299,7 @@ fn late_acknowledgement_is_rejected_counted_and_logged() {
         entries() == of_the_other
     });
 
-    consumer.stop();
+    let _ = consumer.stop();
     assert_eq!((entries().len(), late(), seen.len()), (1, 1, 2));
     let warnings = warned("event=ack_too_late");
     let warnings: Vec<_> = warnings.iter().filter(|l| l.contains(topic)).collect();

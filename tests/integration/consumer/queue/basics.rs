@@ -72,7 +72,7 @@ fn forwarder_rejects_queue_messages() {
         errors[0].contains("cannot forward from a queue"),
         "{errors:?}"
     );
-    consumer.stop();
+    let _ = consumer.stop();
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn partition_added_while_stopped_is_read_from_start() {
 
     publish(&streams, topic, 0..1);
     seen.wait_for(1);
-    consumer.stop();
+    let _ = consumer.stop();
     drop(streams);
 
     grow_topic(&server, topic, 2);

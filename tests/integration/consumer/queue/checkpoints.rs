@@ -28,7 +28,7 @@ fn position_and_group_checkpoint_round_trip() {
         consumer.position(0).is_some_and(|p| p.id == ids[2])
     });
 
-    consumer.stop();
+    let _ = consumer.stop();
     assert_eq!(stored_position(&server, "round-trip", "c", 0), Some(ids[2]));
     let preview = streams
         .admin()
@@ -51,7 +51,7 @@ fn position_and_group_checkpoint_round_trip() {
     let mark = || run_command(&server, &["HGET", "re:p:{round-trip}:g:meta", "0:group"]).text();
     wait_until("the checkpoint", || mark() == format!(" {}", ids[2]));
 
-    consumer.stop();
+    let _ = consumer.stop();
     run_command(
         &server,
         &["XGROUP", "DESTROY", &stream_key("round-trip", 0), "g"],
@@ -60,7 +60,7 @@ fn position_and_group_checkpoint_round_trip() {
     let (consumer, seen) = work();
     publish_to(&streams, "round-trip", 0, &["3"]);
     assert_eq!(seen.wait_for(1), ["3"]);
-    consumer.stop();
+    let _ = consumer.stop();
 }
 
 /// Returns the group checkpoint's ID and raw value.
@@ -188,7 +188,7 @@ fn destroyed_group_is_recreated_at_checkpoint() {
         wait_for_checkpoint(19);
 
         if let Some(other) = other {
-            other.stop();
+            let _ = other.stop();
         }
 
         run_command(&server, &["XGROUP", "DESTROY", &stream_key(topic, 0), "c"]);
@@ -256,7 +256,7 @@ fn destroyed_group_resumes_from_checkpoint() {
         });
 
         if stopped {
-            consumer.stop();
+            let _ = consumer.stop();
             assert_eq!(pending_entries(&server, &key)[0].id, ids[8].to_string());
         }
 

@@ -219,7 +219,7 @@ fn message_with_too_many_fields_is_dead_lettered_without_retry() {
         (3000, 502)
     );
     assert_eq!(calls.len(), 1);
-    consumer.stop();
+    let _ = consumer.stop();
 }
 
 #[test]

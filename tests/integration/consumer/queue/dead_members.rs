@@ -380,7 +380,7 @@ fn reclaim_works_for_every_transport_and_queue_mode() {
             begun.elapsed()
         );
         assert_drained(&server, topic, 1);
-        consumer.stop();
+        let _ = consumer.stop();
     }
 }
 

@@ -56,7 +56,7 @@ impl Member {
         let handled = seen.clone();
         let on_first = Arc::new(on_first);
         let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
-        let consumer = builder.messages(move |_| {
+        let consumer = builder.handler_factory(move |_| {
             let on_first = on_first.clone();
             let handled = handled.clone();
             move |m: &Message<'_>| -> HandlerResult {

@@ -40,7 +40,7 @@ fn leased_queue_keeps_order_across_takeover() {
     let second = recording(leased_worker(&pods[1], "leased-queue"), &seen)
         .start()
         .unwrap();
-    first.stop();
+    let _ = first.stop();
     publish(&pods[0], "leased-queue", 50..60);
     seen.wait_for(60);
 
@@ -197,7 +197,7 @@ fn disconnected_member_is_cancelled_and_fenced() {
     wait_until_running(&a);
     wait_until_drained(&server, "fenced-member", 1);
 
-    b.stop();
+    let _ = b.stop();
     publish_to(&publisher, "fenced-member", 0, &["4"]);
     assert_eq!(first.wait_for(3), ["slow", "cancelled: true", "4"]);
     wait_until_drained(&server, "fenced-member", 1);

@@ -33,7 +33,7 @@ fn stopped_members_are_removed_from_group() {
         let consumer = recording(quick(&streams), &seen).start().unwrap();
         wait_until_running(&consumer);
         peak_members = peak_members.max(member_names(&server, &keys[0]).len());
-        consumer.stop();
+        let _ = consumer.stop();
     }
     assert!(peak_members > 2, "running members should be in the group");
 
@@ -121,7 +121,7 @@ fn processes_with_same_pod_name_cause_no_duplicates() {
     });
     assert_drained(&server, topic, 1);
 
-    second.stop();
+    let _ = second.stop();
     first.kill();
 }
 
@@ -192,8 +192,8 @@ fn restarts_of_one_pod_get_distinct_member_names() {
         );
         assert!(known.len() >= round, "{known:?}");
 
-        work.stop();
-        ordered.stop();
+        let _ = work.stop();
+        let _ = ordered.stop();
     }
 }
 
@@ -241,8 +241,8 @@ fn new_member_is_not_treated_as_dead() {
         (0..partitions).all(|p| pending_count(&server, &key(p)) == 0)
     });
 
-    second.stop();
-    first.stop();
+    let _ = second.stop();
+    let _ = first.stop();
     let mut all = seen.all();
     all.sort();
     all.dedup();
@@ -303,7 +303,7 @@ fn restart_leaks_no_threads_or_connections() {
 
         // One connection may open late.
         assert!(connections <= first.1 + 1, "{connections}, first {first:?}");
-        consumer.stop();
+        let _ = consumer.stop();
         wait_until("no thread to be left", || lane_threads("noleak").0 == 0);
         wait_until("no connection to be left", || connected() == 0);
     }

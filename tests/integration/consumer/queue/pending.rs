@@ -441,8 +441,8 @@ fn abandoned_entries_are_claimed_but_in_flight_ones_are_not() {
 
     go.store(1, SeqCst);
     seen.wait_for(4);
-    slow.stop();
-    other.stop();
+    let _ = slow.stop();
+    let _ = other.stop();
     assert_eq!(pending_count(&server, &key), 0);
     assert_eq!(seen.len(), 4);
 }
@@ -529,7 +529,7 @@ fn idle_entries_are_claimed_behind_1500_active_ones() {
         let consumer = recording(builder, &seen).start().unwrap();
         assert_eq!(seen.wait_for(2), ["abandoned", "abandoned"]);
 
-        consumer.stop();
+        let _ = consumer.stop();
         stop_flag.store(true, SeqCst);
     });
 

@@ -91,7 +91,7 @@ fn stop_uncounts_the_jobs_that_no_worker_has_taken() {
     gate.wait_for(0);
 
     gate.open();
-    consumer.stop();
+    let _ = consumer.stop();
     let counts = pending_entries(&server, &key)
         .into_iter()
         .map(|entry| entry.deliveries);
@@ -372,7 +372,7 @@ fn jobs_that_wait_for_room_keep_their_payloads_and_survive_a_stop() {
     }
     calls.wait_for(9);
 
-    consumer.stop();
+    let _ = consumer.stop();
     let pending = (0..3).flat_map(|p| pending_entries(&server, &stream_key(topic, p)));
     assert_eq!(
         pending.map(|entry| entry.deliveries).collect::<Vec<_>>(),

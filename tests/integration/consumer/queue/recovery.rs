@@ -366,7 +366,7 @@ fn restarted_member_processes_pending_entries_then_blocks() {
         pending_count(&server, &stream_key(topic, 0)) == 3
     });
 
-    refuses.stop();
+    let _ = refuses.stop();
     assert_eq!(pending_count(&server, &stream_key(topic, 0)), 3);
 
     let seen = Seen::default();

@@ -16,7 +16,7 @@ fn large(n: u32) -> String {
 fn large_body_reaches_every_group_and_replay() {
     let server = server();
     let streams = open(&server.url(), "large-body", 1);
-    second_group(&streams, "large-body")
+    let _ = second_group(&streams, "large-body")
         .handler(|_| Ok(()))
         .start()
         .unwrap()
@@ -36,7 +36,7 @@ fn large_body_reaches_every_group_and_replay() {
     wait_until_drained(&server, "large-body", 1);
     assert_eq!(letter.body(), Some(large(1).as_bytes()));
 
-    consumer.stop();
+    let _ = consumer.stop();
     let d = second_group(&streams, "large-body").handler(recording_handler(&late, |_| false));
     let d = d.start().unwrap();
     let all = dead_letter_admin(&streams, "large-body");
@@ -45,7 +45,7 @@ fn large_body_reaches_every_group_and_replay() {
     all.clone().to_all_consumers().replay(&[letter.id]).unwrap();
     let calls = late.wait_for(3);
     assert_eq!(bodies(&calls), [large(0), large(1), large(1)]);
-    d.stop();
+    let _ = d.stop();
 
     // A new ordered consumer also receives all three.
     let again = Seen::default();
@@ -129,7 +129,7 @@ fn failed_replay_writes_nothing() {
     let letter = wait_for_dead_letters(&streams, "replay-atomic", 1).remove(0);
     wait_until_drained(&server, "replay-atomic", 1);
 
-    consumer.stop();
+    let _ = consumer.stop();
     let keys = || {
         let keys = run_command(&server, &["KEYS", "*"]);
         let sizes = keys.items().iter().map(|key| {

@@ -229,7 +229,7 @@ fn reset_with_pending_entries_requires_policy() {
     let e = reset().drop_pending().apply().unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument, "a member is running: {e}");
 
-    refuses.stop();
+    let _ = refuses.stop();
     assert_eq!(reset().preview().unwrap().partitions[0].pending, Some(5));
     let e = reset().discard().apply().unwrap_err();
     assert!(e.to_string().contains("--pending drop"), "{e}");

@@ -353,7 +353,7 @@ fn retry_waits_while_the_factory_panics() {
     let consumer = worker(&streams, topic)
         .on_error(OnError::Retry)
         .retries(0)
-        .messages(factory)
+        .handler_factory(factory)
         .start()
         .unwrap();
     wait_until("the cause to be reported", || {
@@ -363,7 +363,7 @@ fn retry_waits_while_the_factory_panics() {
 
     is_fixed.turn_on();
     seen.wait_for(3);
-    consumer.stop();
+    let _ = consumer.stop();
     assert_eq!(seen.all(), ["a", "b", "c"]);
     assert_eq!(pending_count(&server, &format!("re:rt:{{{topic}}}:c")), 0);
 }
@@ -474,9 +474,9 @@ fn retry_after_follows_delivery_mode_and_policy() {
     thread::scope(|s| {
         for (delivery, policy, topic) in [
             (WorkQueue, OnError::Retry, "asks-shared-retry"),
-            (WorkQueue, OnError::Skip, "asks-shared-best"),
+            (WorkQueue, OnError::Discard, "asks-shared-best"),
             (LeasedQueue, OnError::Retry, "asks-owned-retry"),
-            (LeasedQueue, OnError::Skip, "asks-owned-best"),
+            (LeasedQueue, OnError::Discard, "asks-owned-best"),
         ] {
             let server = &server;
             s.spawn(move || check_retry_after(server, delivery, policy, topic));

@@ -43,7 +43,7 @@ fn failed_message_costs_at_most_one_round_trip() {
         ("dead", OnError::DeadLetter),
         ("fail", OnError::DeadLetter),
         ("{undecodable", OnError::DeadLetter),
-        ("fail", OnError::Skip),
+        ("fail", OnError::Discard),
     ] {
         let server = server();
         let direct = Bank::open(&server.url());
@@ -54,7 +54,7 @@ fn failed_message_costs_at_most_one_round_trip() {
         let trips = RoundTrips::to(&server);
         let bank = Bank::open(trips.url());
         let builder = match policy {
-            OnError::Skip => bank.builder().on_error(policy),
+            OnError::Discard => bank.builder().on_error(policy),
             _ => bank.builder().retries(0),
         };
         let builder = builder.lease_ttl(NEVER).takeover_timeout(NEVER);
@@ -75,7 +75,7 @@ fn failed_message_costs_at_most_one_round_trip() {
         direct.assert_booked(&booked);
 
         let mut failed: Vec<_> = ids.into_iter().step_by(2).collect();
-        failed.retain(|_| policy != OnError::Skip);
+        failed.retain(|_| policy != OnError::Discard);
         assert_eq!(dead_lettered(&direct), failed);
 
         let lane = consumer.partitions().remove(0);

@@ -73,7 +73,7 @@ fn failed_call_contributes_nothing_and_its_replay_takes_effect_once() {
     bank.assert_booked(&booked);
 
     // The removal of the replays is lost, as in a crash after a commit.
-    consumer.stop();
+    let _ = consumer.stop();
     let retries = "re:rt:{orders}:c";
     bank.replay(4);
     run_command(&server, &["COPY", retries, "replays"]);
@@ -202,7 +202,7 @@ fn only_a_reset_or_deletion_repeats_effects() {
     bank.reset(ResetTo::Id(ids[0]));
     let mut booked = vec!["a", "b", "b"];
     bank.assert_booked(&booked);
-    consumer.stop();
+    let _ = consumer.stop();
 
     let mut assert_adds = |added: &[&'static str]| {
         bank.catch_up();
@@ -267,7 +267,7 @@ fn new_partitions_and_skipped_messages_move_the_mark() {
             .unwrap();
     }
 
-    let builder = bank.builder().filter(["Order"]).on_error(OnError::Skip);
+    let builder = bank.builder().filter(["Order"]).on_error(OnError::Discard);
     let builder = builder.transactional_handler(|m, tx| match m.body() {
         b"fail" => Err("no".into()),
         _ => book(m, tx),
@@ -338,7 +338,7 @@ fn commit_waits_for_the_replicas_of_an_output_topic() {
     bank.assert_booked(&["a"]);
 
     // Retention follows the position.
-    consumer.stop();
+    let _ = consumer.stop();
     assert_eq!(
         stored_position(&pair.primary, "orders", "c", 0),
         Some(StreamId::MIN)
@@ -520,7 +520,7 @@ fn hash_tag_in_the_prefix_puts_all_topics_into_one_slot() {
 
     bank.replay(1);
     bank.assert_booked(&["a", &large, "fail"]);
-    consumer.stop();
+    let _ = consumer.stop();
 
     let recent = admin.recent("orders", 3).unwrap();
     assert!(recent.iter().any(|entry| entry.body() == large.as_bytes()));
@@ -594,7 +594,7 @@ fn marks_that_were_recreated_while_running_are_deleted_with_the_consumer() {
     bank.order(&["a"]);
     bank.assert_booked(&["a"]);
 
-    consumer.stop();
+    let _ = consumer.stop();
     let admin = bank.streams.admin();
     admin
         .delete_consumer("orders", "c")

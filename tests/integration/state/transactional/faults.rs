@@ -126,7 +126,7 @@ fn rebalances_repeat_nothing() {
             publisher.publish("", "T", sent.to_string()).unwrap();
             second.partitions().iter().any(|p| p.handled > 5)
         });
-        second.stop();
+        let _ = second.stop();
     }
 
     wait_until("all effects", || {
@@ -337,7 +337,7 @@ fn crash_around_a_dead_letter_applies_the_message_or_its_replay() {
             consumer.drain(WAIT_TIMEOUT).unwrap();
         } else {
             bank.wait_for_state(LaneState::Refused);
-            consumer.stop();
+            let _ = consumer.stop();
         }
 
         // A crash can lose the commit of the position.

@@ -32,7 +32,7 @@ struct Bank {
 
 /// Counts the body in a hash, and publishes it.
 fn book(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
-    let count = Command::new("HINCRBY").key(tx.state_key("counts"));
+    let count = Command::new("HINCRBY").key(tx.state_key("counts")?);
     tx.command(count.arg(m.body()).arg(1))?;
     Ok(tx.send("payments", &Record::new("Booked", m.body()))?)
 }

@@ -509,7 +509,7 @@ fn competing_schedulers_publish_each_message_once() {
     let moved = || all.iter().flat_map(Streams::publish_stats).map(|s| s.moved);
     wait_until("the moves to be counted", || moved().sum::<u64>() >= 600);
     assert_eq!(moved().sum::<u64>(), 600);
-    consumer.stop();
+    let _ = consumer.stop();
 }
 
 #[test]
@@ -540,7 +540,7 @@ fn consumer_only_process_publishes_due_messages() {
     wait_until("the move to be counted", || {
         streams.publish_stats().iter().any(|s| s.moved == 1)
     });
-    consumer.stop();
+    let _ = consumer.stop();
 }
 
 #[test]

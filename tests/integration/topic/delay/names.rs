@@ -355,7 +355,7 @@ fn durable_calls_send_their_wait_with_the_script() {
     }
 
     pair.stall();
-    let hasty = publisher.with_timeout(3 * SECOND);
+    let hasty = publisher.clone().with_timeout(3 * SECOND);
     let e = hasty
         .schedule_named("a", &record("x"), IN_AN_HOUR)
         .unwrap_err();

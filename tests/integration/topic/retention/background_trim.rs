@@ -350,7 +350,7 @@ fn dead_letters_expire_without_new_writes() {
         .name("c")
         .dead_letters_max_len(1000)
         .dead_letters_max_age(2 * SECOND)
-        .messages(|_| {
+        .handler_factory(|_| {
             |_: &Message<'_>| -> HandlerResult { Err(std::io::Error::other("no")).or_dead_letter() }
         })
         .start()
@@ -435,7 +435,7 @@ fn queue_stays_bounded_and_finishes_trimmed_in_flight_entry() {
         .name("c")
         .delivery(Delivery::WorkQueue)
         .batch_size(1)
-        .messages(move |_| {
+        .handler_factory(move |_| {
             let delivered = delivered.clone();
             let held = held.clone();
             move |m: &Message<'_>| -> HandlerResult {
@@ -510,7 +510,7 @@ fn ack_delete_counts_only_topic_entries_once() {
         .delivery(Delivery::WorkQueue)
         .ack_delete(AckDelete::Immediate)
         .batch_size(7)
-        .messages(|_| {
+        .handler_factory(|_| {
             |m: &Message<'_>| -> HandlerResult {
                 match m.body() {
                     b"again" if m.attempt() == 1 => Err("later").or_retry_after(SECOND)?,
@@ -530,7 +530,7 @@ fn ack_delete_counts_only_topic_entries_once() {
             && command_int(&server, &["XLEN", retries]) == 0
     });
 
-    consumer.stop();
+    let _ = consumer.stop();
     assert_trimmed(&streams, TrimReason::Ack, 82);
     assert_eq!(streams.trim_stats().len(), 1, "{:?}", streams.trim_stats());
 }
@@ -545,7 +545,7 @@ fn xdel_and_trim_leave_loadable_rdb() {
         .name("c")
         .delivery(Delivery::WorkQueue)
         .ack_delete(AckDelete::Immediate)
-        .messages(|_| {
+        .handler_factory(|_| {
             |m: &Message<'_>| -> HandlerResult {
                 // Retry some messages so that entries are deleted out of order.
                 if m.body() == b"waits" && m.attempt() == 1 {

@@ -63,7 +63,7 @@ fn explicit_settings_take_precedence() {
     let summary = |consumer| settings.clone().with_consumer(consumer).summary();
     let consumer = ConsumerSettings::new("t");
     assert!(summary(consumer.clone()).contains(
-        "on_error=skip retries=0 retry_backoff=100ms retry_backoff_max=10s max_deliveries=0 "
+        "on_error=discard retries=0 retry_backoff=100ms retry_backoff_max=10s max_deliveries=0 "
     ));
     assert!(summary(consumer.max_deliveries(20)).contains("max_deliveries=20 "));
 }

@@ -119,7 +119,7 @@ impl Demo {
             Ok(())
         } else {
             log::set_max_level(log::LevelFilter::Error); // The deletion logs a warning.
-            let admin = streams.admin().timeout(server::TIMEOUT);
+            let admin = streams.admin().with_timeout(server::TIMEOUT);
             admin.delete(&topic).force().discard().apply().map(drop)
         };
 
@@ -167,7 +167,7 @@ impl Demo {
             .map(|(phase, timing)| PhaseReport::of(workload, phase, timing, &logs));
         let progress = streams
             .admin()
-            .timeout(server::TIMEOUT)
+            .with_timeout(server::TIMEOUT)
             .progress(topic, CONSUMER);
         let stored = progress.map(|c| c.partitions.iter().map(|p| p.position).collect());
         let stored = stored.unwrap_or_else(|e| {
@@ -212,7 +212,7 @@ fn consume(
         .consumer(topic)
         .name(CONSUMER)
         .batch_size(workload::BATCH as u32)
-        .messages(move |partition| {
+        .handler_factory(move |partition| {
             RecordingHandler::new(partition, workload, to.clone(), bar.clone())
         })
         .start()?;

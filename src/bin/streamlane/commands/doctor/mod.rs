@@ -60,7 +60,7 @@ struct NodeFinding<'a> {
 impl Doctor {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let streams = global.open()?;
-        let admin = streams.admin().timeout(global.timeout);
+        let admin = streams.admin().with_timeout(global.timeout);
         let mut topics = self.topics.clone();
         if topics.is_empty() {
             // If listing is denied, the ACL check reports the missing permissions.

@@ -113,7 +113,8 @@ impl Ui {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let settings = global.settings()?;
         let timeout = global.timeout;
-        let connect = move || Streams::open(settings.clone()).map(|s| s.admin().timeout(timeout));
+        let connect =
+            move || Streams::open(settings.clone()).map(|s| s.admin().with_timeout(timeout));
 
         // The monitor retries after an outage, but a permanent error ends the command.
         if let Err(e) = connect()

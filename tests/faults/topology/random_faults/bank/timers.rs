@@ -119,7 +119,7 @@ pub(super) fn change_in_handler(n: u64, tx: &mut HandlerTransaction<'_>) -> Resu
             },
         }
     }
-    tx.command(entry.append_to(tx.state_key(JOURNAL)))
+    tx.command(entry.append_to(tx.state_key(JOURNAL)?))
 }
 
 /// Makes a random change among those of the transfers near `n`.
