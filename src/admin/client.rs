@@ -39,7 +39,7 @@ use crate::{
 /// How long a cached keyspace scan stays valid.
 pub(super) const MAX_SCAN_AGE: Duration = Duration::from_mins(1);
 /// Requests per round trip.
-const PIPELINE_SIZE: usize = 64;
+pub(super) const PIPELINE_SIZE: usize = 64;
 /// Requests per round trip if the server reads whole entries for them.
 pub(super) const ENTRY_PIPELINE_SIZE: usize = 32;
 
@@ -387,7 +387,15 @@ impl<'a> TopicClient<'a> {
             let by = self.deadline();
             let c = &mut *self.connection;
             let partitions = read_partitions(c, self.keys, locations, registry, by.remaining())?;
-            backlogs.extend(measure(c, &partitions, servers, limits, count, by)?);
+            backlogs.extend(measure(
+                c,
+                self.keys,
+                &partitions,
+                servers,
+                limits,
+                count,
+                by,
+            )?);
         }
 
         Ok(backlogs)

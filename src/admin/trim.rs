@@ -17,9 +17,9 @@ use crate::{
     net::commands::{self, StreamInfo, TrimOptions, TrimStrategy, trim_oldest},
     topic::{
         LimitsCache, require_time_ids,
-        retention::{TrimJob, expiry_cutoff, slowest, sweep},
+        retention::{PayloadSweeper, TrimJob, expiry_cutoff, slowest, sweep},
     },
-    wire::StreamId,
+    wire::{PartitionStream, StreamId},
 };
 
 const SCAN_HINT: &str = "; increase the timeout";
@@ -84,6 +84,7 @@ impl Admin {
                 };
                 let swept = sweep(&mut job, &limits, cutoff);
                 let swept = swept.map_err(|e| e.with_key(stream.as_bytes()))?;
+                delete_payloads(client, partition, &stream)?;
                 done.push(PartitionTrim {
                     partition,
                     length: swept.length + swept.trimmed,
@@ -343,6 +344,7 @@ impl TrimTopic {
 
             let partition = plan.partition;
             before += trimmed;
+            let stream = plan.stream.clone();
             all.push(plan.into_report(trimmed, true));
             if is_cancelled {
                 break;
@@ -351,6 +353,7 @@ impl TrimTopic {
                 let message = format!("timed out while trimming partition {partition}");
                 return Err(Error::new(ErrorKind::Timeout, "trim", message));
             }
+            delete_payloads(client, partition, &stream)?;
         }
 
         Ok(())
@@ -410,6 +413,21 @@ impl TrimTopic {
 
         Ok(plans)
     }
+}
+
+/// Deletes the external payloads of a partition's deleted entries, because no client of the topic may be running.
+fn delete_payloads(client: &mut TopicClient<'_>, partition: u32, stream: &str) -> Result<()> {
+    let location = PartitionStream {
+        topic: client.topic,
+        partition,
+        key: stream.as_bytes(),
+    };
+    let Some(keys) = client.keys.payloads_of(&location) else {
+        return Ok(());
+    };
+
+    let deadline = client.deadline();
+    PayloadSweeper::new(keys).sweep(client.connection, deadline, deadline.remaining())
 }
 
 impl TrimBounds {

@@ -39,7 +39,7 @@ roles! {
         "client|setname del eval evalsha exists getrange hdel hexists hget hgetall hkeys hlen hmget hrandfield \
          hset hsetnx info memory|usage pexpire ping pttl scan strlen time xadd xdel xgroup|create xgroup|destroy \
          xinfo|groups xinfo|stream xlen xpending xrange xread xrevrange xtrim zadd zmscore \
-         zrangebyscore zrem zscore";
+         zrange zrangebyscore zrem zscore";
     QueueConsumer, "Queue consumer":
         "client|list client|setname del eval evalsha exists get getrange hdel hexists hget hgetall \
          hkeys hlen hmget hset hsetnx info memory|usage pexpire ping scan set strlen time wait xack \
@@ -58,7 +58,8 @@ roles! {
         "hpexpire hpttl";
     Cluster, "Redis Cluster": "asking cluster|info cluster|slots";
     Database, "A database other than 0": "select";
-    Markers, "Dedupe IDs, `Idempotency`, and publishing with `claim_check_above`": "del eval evalsha get script|load set";
+    Markers, "Dedupe IDs and `Idempotency`": "del eval evalsha get script|load set";
+    ClaimCheck, "Every publisher of a topic with `claim_check_above`": "del set zrange zrem zscore";
     Delay, "Every client of a topic with delayed messages, and transactions with timers":
         "del get hdel pexpire set time zrange zrank zrem zrevrangebyscore";
     Outbox, "Outbox and event store, in addition to your own commands":
@@ -141,7 +142,7 @@ impl AclRules {
     pub(crate) fn publisher(self, topic: &TopicSettings) -> Self {
         self.with(AclRole::Publisher, true)
             .with(AclRole::Packed, topic.is_packed())
-            .with(AclRole::Markers, topic.claim_check_above.is_some())
+            .with(AclRole::ClaimCheck, topic.claim_check_above.is_some())
             .with(
                 AclRole::WaitForReplicas,
                 topic.is_durable() && !topic.wait_for_fsync,

@@ -76,9 +76,9 @@ section! {
         /// streamlane consumers fetch them automatically, but RedisEvents clients see an
         /// empty body. Publishers need permission to run scripts. Unset: all bodies are inline.
         claim_check_above: Option<u32> = None, Opt(size(1024u32, 512 << 20)), set(bytes: u32) Some(bytes);
-        /// TTL of externally stored bodies. A message whose body has expired cannot be handled, so
-        /// this must exceed the longest consumer lag or replay.
-        claim_check_ttl: Duration = Duration::from_hours(7 * 24), duration(SECOND, TEN_YEARS);
+        /// Makes externally stored bodies expire, even if they are unread. A message whose body has expired
+        /// cannot be handled. Unset: a body is kept until its message is deleted.
+        claim_check_ttl: Option<Duration> = None, Opt(duration(SECOND, TEN_YEARS)), set(ttl: Duration) Some(ttl);
         /// The keys of existing streams to consume, one per partition. `key_prefix` is not added. Keys
         /// can be appended later, but not removed or reordered. Such a topic has no publishers, and
         /// is trimmed only on request.

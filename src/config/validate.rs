@@ -218,11 +218,14 @@ fn check_topic(settings: &Settings, name: &str, topic: &TopicSettings, problems:
         );
     }
 
-    if topic.claim_check_above.is_some() && topic.claim_check_ttl < age {
+    if let Some(ttl) = topic.claim_check_ttl
+        && topic.claim_check_above.is_some()
+        && ttl < age
+    {
         let text = format!(
             "external payloads expire after {} but messages are retained for {}, \
              so messages would outlive their bodies; raise claim_check_ttl",
-            FormattedDuration(topic.claim_check_ttl),
+            FormattedDuration(ttl),
             FormattedDuration(age)
         );
         validator.conflict(&["claim_check_ttl", "retention"], &text);

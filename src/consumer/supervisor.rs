@@ -580,6 +580,9 @@ impl Supervisor {
             task.wait_until(until);
         }
 
+        self.state
+            .topic
+            .request_final_sweep(&self.state.env.cleanup);
         drop(self.name_guard.lock().take());
     }
 

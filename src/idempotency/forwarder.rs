@@ -647,20 +647,20 @@ impl ForwardState {
         let mut appends = Vec::new();
         let mut payloads = Vec::new();
         let mut args = 7;
-        for (m, p) in messages.iter().zip(partitions) {
+        for (number, (m, p)) in (1..).zip(messages.iter().zip(partitions)) {
             let entry = context.entry(m, &mut self.encode_buffers)?;
             let payload = encoder.claim_check().payload(entry.body, *p);
             let count = encoder.script_arg_count(&entry);
             resp::arg_number(&mut appends, count as u64);
             encoder.script_args(&mut appends, &entry, payload.as_ref());
-            payloads.extend(payload.map(|payload| (payload, m.body())));
+            payloads.extend(payload.map(|payload| (payload, number, m.body())));
             args += 1 + count;
         }
 
         let out = &mut self.out;
         out.clear();
-        let keys = 4 + payloads.len() + messages.len();
-        FORWARD.begin(out, mode, keys, args + payloads.len());
+        let keys = 4 + 2 * payloads.len() + messages.len();
+        FORWARD.begin(out, mode, keys, args + 2 * payloads.len());
 
         // The keys of the script.
         resp::arg(out, forwarder.marks_key.as_bytes());
@@ -668,8 +668,8 @@ impl ForwardState {
         let prefix = context.topic.keys.idempotency_prefix(&context.topic.name);
         resp::arg_joined(out, prefix.as_bytes(), &source.dedupe_id);
         resp::arg_joined(out, prefix.as_bytes(), &source.qualified_dedupe_id());
-        for (payload, _) in &payloads {
-            payload.encode_key(out);
+        for (payload, ..) in &payloads {
+            payload.encode_keys(out);
         }
         for p in partitions {
             resp::arg(out, encoder.stream(*p));
@@ -688,7 +688,8 @@ impl ForwardState {
         resp::arg_number(out, clock::ceil_ms(forwarder.marker_ttl));
         resp::arg_number(out, payloads.len() as u64);
         resp::arg_number(out, encoder.claim_check().ttl_ms());
-        for (_, body) in payloads {
+        for (_, number, body) in payloads {
+            resp::arg_number(out, number);
             resp::arg(out, body);
         }
         out.extend_from_slice(&appends);

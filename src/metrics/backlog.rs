@@ -57,7 +57,7 @@ pub struct Backlog {
     pub partition: u32,
     /// The number of messages.
     pub messages: u64,
-    /// Their approximate size in bytes, without claim-check bodies.
+    /// Their approximate size in bytes, including external payloads (`claim_check_above`).
     pub bytes: u64,
     /// The used share of `max_backlog` or `max_backlog_bytes`, whichever is higher. Can exceed 100.
     pub percent: u64,

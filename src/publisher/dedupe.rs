@@ -54,11 +54,11 @@ pub(super) fn encode(
     partition: u32,
 ) -> ScriptCall {
     let payload = encoder.claim_check().payload(entry.body, partition);
-    let (keys, args) = if payload.is_some() { (3, 3) } else { (2, 1) };
+    let (keys, args) = if payload.is_some() { (4, 3) } else { (2, 1) };
     resp::arg(out, encoder.stream(partition));
     encoder.encode_marker_key(out, dedupe.id, partition);
     if let Some(payload) = &payload {
-        payload.encode_key(out);
+        payload.encode_keys(out);
     }
 
     resp::arg_number(out, clock::ceil_ms(dedupe.ttl));

@@ -25,7 +25,7 @@ use crate::{
     },
     topic::{PartitionCredit, PartitionTail, RetentionLimits, Size, StreamKeys, retention},
     wire::{
-        Entry, Keys, StreamId, TOKEN, packed,
+        Entry, StreamId, TOKEN, packed,
         resp::{self, Head},
     },
 };
@@ -145,10 +145,8 @@ impl Encoder {
             head
         };
 
-        let prefixes = |prefix: fn(&Keys, &str) -> String| {
-            let tags = streams.iter().map(|key| hash_tag(context, key));
-            tags.map(|tag| prefix(&context.topic.keys, &tag)).collect()
-        };
+        let keys = &context.topic.keys;
+        let marker = |key: &[u8]| keys.dedupe_marker_prefix(&hash_tag(context, key));
 
         let format = context.topic.limits.format();
         let settings = &context.topic.settings;
@@ -160,17 +158,13 @@ impl Encoder {
             settings.max_inline()
         };
 
-        // An external body must not expire before its message does.
-        let ttl = settings
-            .claim_check_ttl
-            .max(limits.retention.unwrap_or_default());
         let tails = context.topic.tails.for_streams(&streams, &context.target);
 
         Self {
             is_spread: streams.iter().any(|key| context.target.is_cross_slot(key)),
             format,
-            markers: prefixes(Keys::dedupe_marker_prefix),
-            claim_check: ClaimCheck::new(max_inline, ttl, prefixes(Keys::payload)),
+            markers: streams.iter().map(|key| marker(key)).collect(),
+            claim_check: ClaimCheck::new(&context.topic, &limits, max_inline, streams.len() as u32),
             heads: streams.iter().map(|key| head(key, &trim)).collect(),
             untrimmed_heads: streams
                 .iter()
@@ -412,7 +406,7 @@ impl Encoder {
     pub(super) fn external_call(&self, entry: &Entry<'_>) -> ScriptCall {
         ScriptCall {
             script: &PUBLISH_EXTERNAL,
-            keys: 2,
+            keys: 3,
             args: 2 + self.script_arg_count(entry) as u8,
         }
     }
@@ -422,7 +416,7 @@ impl Encoder {
     pub(super) fn external_args(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
         let payload = self.claim_check.new_payload(entry.body, partition);
         resp::arg(out, self.stream(partition));
-        payload.encode_key(out);
+        payload.encode_keys(out);
         resp::arg_number(out, self.claim_check.ttl_ms());
         resp::arg(out, entry.body);
         self.script_args(out, entry, Some(&payload));

@@ -52,7 +52,7 @@ use crate::{
 ///
 /// The state stream's key is given by [`Outbox::state_key`], as in other RedisEvents clients. Do
 /// not write to it, trim it or delete from it by other means. Its bodies are always stored inline,
-/// regardless of `claim_check_above`, because external payloads expire.
+/// regardless of `claim_check_above`, because only the entries of a partition can own an external payload.
 ///
 /// Cloning is cheap. Clones run [up to 64 calls](crate::guide::publishing#sharing-a-handle) at the same time.
 #[derive(Clone, Debug)]

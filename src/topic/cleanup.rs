@@ -15,6 +15,7 @@ pub(crate) struct Cleanup {
     pub(crate) dead_letters_max_age: Option<Duration>,
     deletes_on_ack: AtomicBool,
     is_delegated: AtomicBool,
+    has_read_payloads: AtomicBool,
 }
 
 impl Cleanup {
@@ -30,7 +31,17 @@ impl Cleanup {
             dead_letters_max_age: Some(settings.dead_letters_max_age).filter(|age| !age.is_zero()),
             deletes_on_ack: AtomicBool::new(false),
             is_delegated: AtomicBool::new(false),
+            has_read_payloads: AtomicBool::new(false),
         }
+    }
+
+    /// Records that the topic has external payloads, which the consumer's settings need not show.
+    pub(crate) fn note_payloads(&self) {
+        self.has_read_payloads.store(true, Relaxed);
+    }
+
+    pub(crate) fn has_read_payloads(&self) -> bool {
+        self.has_read_payloads.load(Relaxed)
     }
 
     /// Returns `true` while another member of the work queue trims its partitions.

@@ -24,7 +24,7 @@ use super::{
 use crate::{
     background::{ExitGuard, ExitSignal, TaskPool, WAKE, exit_signal},
     base::{Deadline, LogThrottle, log, random},
-    config::TopicSettings,
+    config::{AckDelete, TopicSettings},
     error::Result,
     message::SourceId,
     metrics::{PartitionTrims, TrimCounters},
@@ -34,7 +34,7 @@ use crate::{
         scripts::ENSURE_SOURCE_ID,
     },
     wire::{
-        Keys,
+        Keys, PayloadKeys,
         topic::{TopicRecord, field},
     },
 };
@@ -114,6 +114,7 @@ pub(crate) struct Topic {
     registered: AtomicBool,
     has_consumer: AtomicBool,
     has_publisher: AtomicBool,
+    has_payloads: AtomicBool,
     cleanups: Mutex<Vec<Weak<Cleanup>>>,
 }
 
@@ -160,6 +161,7 @@ impl Topic {
             registered: AtomicBool::new(false),
             has_consumer: AtomicBool::new(false),
             has_publisher: AtomicBool::new(false),
+            has_payloads: AtomicBool::new(topic.settings.claim_check_above.is_some()),
             cleanups: Mutex::default(),
         }
     }
@@ -181,6 +183,11 @@ impl Topic {
     pub(crate) fn stream(&self, partition: u32) -> String {
         let co_located = self.settings.co_locate_partitions;
         self.keys.stream(&self.name, partition, co_located)
+    }
+
+    pub(crate) fn payload_keys(&self, partition: u32) -> PayloadKeys {
+        let co_located = self.settings.co_locate_partitions;
+        self.keys.payloads(&self.name, partition, co_located)
     }
 
     /// Returns the request for the number of messages in a partition.
@@ -249,6 +256,27 @@ impl Topic {
     /// Returns whether this process has set up the topic for publishing, also as the output of a handler.
     pub(crate) fn has_publisher(&self) -> bool {
         self.has_publisher.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn note_payloads(&self) {
+        self.has_payloads.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether this process can store external payloads in the topic, or has found some.
+    pub(crate) fn has_payloads(&self) -> bool {
+        self.has_payloads.load(Ordering::Relaxed)
+    }
+
+    /// Makes the janitor delete the payloads of the jobs that a stopping consumer has deleted last.
+    pub(crate) fn request_final_sweep(self: &Arc<Self>, cleanup: &Cleanup) {
+        if cleanup.ack_delete == AckDelete::None || !cleanup.has_read_payloads() {
+            return;
+        }
+
+        self.note_payloads();
+        for partition in 0..self.readable() {
+            self.request_trim(partition);
+        }
     }
 
     /// Returns the cached count, or 0 if unknown. Cheap enough to call per message.

@@ -120,9 +120,12 @@ key_table! {
          `dead_letters_max_len`.";
     DeadLettersMeta: "d:{T}:C:meta", "hash", Persistent, Consumer,
         "Replay records, the delivery counts of replays, and records that prevent duplicate dead letters.";
-    Payload: "x:{T*}:ID", "string", Expires, TopicOrPartition,
-        "An externally stored body (`claim_check_above`), kept for `claim_check_ttl`. Written \
-         with the entry that references it.";
+    Payload: "x:{T*}:ID", "string", Persistent, TopicOrPartition,
+        "An externally stored body (`claim_check_above`). Written with the entry that references it, \
+         and deleted after that entry. Expires if the topic has a `claim_check_ttl`.";
+    PayloadIndex: "xi:{T*}:p", "zset", Persistent, TopicOrPartition,
+        "A partition's externally stored bodies, as `<entry ID> <ID> <bytes>`, scored by the entry's time. \
+         The score of `bytes` is their negated total. Written with each body.";
     DedupeMarker: "once:{T*}:ID", "string", Expires, TopicOrPartition,
         "A dedupe marker with the ID of the published or scheduled message. The \
          publisher sets the TTL. Other calls that schedule or cancel leave a marker for twice \

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::key_table::{KeyKind, KeyName, parse_key};
+use super::{
+    key_table::{KeyKind, KeyName, parse_key},
+    payload::PayloadKeys,
+};
 use crate::{
     base::CommandBuilder,
     error::{Error, ErrorKind},
@@ -280,6 +283,28 @@ impl Keys {
     /// The prefix of external payload keys. See [`dedupe_marker_prefix`](Self::dedupe_marker_prefix) for `tag`.
     pub(crate) fn payload(&self, tag: &str) -> String {
         format!("{}x:{{{tag}}}:", self.prefix)
+    }
+
+    /// The keys of a partition's external payloads.
+    pub(crate) fn payloads(&self, topic: &str, partition: u32, co_located: bool) -> PayloadKeys {
+        let stream = self.stream(topic, partition, co_located);
+        let tag = if co_located { topic } else { &stream };
+        PayloadKeys {
+            index: format!("{}xi:{{{tag}}}:{partition}", self.prefix),
+            prefix: self.payload(tag),
+            stream,
+        }
+    }
+
+    /// Like [`payloads`](Self::payloads), in the key layout of the partition's `stream`. An existing stream has none.
+    pub(crate) fn payloads_of(&self, location: &PartitionStream<'_>) -> Option<PayloadKeys> {
+        if self.is_existing(location.key) {
+            return None;
+        }
+        let layouts = [true, false].into_iter();
+        layouts
+            .map(|co_located| self.payloads(location.topic, location.partition, co_located))
+            .find(|keys| keys.stream.as_bytes() == location.key)
     }
 
     /// The prefix of a scope's idempotency markers, shared with other RedisEvents clients.

@@ -3,11 +3,14 @@
 //!
 //! The entry has an empty field `b` and a field `x` containing `<id> <length>`. The ID is 32
 //! lowercase hex digits. The length is in bytes, with at most nine digits and no leading zero. The
-//! payload is a string with a TTL at `<prefix>x:{<topic>}:<id>`. If partitions are not co-located,
+//! payload is a string at `<prefix>x:{<topic>}:<id>`. If partitions are not co-located,
 //! the stream key is the hash tag instead.
 //!
 //! Readers build the key from their own prefix and topic, so an entry cannot reference arbitrary
 //! keys. Field `x` is ignored if the body is not empty.
+//!
+//! Each partition has an *index* of its payloads, a sorted set. A member is `<entry ID> <id> <bytes of memory>`, and its
+//! score is the time of the entry ID. The score of the member `bytes` is the negated total, so it sorts first.
 
 use super::{decimal, write_hex};
 use crate::base::random;
@@ -20,6 +23,27 @@ pub(crate) const MAX_REFERENCE_BYTES: usize = ID_DIGITS + 1 + MAX_LENGTH_DIGITS;
 
 /// The upper limit of `max_message_bytes`.
 const MAX_PAYLOAD_BYTES: u64 = 512 << 20;
+
+/// The index member that holds the total.
+pub(crate) const PAYLOAD_TOTAL: &str = "bytes";
+
+/// The keys of one partition's payloads, which share a cluster slot.
+#[derive(Clone, Debug)]
+pub(crate) struct PayloadKeys {
+    pub(crate) stream: String,
+    pub(crate) index: String,
+    /// Precedes the ID of a payload.
+    pub(crate) prefix: String,
+}
+
+/// Returns the payload ID of an index member, or `None` if it has no valid one.
+pub(crate) fn indexed_payload_id(member: &str) -> Option<&str> {
+    member.split(' ').nth(1).filter(|id| is_id(id.as_bytes()))
+}
+
+fn is_id(id: &[u8]) -> bool {
+    id.len() == ID_DIGITS && id.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
+}
 
 /// The ID and length of an external payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,8 +67,7 @@ impl PayloadRef {
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let (id, rest) = text.split_first_chunk::<ID_DIGITS>()?;
         let length = rest.strip_prefix(b" ")?;
-        let is_plain = |id: &[u8]| id.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-        if !is_plain(id) || length.len() > MAX_LENGTH_DIGITS || length.first() == Some(&b'0') {
+        if !is_id(id) || length.len() > MAX_LENGTH_DIGITS || length.first() == Some(&b'0') {
             return None;
         }
 
@@ -124,6 +147,7 @@ mod tests {
             &GOOD.replace('0', "/"),
         ] {
             assert_eq!(parse(format!("{id} 5")), None, "{id:?}");
+            assert_eq!(indexed_payload_id(&format!("1-0 {id} 5")), None, "{id:?}");
         }
 
         for text in [

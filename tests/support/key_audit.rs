@@ -13,7 +13,7 @@ enum Expiry {
 }
 
 /// Key patterns: `T` is the topic, `C` the consumer and `N` a number.
-const KEY_PATTERNS: [(&str, Expiry); 17] = [
+const KEY_PATTERNS: [(&str, Expiry); 18] = [
     // Topic registry and metadata.
     ("re:topics", Expiry::Never),
     ("re:m:{T}", Expiry::Never),
@@ -41,8 +41,9 @@ const KEY_PATTERNS: [(&str, Expiry); 17] = [
     ("re:ql:{T}:C", Expiry::Ttl),
     // Lease of the delay scheduler.
     ("re:dl:{T}:mover", Expiry::Ttl),
-    // External payloads (claim check).
-    ("re:x:{T}:ID", Expiry::Ttl),
+    // External payloads (claim check), and their index.
+    ("re:x:{T}:ID", Expiry::Never),
+    ("re:xi:{T}:N", Expiry::Never),
 ];
 
 /// Checks the name and TTL of every key. The consumers must be idle.

@@ -160,7 +160,9 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
                         && let Some(e) = error.filter(|e| !e.is_retryable())
                     {
                         // The publisher keeps the message until the cause is fixed.
-                        assert_eq!(buffered.borrow().close(Duration::ZERO).undelivered.len(), 1);
+                        // Its outcome is unknown if the close interrupts a retry.
+                        let closed = buffered.borrow().close(Duration::ZERO);
+                        assert_eq!(closed.undelivered.len() + closed.unknown.len(), 1);
                         buffered.replace(client.buffered(&*name).unwrap());
                         result = Some(Err(e));
                     }

@@ -496,7 +496,7 @@ impl DeadLetters {
     ///
     /// A message replayed to the topic is ordered after newer messages with the same key, and
     /// carries its original ID in the `streamlane-first-id` header. An external payload is stored
-    /// externally again, with a new `claim_check_ttl` expiry. An entry of an existing stream
+    /// externally again if it is replayed to all consumers. An entry of an existing stream
     /// (`stream_keys`) is replayed unchanged.
     ///
     /// # Errors

@@ -222,7 +222,7 @@ impl DeadLetters {
             client.topic,
             self.operation.consumer()
         );
-        let keys = (stream, marker, payload.map(|p| &p.key));
+        let keys = (stream, marker, payload.map(|p| &p.keys));
         let args = (
             REPLAY_MARKER_TTL_MS,
             payload.map(|p| (p.ttl_ms, &*p.body)),
@@ -305,15 +305,19 @@ impl DeadLetters {
             fields = pack_fields(&fields);
         }
 
-        // A lane of a spread topic fetches payloads only from the slot of its partition.
-        let tag = if is_spread { &stream } else { client.topic };
+        // Only the entries of a partition can own a payload.
         let payload = match to {
-            ReplayTo::ThisConsumer if !client.is_co_located()? => None,
-            _ => externalize_body(client, tag, letter, &mut fields),
+            ReplayTo::ThisConsumer => None,
+            ReplayTo::AllConsumers => externalize_body(client, !is_spread, letter, &mut fields),
         };
 
         let (letters, records) = self.keys();
-        let script_keys = (&letters, records, &stream, payload.as_ref().map(|p| &p.key));
+        let script_keys = (
+            &letters,
+            records,
+            &stream,
+            payload.as_ref().map(|p| &p.keys),
+        );
         let body = payload.as_ref().map(|p| (p.ttl_ms, &*p.body));
         let fields: Vec<_> = fields
             .iter()
@@ -361,7 +365,9 @@ impl DeadLetter {
 
 /// A body to store externally.
 struct ReplayPayload<'a> {
-    key: Vec<u8>,
+    /// The payload and its index.
+    keys: (Vec<u8>, String),
+    /// 0 for none.
     ttl_ms: u64,
     body: Cow<'a, [u8]>,
 }
@@ -369,7 +375,7 @@ struct ReplayPayload<'a> {
 /// Replaces the body with a reference if it was external before or exceeds the inline limit.
 fn externalize_body<'a>(
     client: &TopicClient<'_>,
-    tag: &str,
+    is_co_located: bool,
     letter: &DeadLetter,
     fields: &mut Vec<Field<'a>>,
 ) -> Option<ReplayPayload<'a>> {
@@ -384,9 +390,15 @@ fn externalize_body<'a>(
     }
 
     let reference = PayloadRef::generate(body.len());
+    let keys = client
+        .keys
+        .payloads(client.topic, letter.partition, is_co_located);
     let payload = ReplayPayload {
-        key: [client.keys.payload(tag).as_bytes(), reference.id()].concat(),
-        ttl_ms: clock::ceil_ms(topic.claim_check_ttl),
+        keys: (
+            [keys.prefix.as_bytes(), reference.id()].concat(),
+            keys.index,
+        ),
+        ttl_ms: topic.claim_check_ttl.map_or(0, clock::ceil_ms),
         body: std::mem::take(body),
     };
     let reference = reference.encode(&mut [0; MAX_REFERENCE_BYTES]).to_vec();

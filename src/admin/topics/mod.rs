@@ -16,7 +16,7 @@ pub use self::{
 };
 use super::{
     Admin, Page,
-    client::{StoredLayout, TopicClient},
+    client::{PIPELINE_SIZE, StoredLayout, TopicClient},
     consumers::ConsumerList,
     context::MemoryCache,
     operation::Operation,
@@ -31,8 +31,8 @@ use crate::{
         Connection,
         commands::{self, Request},
     },
-    topic::{ClientRole, RetentionRecord, TopicRef, ensure_topic},
-    wire::{KeyKind, Keys, StreamId, check_topic, escape_glob},
+    topic::{ClientRole, RetentionRecord, TopicRef, ensure_topic, retention::with_payload_bytes},
+    wire::{KeyKind, Keys, PartitionStream, StreamId, check_topic, escape_glob},
 };
 
 const MAX_PAGE_LEN: usize = 1000;
@@ -96,7 +96,7 @@ pub struct PartitionDescription {
     pub added: u64,
     /// The number of consumer groups.
     pub groups: usize,
-    /// The `MEMORY USAGE` estimate in bytes, if available.
+    /// The `MEMORY USAGE` estimate in bytes, including external payloads (`claim_check_above`), if available.
     pub memory: Option<u64>,
 }
 
@@ -271,6 +271,35 @@ fn register_topic(keys: &Keys, topic: &str) -> Request<u64> {
     commands::zadd(keys.topics(), (0, topic))
 }
 
+/// Returns the memory of each partition's stream and external payloads.
+fn partition_memory(
+    client: &mut TopicClient<'_>,
+    layout: &StoredLayout,
+) -> Result<Vec<Result<u64>>> {
+    let mut locations = Vec::new();
+    for (partition, stream) in (0..).zip(&layout.streams) {
+        locations.push(PartitionStream {
+            topic: client.topic,
+            partition,
+            key: stream.as_bytes(),
+        });
+    }
+
+    let mut memory = Vec::new();
+    for chunk in locations.chunks(PIPELINE_SIZE) {
+        let by = client.deadline();
+        let measure = |key: &[u8]| commands::memory_usage(key);
+        memory.extend(with_payload_bytes(
+            client.connection,
+            client.keys,
+            chunk,
+            measure,
+            by,
+        )?);
+    }
+    Ok(memory)
+}
+
 pub(super) fn describe(
     client: &mut TopicClient<'_>,
     layout: &StoredLayout,
@@ -282,7 +311,7 @@ pub(super) fn describe(
 
     let infos = client.stream_infos(&layout.streams)?;
     let groups = client.run_all(&layout.streams, commands::xinfo_groups)?;
-    let memory = client.run_each(&layout.streams, commands::memory_usage)?;
+    let memory = partition_memory(client, layout)?;
     let target = &client.context.target;
     let node_of = |key: &String| target.for_key(key.as_bytes()).cluster_node();
     let nodes: Vec<_> = layout.streams.iter().map(node_of).collect();

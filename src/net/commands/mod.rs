@@ -11,6 +11,7 @@
 //! - `packed`: reads, counts and trims the messages of a packed stream.
 //! - `history`: checks for entries that a failover lost.
 //! - `lock`: a single-key lock for background workers.
+//! - `payloads`: the index of external payloads.
 //! - `scan`, `xtrim`: `SCAN` and `XTRIM`, in steps that do not block the server.
 
 mod group;
@@ -19,6 +20,7 @@ mod history;
 mod keys;
 pub(crate) mod lock;
 mod packed;
+mod payloads;
 mod request;
 mod scan;
 mod server;
@@ -43,6 +45,7 @@ pub(crate) use self::{
         set, set_nx_get, strlen, unlink,
     },
     packed::{count_packed, length, read_packed, trim_packed},
+    payloads::{UnusedPayloads, find_unused_payloads, payload_bytes},
     request::{Pipeline, Request, is_group_missing, run_all, run_each, script},
     scan::{require_stable_slot, scan, scan_page},
     server::{

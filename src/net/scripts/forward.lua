@@ -5,10 +5,10 @@
 -- IDs also use. Those of any other end in '@' and the ID.
 --
 -- KEYS: 1 high-water mark hash, 2 hash of first source IDs, 3 plain marker, 4 marker with the source
---   ID, each external payload, each message's stream.
+--   ID, each external payload and its index, each message's stream.
 -- ARGV: 1 source, 2 position, 3 topic and consumer, 4 source ID (both empty for a custom source),
---   5 marker TTL in ms, 6 payload count, 7 payload TTL in ms, the bodies, then for each message an
---   argument count and its XADD arguments after the key.
+--   5 marker TTL in ms, 6 payload count, 7 payload TTL in ms (or 0), for each payload the number
+--   of its message and the body, then for each message an argument count and its XADD arguments after the key.
 -- Reply: {'forwarded', entry IDs...}, {'already'} or {'behind', mark}.
 local source = ARGV[1]
 local position = ARGV[2]
@@ -32,13 +32,13 @@ if string.find(mark or '', '^%d+%-%d+$') and not id_less(mark, position) then
 end
 
 local payloads = tonumber(ARGV[6])
-local first_stream = 5 + payloads
+local first_stream = 5 + 2 * payloads
 if not is_duplicate then
   -- Run the undo commands as no-ops, to raise any permission error before publishing.
   redis.call('DEL', marker)
   if not mark then redis.call('HDEL', KEYS[1], source) end
   if #KEYS > first_stream then redis.call('XDEL', KEYS[first_stream], '0-0') end
-  for k = 1, payloads do redis.call('SET', KEYS[4 + k], ARGV[7 + k], 'PX', ARGV[7]) end
+  for k = 1, payloads do check_payload(KEYS[3 + 2 * k], KEYS[4 + 2 * k]) end
 end
 
 redis.call('HSET', KEYS[1], source, position)
@@ -46,13 +46,13 @@ if is_duplicate then return {'already'} end
 
 redis.call('SET', marker, '', 'PX', ARGV[5])
 local reply = {'forwarded'}
-local i = 8 + payloads
+local i = 8 + 2 * payloads
 for k = first_stream, #KEYS do
   local arg_count = tonumber(ARGV[i])
   local id = redis.pcall('XADD', KEYS[k], unpack(ARGV, i + 1, i + arg_count))
   if type(id) == 'table' then
     for j = 2, #reply do redis.call('XDEL', KEYS[first_stream + j - 2], reply[j]) end
-    redis.call('DEL', marker, unpack(KEYS, 5, 4 + payloads))
+    redis.call('DEL', marker)
     if mark then
       redis.call('HSET', KEYS[1], source, mark)
     else
@@ -64,4 +64,7 @@ for k = first_stream, #KEYS do
   i = i + arg_count + 1
 end
 
+for k = 1, payloads do
+  store_payload(KEYS[3 + 2 * k], KEYS[4 + 2 * k], reply[1 + ARGV[6 + 2 * k]], ARGV[7], ARGV[7 + 2 * k])
+end
 return reply

@@ -45,11 +45,11 @@ macro_rules! scripts {
 
 scripts! {
     // Publishing
-    PUBLISH_EXTERNAL = "publish_external", [];
-    PUBLISH_DEDUPED = "publish_deduped", ["clock", "map", "packed", "packed_id", "entry_id"];
+    PUBLISH_EXTERNAL = "publish_external", ["permission", "payload"];
+    PUBLISH_DEDUPED = "publish_deduped", ["clock", "map", "packed", "packed_id", "entry_id", "permission", "payload"];
     PUBLISH_PACKED = "publish_packed", ["clock", "map", "stream_id", "packed", "packed_id", "packed_trim"];
     FIND_TOKENS = "find_tokens", "allow-oom", ["map", "stream_id", "packed_trim"];
-    FORWARD = "forward", ["stream_id"];
+    FORWARD = "forward", ["stream_id", "permission", "payload"];
 
     // Locks and idempotency
     ACQUIRE_LOCK = "acquire_lock", "allow-oom", [];
@@ -69,6 +69,8 @@ scripts! {
     SERVER_MEMORY = "server_memory", "no-writes", ["memory"];
     TRIM_PROCESSED = "trim_processed", "allow-oom", [];
     TRIM_PACKED = "trim_packed", "allow-oom", ["map", "stream_id", "packed", "packed_trim"];
+    FIND_UNUSED_PAYLOADS = "find_unused_payloads", "no-writes", ["map"];
+    DELETE_PAYLOADS = "delete_payloads", "allow-oom", [];
     PACKED_LENGTH = "packed_length", "no-writes", ["map", "stream_id", "packed", "packed_trim"];
 
     // Delay queues
@@ -111,7 +113,7 @@ scripts! {
 
     // Other
     TAKE_TOKENS = "take_tokens", "allow-oom", [];
-    REPLAY_DEAD_LETTER = "replay_dead_letter", "allow-oom", ["clock", "map", "packed", "packed_id", "entry_id", "prune_records"];
+    REPLAY_DEAD_LETTER = "replay_dead_letter", "allow-oom", ["clock", "map", "packed", "packed_id", "entry_id", "prune_records", "permission", "payload"];
     STREAM_INFO = "stream_info", "no-writes", [];
     RUN_DESPITE_OOM = "run_despite_oom", "allow-oom", [];
 }

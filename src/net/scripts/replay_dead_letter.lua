@@ -1,7 +1,7 @@
 -- Republishes a dead letter and records the replay.
 --
--- KEYS: 1 dead-letter stream, 2 dead-letter metadata, 3 target stream, 4 external payload (optional).
--- ARGV: dead-letter ID; with a payload, its TTL in ms and the body; the new ID for `entry_id`, or
+-- KEYS: 1 dead-letter stream, 2 dead-letter metadata, 3 target stream, 4 external payload and 5 its index (optional).
+-- ARGV: dead-letter ID; with a payload, its TTL in ms (or 0) and the body; the new ID for `entry_id`, or
 --   `create` to also create the target stream;
 --   the message fields.
 -- Reply: `d<new ID>`, `a<record>` if already replayed, `g` if the dead letter is missing, or `n` if
@@ -15,7 +15,7 @@ if #redis.call('XRANGE', dead_letters_key, id, id) == 0 then return 'g' end
 local first = 2
 local payload = KEYS[4]
 if payload then
-  redis.call('SET', payload, ARGV[3], 'PX', ARGV[2])
+  check_payload(payload, KEYS[5])
   first = 4
 end
 
@@ -27,11 +27,10 @@ elseif stream then
   new_id = redis.pcall('XADD', stream, 'NOMKSTREAM', entry_id(stream, ARGV[first]), unpack(ARGV, first + 1))
 end
 
-local failed = type(new_id) == 'table'
-if payload and (failed or not new_id) then redis.call('DEL', payload) end
-if failed then return new_id end
+if type(new_id) == 'table' then return new_id end
 if not new_id then return 'n' end
 
+if payload then store_payload(payload, KEYS[5], new_id, ARGV[2], ARGV[3]) end
 redis.call('HSET', records_key, id, string.format('%.0f', now_ms()) .. ' ' .. new_id)
 prune_records(dead_letters_key, records_key)
 return 'd' .. new_id

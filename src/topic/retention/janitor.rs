@@ -14,6 +14,7 @@ use super::{
     expiry::{AgeLimit, deletes_acknowledged, expire_dead_letters, update_deleting_on_ack},
     memory::Memory,
     partition::{Partition, grant_if_small, server_time},
+    payloads::{PayloadSweeper, detect_payloads},
     plan::has_surplus,
     report_log::ReportLog,
     usage::Usage,
@@ -136,6 +137,10 @@ struct Work {
     age_limit: Option<AgeLimit>,
     /// Whether to decide again if consumers may delete as they acknowledge.
     checks_immediate: bool,
+    /// The partitions that may have unused payloads.
+    payloads: BTreeSet<u32>,
+    /// Whether to check if another process has stored payloads.
+    detects_payloads: bool,
 }
 
 #[derive(Default)]
@@ -143,6 +148,7 @@ struct TopicState {
     settled: BTreeMap<u32, Settled>,
     /// The streams at the last check of their age.
     streams: BTreeMap<u32, StreamInfo>,
+    sweepers: BTreeMap<u32, PayloadSweeper>,
     /// The limits that `settled` applies to.
     limits: Option<RetentionLimits>,
     /// The partitions that this process trims, or `None` for all.
@@ -195,7 +201,8 @@ impl Janitor {
             state.owned = owned.filter(|_| !topic.has_publisher()).cloned();
             let requested = requests.get(&topic.name).map(|request| &request.partitions);
             let has_work = state.select_partitions(topic, check, requested);
-            has_work || is_due(state.next_step(topic))
+            let has_payload_work = state.select_payloads(topic, check, requested);
+            has_work || has_payload_work || is_due(state.next_step(topic))
         });
 
         let mut is_any_low = false;
@@ -356,6 +363,29 @@ impl TopicState {
         true
     }
 
+    /// Selects the partitions to search for unused payloads. Returns `false` if payloads need no work.
+    fn select_payloads(
+        &mut self,
+        topic: &Topic,
+        check: Check,
+        requested: Option<&BTreeSet<u32>>,
+    ) -> bool {
+        if topic.cleanups().iter().any(|c| c.has_read_payloads()) {
+            topic.note_payloads();
+        }
+        if !topic.has_payloads() {
+            let can_have_payloads = !topic.settings.has_existing_streams() && !topic.is_packed();
+            self.work.detects_payloads = check == Check::All && can_have_payloads;
+            return self.work.detects_payloads;
+        }
+
+        self.work.payloads.extend(requested.into_iter().flatten());
+        if check != Check::Requested || is_due(self.last.acknowledged_due(topic)) {
+            self.work.payloads.extend(self.partitions(topic));
+        }
+        !self.work.payloads.is_empty()
+    }
+
     fn find_work(
         &mut self,
         c: &mut Connection,
@@ -363,6 +393,14 @@ impl TopicState {
         memory_threshold: Option<u64>,
         timeout: Duration,
     ) -> Result<()> {
+        // Unused payloads are deleted first, because they would count as messages.
+        let mut partitions = mem::take(&mut self.work.payloads);
+        if self.work.detects_payloads {
+            detect_payloads(c, topic, timeout)?;
+            partitions.extend(self.partitions(topic));
+        }
+        self.sweep_payloads(c, topic, |p| partitions.contains(&p), timeout)?;
+
         let measured = self.find_large(c, topic, memory_threshold, timeout);
         if measured.is_err() {
             self.settled.clear();
@@ -551,6 +589,30 @@ impl TopicState {
         })
     }
 
+    /// Deletes the unused payloads of the selected partitions. A later round repeats a deletion that has failed.
+    fn sweep_payloads(
+        &mut self,
+        c: &mut Connection,
+        topic: &Topic,
+        is_selected: impl Fn(u32) -> bool,
+        timeout: Duration,
+    ) -> Result<()> {
+        if !topic.has_payloads() {
+            return Ok(());
+        }
+
+        for partition in self.sweepers.len() as u32..topic.readable() {
+            let sweeper = PayloadSweeper::new(topic.payload_keys(partition));
+            self.sweepers.insert(partition, sweeper);
+        }
+        let selected = self.sweepers.iter_mut().filter(|(p, _)| is_selected(**p));
+        let sweepers = selected.map(|(_, sweeper)| sweeper).collect();
+        for result in PayloadSweeper::sweep_each(c, sweepers, timeout)? {
+            self.errors.check(result)?;
+        }
+        Ok(())
+    }
+
     fn delete(
         &mut self,
         c: &mut Connection,
@@ -571,6 +633,7 @@ impl TopicState {
         }
 
         self.trim(c, topic, &work, timeout)?;
+        self.sweep_payloads(c, topic, |p| work.partitions.contains_key(&p), timeout)?;
 
         if is_due(self.last.dead_letters_due(topic)) {
             self.last.dead_letters = clock::now();
@@ -593,7 +656,9 @@ impl TopicState {
         if let Some(e) = errors.into_error()
             && !e.is_retryable()
         {
-            let rules = AclRules::of(AclRole::Trimming).any_topic(topic.keys.prefix());
+            let rules = AclRules::of(AclRole::Trimming)
+                .with(AclRole::ClaimCheck, topic.has_payloads())
+                .any_topic(topic.keys.prefix());
             log::warn_throttled!(
                 self.failure_log,
                 "cannot measure or trim the topic, retrying: {} (event=retention_failed topic={}){suppressed}",

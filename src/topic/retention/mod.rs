@@ -8,6 +8,7 @@
 //! - `admission`: admits or rejects an append without credit. `renewal` renews credit in the background.
 //! - `janitor`: schedules trims and scans. `discovery` scans for the consumers that do not register.
 //! - `expiry`: loads age limits, expires dead letters, and decides whether a consumer may delete as it acknowledges.
+//! - `payloads`: deletes the external payloads whose entry was deleted.
 //! - `sweep`: trims by age, in the background and on request. `report_log` logs the result.
 //!
 //! Several processes can trim one partition. They need no lock, because decisions depend only on server state.
@@ -20,6 +21,7 @@ mod janitor;
 mod low_watermark;
 mod memory;
 mod partition;
+mod payloads;
 mod plan;
 mod renewal;
 mod report_log;
@@ -33,9 +35,10 @@ pub(crate) use self::{
     forced::deletable_by_age,
     janitor::{Check, Janitor, OwnedPartitions},
     low_watermark::{PartitionReader, read_partitions, readers, slowest},
+    payloads::PayloadSweeper,
     plan::expiry_cutoff,
     renewal::grant_first_credit,
     sweep::{TrimJob, sweep},
     trimmer::trim_processed,
-    usage::measure,
+    usage::{measure, with_payload_bytes},
 };

@@ -7,6 +7,7 @@ use std::{
 
 use super::{
     low_watermark::read_topic,
+    payloads::PayloadSweeper,
     plan::{Cut, Facts, Reason, is_final, plan},
     trimmer::Trimmer,
     usage::{Usage, low_watermark, measure_backlogs},
@@ -243,13 +244,29 @@ impl Partition {
         }
 
         if self.lacks_memory() {
+            let has_payloads = self.free_payloads(c, topic, timeout)?;
             match cuts.last() {
                 Some(cut) => self.grant_after_trim(c, topic, *cut, deleted, timeout)?,
+                None if has_payloads => {
+                    Self::measure(c, topic, self.usage.partition, timeout.into())?.grant(topic);
+                }
                 None => self.grant(topic),
             }
         }
 
         Ok(deleted == 0 && is_final(&facts))
+    }
+
+    /// Deletes unused payloads without waiting for the janitor, because they count towards the reserve. Returns `false`
+    /// if the partition has no payloads.
+    fn free_payloads(&self, c: &mut Connection, topic: &Topic, timeout: Duration) -> Result<bool> {
+        if self.usage.payload_bytes == 0 {
+            return Ok(false);
+        }
+
+        let mut sweeper = PayloadSweeper::new(topic.payload_keys(self.usage.partition));
+        sweeper.sweep(c, timeout.into(), timeout)?;
+        Ok(true)
     }
 
     /// Renews the credit of a partition that had used up its reserve, unless the trim has to continue.
@@ -275,6 +292,7 @@ impl Partition {
                 ..last_cut
             };
             self.apply(c, topic, all_processed, None, timeout)?;
+            self.free_payloads(c, topic, timeout)?;
             after = Self::measure(c, topic, partition, timeout.into())?;
         }
 

@@ -21,7 +21,7 @@ use crate::{
         },
     },
     topic::{RetentionLimits, Size, Topic},
-    wire::StreamId,
+    wire::{Keys, PartitionStream, StreamId},
 };
 
 /// More than a stream node of the default size, which trimming can leave behind.
@@ -31,8 +31,10 @@ const SHORT_RANGE: u32 = 120;
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Usage {
     pub(super) partition: u32,
-    /// All messages, including the processed ones.
+    /// All messages, including the processed ones, with their external payloads.
     pub(super) stored: Size,
+    /// The part of the stored bytes that is external payloads.
+    pub(super) payload_bytes: u64,
     /// The ID of the newest entry. 0-0 if the partition is empty, and `None` until the readers are known.
     pub(super) newest: Option<StreamId>,
     pub(super) memory: Option<Memory>,
@@ -73,14 +75,21 @@ impl Usage {
         };
 
         let read_memory = |key: &String| commands::server_memory(key.as_bytes());
+        let with_payloads = if topic.has_payloads() {
+            partitions
+        } else {
+            &[]
+        };
+        let measure_payloads = |p: &u32| commands::payload_bytes(&topic.payload_keys(*p));
 
-        let requests: (Vec<_>, Vec<_>, Vec<_>, Vec<_>) = (
+        let requests: (Vec<_>, Vec<_>, Vec<_>, Vec<_>, Vec<_>) = (
             partitions.iter().map(|p| topic.length(*p)).collect(),
             streams.iter().map(commands::measure_stream).collect(),
             servers.into_iter().map(read_memory).collect(),
             queues.into_iter().map(measure_queue).collect(),
+            with_payloads.iter().map(measure_payloads).collect(),
         );
-        let (lengths, sizes, memories, queue_sizes) = requests.run(c, by)?;
+        let (lengths, sizes, memories, queue_sizes, payload_sizes) = requests.run(c, by)?;
 
         let mut all = Vec::new();
         for (i, (length, size)) in lengths.into_iter().zip(sizes).enumerate() {
@@ -90,6 +99,9 @@ impl Usage {
                     None if messages == 0 => 0,
                     None => commands::sampled_memory_usage(&streams[i]).run(c, by)?,
                 };
+                let payload_bytes = payload_sizes.get(i).cloned().unwrap_or(Ok(0));
+                let payload_bytes = if_available(payload_bytes)?.unwrap_or(0);
+                let bytes = bytes.saturating_add(payload_bytes);
 
                 let memory = if_available(memories[server_indexes[i]].clone())?;
                 let memory =
@@ -102,6 +114,7 @@ impl Usage {
 
                 Ok(Self {
                     stored: Size { messages, bytes },
+                    payload_bytes,
                     memory,
                     delayed_bytes,
                     ..usages[i]
@@ -277,23 +290,50 @@ fn measure_parts(
     Ok(sizes)
 }
 
+/// Measures each partition's stream with `measure`, and adds its external payloads, in one round trip. The outer error is
+/// a connection failure.
+pub(crate) fn with_payload_bytes(
+    c: &mut Connection,
+    keys: &Keys,
+    locations: &[PartitionStream<'_>],
+    measure: impl Fn(&[u8]) -> Request<u64>,
+    by: Deadline,
+) -> Result<Vec<Result<u64>>> {
+    // Either all partitions are existing streams, which have no payloads, or none is.
+    let payloads = locations.iter().filter_map(|l| keys.payloads_of(l));
+    let requests: (Vec<_>, Vec<_>) = (
+        locations.iter().map(|l| measure(l.key)).collect(),
+        payloads
+            .map(|keys| commands::payload_bytes(&keys))
+            .collect(),
+    );
+    let (streams, payloads) = requests.run(c, by)?;
+
+    let mut payloads = payloads.into_iter();
+    let add = |stream: Result<u64>| {
+        let external = if_available(payloads.next().unwrap_or(Ok(0)))?;
+        Ok(stream?.saturating_add(external.unwrap_or(0)))
+    };
+    Ok(streams.into_iter().map(add).collect())
+}
+
 /// Measures the backlogs of some of a topic's `count` partitions, in up to three round trips. `servers` has the memory of
 /// the server of each.
 pub(crate) fn measure(
     c: &mut Connection,
+    keys: &Keys,
     partitions: &[ReadPartition<'_>],
     servers: &[Option<MemoryInfo>],
     limits: &RetentionLimits,
     count: u64,
     by: Deadline,
 ) -> Result<Vec<Backlog>> {
-    let requests = partitions
-        .iter()
-        .map(|p| commands::measure_stream(p.location.key));
-    let sizes = run_all(c, requests, by)?;
+    let locations: Vec<_> = partitions.iter().map(|p| p.location).collect();
+    let sizes = with_payload_bytes(c, keys, &locations, |key| commands::measure_stream(key), by)?;
 
     let mut usages = Vec::new();
     for ((p, server), bytes) in partitions.iter().zip(servers).zip(sizes) {
+        let bytes = bytes?;
         let messages = p.info.length();
         usages.push(Usage {
             partition: p.location.partition,

@@ -575,14 +575,14 @@ fn delete_removes_keys_of_non_colocated_partitions() {
     assert_eq!((d.delayed, d.co_located, d.entries()), (3, false, 3));
     let preview = admin.delete("a:part").preview().unwrap();
 
-    // Per partition: a stream, a payload and two delay keys. Plus the metadata.
-    assert_eq!(preview.keys(), 5 * 3 + 1, "{preview}");
+    // Per partition: a stream, a payload, its index and two delay keys. Plus the metadata.
+    assert_eq!(preview.keys(), 6 * 3 + 1, "{preview}");
     drop(streams);
     assert_eq!(
         admin.delete("a:part").apply().unwrap_err().kind(),
         ErrorKind::Argument
     );
-    assert_eq!(admin.delete("a:part").discard().apply().unwrap(), 16);
+    assert_eq!(admin.delete("a:part").discard().apply().unwrap(), 19);
 
     let left = [
         "re:m:{art}",

@@ -139,7 +139,7 @@ fn payloads_round_trip_through_all_apis_and_handlers() {
         assert!(bodies == expected, "{kind}: wrong bodies or order");
     }
 
-    // State events do not expire, so their bodies stay inline.
+    // The bodies of state events stay inline.
     let events = streams.event_store("ways").unwrap();
     let events = events.read("s", StreamId::MIN, 100).unwrap();
     let lengths: Vec<_> = events.iter().map(|e| e.body.len()).collect();
@@ -745,13 +745,13 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
         .map(|key| server.command(&["TTL", &key]).unwrap().int().unwrap())
         .collect();
     assert_eq!(ttls.len(), 6);
-    assert!(
-        ttls.iter().all(|s| (1..=7 * 86_400).contains(s)),
-        "{ttls:?}"
-    );
+    assert!(ttls.iter().all(|s| (-1..=3600).contains(s)), "{ttls:?}");
+    assert_eq!(ttls.iter().filter(|s| **s == -1).count(), 2, "{ttls:?}");
 
     // A replay to a missing stream fails without leaving a payload.
     let lost = all.page(None, 1).unwrap().items.remove(0);
+    // Without the index, no janitor can delete the other payloads meanwhile.
+    server.command(&["DEL", "re:xi:{letters}:0"]).unwrap();
     server
         .command(&["RENAME", "re:s:{letters}:0", "away"])
         .unwrap();
@@ -1061,8 +1061,8 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
         assert_eq!(all.replay(&[failed.id]).unwrap().replayed, 1);
         assert_eq!(
             payloads(&server, topic).len(),
-            1,
-            "the replay stores the payload externally"
+            0,
+            "the replay contains the body"
         );
 
         let (replayed, _) = seen.wait_for(12).pop().unwrap();
@@ -1092,7 +1092,7 @@ fn delayed_message_stays_inline() {
     assert_eq!(
         payloads(&server, "later").len(),
         0,
-        "a delay could outlast the payload TTL"
+        "only an entry can own a payload"
     );
 }
 

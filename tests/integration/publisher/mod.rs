@@ -1,7 +1,7 @@
 //! Tests of the `publisher` module.
 //!
 //! - Basics: `publishing`, `publisher_contract`, `partitioning`, `entry_ids`, `many_topics`, `round_trips`.
-//! - Features: `buffered`, `claim_check`, `dedupe`, `durability`.
+//! - Features: `buffered`, `claim_check`, `dedupe`, `durability`, `payload_deletion`.
 //! - Encoding: `codecs`, `json`, `msgpack`.
 //! - Failures: `faults`, `outcomes`, `resending`, `shared`.
 
@@ -18,6 +18,7 @@ mod many_topics;
 mod msgpack;
 mod outcomes;
 mod partitioning;
+mod payload_deletion;
 mod publisher_contract;
 mod publishing;
 mod resending;

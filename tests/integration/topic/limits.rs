@@ -335,6 +335,7 @@ fn trimming_by_age_and_external_bodies_follow_the_record() {
 
     let settings = unset()
         .claim_check_above(64 << 10)
+        .claim_check_ttl(HOUR)
         .background_trim_interval(Duration::from_secs(1));
     let streams = process(&server.url(), topic, settings);
     let publisher = streams.publisher(topic).unwrap();

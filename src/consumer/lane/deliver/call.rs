@@ -348,7 +348,7 @@ fn missing_payload(message: &Message<'_>) -> Failure {
     let bytes = word();
     let description = format!(
         "external payload {id} ({bytes} bytes) is missing: it expired (claim_check_ttl), \
-         or was deleted or overwritten"
+         was deleted with its entry after the read, or was removed by another client"
     );
     Error::new(ErrorKind::PayloadMissing, "fetch", description).into()
 }

@@ -7,7 +7,9 @@ use crate::{
     base::clock,
     consumer::lane::{control::Control, read::batch::FetchedBatch},
     message::{BodyLocation, IndexEntry, Message, MessageContext},
-    wire::{DeadLetterMetadata, DeadLetterReason, FIRST_ID, MAX_FIELDS, REFERENCE, StreamId},
+    wire::{
+        DeadLetterMetadata, DeadLetterReason, FIRST_ID, MAX_FIELDS, PayloadRef, REFERENCE, StreamId,
+    },
 };
 
 /// The result of writing a dead letter.
@@ -74,7 +76,6 @@ pub(crate) struct FailedMessage<'a> {
 impl<'a> FailedMessage<'a> {
     pub(crate) fn new(
         batch: &FetchedBatch,
-        control: &Control,
         context: &MessageContext,
         index: usize,
         failures: &'a FailureSummary,
@@ -89,18 +90,15 @@ impl<'a> FailedMessage<'a> {
         let copy = |(name, value): (&[u8], &[u8])| (name.to_vec(), value.to_vec());
         let mut fields = message.fields().take(MAX_FIELDS).map(copy).collect();
 
-        // The retry lane can only fetch payloads in the topic's own slot.
-        let keeps_reference = retry_after.is_some()
-            && control
-                .env()
-                .key_names
-                .has_topic_tag(&control.spec().payload_prefix, &context.topic);
-        let payload = match (keeps_reference, record.location) {
-            (false, BodyLocation::InArena) if !record.is_mapped => {
-                inline_payload(&message, &mut fields)
-            }
-            _ => None,
-        };
+        let mut payload = None;
+        if record.location == BodyLocation::InArena && !record.is_mapped {
+            payload = inline_payload(&message, &mut fields);
+        }
+
+        // A retry keeps the unused reference, so that its dead letter can record it.
+        if payload.is_some() && retry_after.is_none() {
+            fields.retain(|(name, _)| name != REFERENCE);
+        }
 
         let header = message.headers().get(FIRST_ID).ok().flatten();
         let first_id = header.and_then(StreamId::parse).unwrap_or(record.id);
@@ -201,15 +199,19 @@ impl PendingDeadLetter<'_> {
     }
 }
 
-/// Copies a fetched external payload into `fields`, because a dead letter can outlive it. Returns its reference.
+/// Copies a fetched external payload into `fields`, because it is deleted with its entry. Returns its reference, also if an
+/// earlier retry has made the copy.
 fn inline_payload(message: &Message<'_>, fields: &mut Vec<Field>) -> Option<Vec<u8>> {
-    let (_, body) = fields.iter_mut().rfind(|(name, _)| name == b"b")?;
-    if !body.is_empty() || message.body().is_empty() {
+    let reference = payload_reference(message)?;
+    if PayloadRef::parse(reference)?.len() != message.body().len() {
         return None;
     }
-    *body = message.body().to_vec();
-    fields.retain(|(name, _)| name != REFERENCE);
-    payload_reference(message).map(<[u8]>::to_vec)
+
+    let (_, body) = fields.iter_mut().rfind(|(name, _)| name == b"b")?;
+    if body.is_empty() {
+        *body = message.body().to_vec();
+    }
+    Some(reference.to_vec())
 }
 
 /// Returns the message's last payload reference field, without validating it.

@@ -81,16 +81,10 @@ impl JoinPolicy<'_> {
 
     /// Returns the message of `failed`, if it is dead-lettered.
     pub(crate) fn dead_message<'a>(&self, failed: &'a FinalFailure) -> Option<FailedMessage<'a>> {
-        let Self {
-            batch,
-            control,
-            context,
-            ..
-        } = *self;
+        let Self { batch, context, .. } = *self;
         let summary = failed.summary.as_ref()?;
         Some(FailedMessage::new(
             batch,
-            control,
             context,
             failed.index,
             summary,

@@ -99,6 +99,8 @@ impl Payloads {
         arena: &mut Arena,
         index: &mut Index,
     ) -> Result<()> {
+        self.env.cleanup.note_payloads();
+
         let start = first.index;
         self.ready = start;
         arena.truncate(self.reply_end);

@@ -1,0 +1,349 @@
+//! External payloads are deleted after their entry and never before it, and count towards their topic.
+
+use std::collections::BTreeSet;
+
+use streamlane::{
+    admin::trim::TrimTo,
+    config::{AckDelete, AclRole, Delivery, OnError, TopicSettings, Trim},
+    idempotency::SourcePosition,
+    testing::{PrivateServer, Reply},
+    *,
+};
+
+use crate::support::{cluster::single_node_cluster, retention::dropping, *};
+
+const BODY_BYTES: usize = 2000;
+
+fn external() -> TopicSettings {
+    let topic = TopicSettings::default().partitions(1);
+    topic.claim_check_above(1024)
+}
+
+/// Opens a client whose janitor runs often.
+fn open_eager(server: &PrivateServer, topic: &str, of_topic: TopicSettings) -> Streams {
+    let settings = Settings::default().url(server.url()).topic_refresh(SHORT);
+    Streams::open(settings.with_topic(topic, of_topic)).unwrap()
+}
+
+fn keys(server: &PrivateServer, pattern: &str) -> Vec<String> {
+    let keys = run_command(server, &["KEYS", pattern]);
+    keys.items().iter().map(Reply::text).collect()
+}
+
+fn payload_count(server: &PrivateServer) -> usize {
+    keys(server, "re:x:*").len()
+}
+
+#[track_caller]
+fn wait_until_nothing_is_left(server: &PrivateServer) {
+    wait_until("the payloads and their index to be deleted", || {
+        keys(server, "re:x*").is_empty()
+    });
+}
+
+/// Waits until only the payloads of the remaining entries exist.
+#[track_caller]
+fn wait_for_payloads_of_entries(server: &PrivateServer, stream: &str, count: usize) {
+    wait_until("the unused payloads to be deleted", || {
+        payload_count(server) <= count
+    });
+
+    let mut referenced = BTreeSet::new();
+    for entry in run_command(server, &["XRANGE", stream, "-", "+"]).items() {
+        let fields = entry.items()[1].items();
+        let reference = fields.chunks(2).find(|pair| pair[0].text() == "x");
+        referenced.extend(reference.map(|pair| pair[1].text()[..32].to_owned()));
+    }
+    let stored = keys(server, "re:x:*");
+    let stored = stored.iter().map(|key| key[key.len() - 32..].to_owned());
+    assert_eq!(stored.collect::<BTreeSet<_>>(), referenced);
+    assert_eq!(referenced.len(), count);
+}
+
+fn publish_large(publisher: &Publisher, count: usize) -> Vec<String> {
+    let body = json_document(0, BODY_BYTES);
+    let records = vec![Record::new("T", &body).partition(0); count];
+    let acks = publisher.send_batch(&records).into_iter();
+    acks.map(|ack| ack.unwrap().id.to_string()).collect()
+}
+
+#[test]
+fn payload_of_each_api_has_no_ttl_and_goes_with_its_entry() {
+    let spread = external().co_locate_partitions(false);
+    for (server, topic, stream) in [
+        (server(), external(), "re:s:{t}:0"),
+        (single_node_cluster(), external(), "re:s:{t}:0"),
+        (single_node_cluster(), spread, "re:s:t:0"),
+    ] {
+        let streams = open_eager(&server, "t", topic);
+        let apis = publish_apis(&streams, "t");
+        let body = json_document(0, BODY_BYTES);
+        for (_, send) in &apis {
+            let message = TestMessage {
+                body: &body,
+                ..TestMessage::default()
+            };
+            send(message).unwrap();
+        }
+
+        let stored = keys(&server, "re:x:*");
+        assert_eq!(stored.len(), apis.len());
+        for key in &stored {
+            assert_eq!(command_int(&server, &["TTL", key]), -1);
+        }
+
+        for left in (0..apis.len()).rev() {
+            run_command(&server, &["XTRIM", stream, "MAXLEN", &left.to_string()]);
+            wait_for_payloads_of_entries(&server, stream, left);
+        }
+        wait_until_nothing_is_left(&server);
+    }
+}
+
+#[test]
+fn each_payload_of_a_forward_belongs_to_its_own_entry() {
+    let server = server();
+    let streams = open_eager(&server, "t", external().partitions(2));
+    let forwarder = streams.forwarder("t").unwrap();
+    let body = json_document(0, BODY_BYTES);
+    let records = [("small", 0), (&*body, 1), (&*body, 0), (&*body, 0)]
+        .map(|(body, partition)| Record::new("T", body).partition(partition));
+    let source = SourcePosition::in_order("source", StreamId::new(1, 0));
+    let _ = forwarder.forward(&source, &records).unwrap();
+
+    run_command(&server, &["DEL", "re:s:{t}:1"]);
+    wait_for_payloads_of_entries(&server, "re:s:{t}:0", 2);
+
+    run_command(&server, &["XTRIM", "re:s:{t}:0", "MAXLEN", "1"]);
+    wait_for_payloads_of_entries(&server, "re:s:{t}:0", 1);
+}
+
+#[test]
+fn client_without_the_setting_finds_deletions_anywhere_in_a_long_stream() {
+    let server = server();
+    let writer = open_eager(&server, "t", external());
+    let ids = publish_large(&writer.publisher("t").unwrap(), 700);
+    drop(writer);
+
+    let streams = open_eager(&server, "t", TopicSettings::default());
+    let _publisher = streams.publisher("t").unwrap();
+    let stream = "re:s:{t}:0";
+    run_command(&server, &["XDEL", stream, &ids[699], &ids[400], &ids[1]]);
+    wait_for_payloads_of_entries(&server, stream, 697);
+
+    run_command(&server, &["XTRIM", stream, "MINID", &ids[500]]);
+    wait_for_payloads_of_entries(&server, stream, 199);
+
+    run_command(&server, &["DEL", stream]);
+    wait_until_nothing_is_left(&server);
+}
+
+#[test]
+fn trims_delete_payloads_before_a_short_lived_client_exits() {
+    let server = server();
+    let topic = dropping().partitions(1).max_len(2).trim(Trim::Exact);
+    let topic = topic.claim_check_above(1024);
+    for _ in 0..2 {
+        let streams = open_with_topic(&server.url(), "t", topic.clone());
+        publish_large(&streams.publisher("t").unwrap(), 10);
+    }
+
+    // Each client deletes at least what the one before it has left, unless it stalls for its whole last second.
+    wait_until("a client to delete the earlier payloads", || {
+        let streams = open_with_topic(&server.url(), "t", topic.clone());
+        publish_large(&streams.publisher("t").unwrap(), 1);
+        streams.stop().unwrap();
+        payload_count(&server) <= 3
+    });
+
+    let trim = connect_admin(&server).trim("t", TrimTo::Length(1));
+    trim.discard().apply().unwrap();
+    assert_eq!(payload_count(&server), 1);
+    wait_for_payloads_of_entries(&server, "re:s:{t}:0", 1);
+}
+
+#[test]
+fn queue_passes_more_than_the_memory_of_its_server() {
+    const JOBS: usize = 200;
+
+    for ack_delete in [AckDelete::Immediate, AckDelete::AllGroups] {
+        let server = server();
+        run_command(&server, &["CONFIG", "SET", "maxmemory", "32mb"]);
+        let workers = open(&server.url(), "jobs", 1);
+        let seen = Seen::default();
+        let to = seen.clone();
+        let consumer = workers.consumer("jobs").name("c");
+        let consumer = consumer
+            .delivery(Delivery::WorkQueue)
+            .ack_delete(ack_delete);
+        let consumer = consumer.handler(move |m| {
+            to.push(m.body().len());
+            Ok(())
+        });
+        let _consumer = consumer.start().unwrap();
+
+        let streams = open_with_topic(&server.url(), "jobs", external());
+        let publisher = streams.publisher("jobs").unwrap();
+        let body = vec![b'x'; 256 << 10];
+        for _ in 0..JOBS {
+            wait_until("room for a job", || {
+                publisher.publish("k", "T", &body).is_ok()
+            });
+        }
+        drop((publisher, streams));
+
+        let lengths = seen.wait_for(JOBS);
+        assert!(lengths.iter().all(|len| *len == body.len()));
+        wait_until_nothing_is_left(&server);
+        assert!(read_dead_letters(&workers, "jobs").is_empty());
+    }
+}
+
+#[test]
+fn retry_dead_letter_and_replay_outlive_the_payload() {
+    let server = server();
+    let streams = open_eager(&server, "t", external());
+    let publisher = streams.publisher("t").unwrap();
+    publish_large(&publisher, 1);
+
+    let seen = Seen::default();
+    let to = seen.clone();
+    let consumer = streams
+        .consumer("t")
+        .name("c")
+        .delivery(Delivery::WorkQueue);
+    let consumer = consumer.ack_delete(AckDelete::Immediate);
+    let consumer = consumer.on_error(OnError::Retry).retries(1);
+    let consumer = consumer.retry_backoff(HOUR).retry_backoff_max(HOUR);
+    let consumer = consumer.handler(move |m| {
+        to.push(m.body().to_vec());
+        Err("no".into())
+    });
+    let _consumer = consumer.start().unwrap();
+
+    let letters = streams.admin().dead_letters("t", "c");
+    let body = json_document(0, BODY_BYTES).into_bytes();
+    wait_until_nothing_is_left(&server);
+    let retry = run_command(&server, &["ZRANGE", "re:r:{t}:c", "0", "0"]).items()[0].text();
+    run_command(&server, &["ZADD", "re:r:{t}:c", "1", &retry]);
+    wait_until("the dead letter", || letters.count().unwrap() == 1);
+
+    let letter = read_dead_letters(&streams, "t").remove(0);
+    assert_eq!(letter.body(), Some(&*body));
+    assert!(letter.payload().is_some());
+    assert_eq!(letters.replay(&[letter.id]).unwrap().replayed, 1);
+    assert_eq!(payload_count(&server), 0);
+    assert!(seen.wait_for(3).iter().all(|seen| *seen == body));
+}
+
+#[test]
+fn replay_to_all_consumers_owns_a_new_payload() {
+    for (is_co_located, stream) in [(true, "re:s:{t}:0"), (false, "re:s:t:0")] {
+        let server = single_node_cluster();
+        let topic = external().co_locate_partitions(is_co_located);
+        let streams = open_eager(&server, "t", topic);
+        let publisher = streams.publisher("t").unwrap();
+        publish_large(&publisher, 1);
+        let consumer = streams.consumer("t").name("c");
+        let consumer = consumer.handler(|_| Err("no").or_dead_letter());
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+
+        let letters = streams.admin().dead_letters("t", "c").to_all_consumers();
+        assert_eq!(letters.replay_all(10).unwrap().replayed, 1);
+        assert_eq!(payload_count(&server), 2);
+        for left in [1, 0] {
+            run_command(&server, &["XTRIM", stream, "MAXLEN", &left.to_string()]);
+            wait_for_payloads_of_entries(&server, stream, left);
+        }
+    }
+}
+
+#[test]
+fn payloads_count_towards_the_backlog_and_memory_of_their_topic() {
+    const BYTES: u64 = 100_000;
+
+    let server = server();
+    let streams = open_eager(&server, "t", external().max_backlog_bytes(20 * BYTES));
+    let publisher = streams.publisher("t").unwrap();
+    let body = vec![b'x'; BYTES as usize];
+    let publish = || publisher.publish("k", "T", &body);
+    let mut ids = Vec::new();
+    wait_until("a full topic", || match publish() {
+        Ok(id) => {
+            ids.push(id);
+            assert!(ids.len() < 40, "the limit ignores the payloads");
+            false
+        }
+        Err(e) => e.kind() == ErrorKind::TopicFull,
+    });
+
+    let admin = connect_admin(&server);
+    let stored = ids.len() as u64 * BYTES;
+    let memory = admin.describe("t").unwrap().unwrap().partitions[0].memory;
+    assert!(
+        (stored..2 * stored).contains(&memory.unwrap()),
+        "{memory:?}"
+    );
+    assert!(admin.backlogs("t").unwrap()[0].bytes >= stored);
+
+    // Only the last three remain unprocessed.
+    let consumer = streams.consumer("t").name("c").handler(|_| Ok(()));
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    for _ in 0..3 {
+        wait_until("room", || publish().is_ok());
+    }
+    let backlog = admin.backlogs("t").unwrap().remove(0);
+    assert_eq!(backlog.bytes / BYTES, 3, "{backlog}");
+}
+
+#[test]
+fn failed_deletion_is_reported_and_retried() {
+    let topic = "undeletable";
+    let server = server();
+    let roles = [AclRole::Publisher, AclRole::ClaimCheck];
+    let mut rules = "ACL SETUSER p on >pw ~re:*".to_owned();
+    for command in roles.into_iter().flat_map(AclRole::commands) {
+        rules = format!("{rules} +{command}");
+    }
+    run_command(&server, &rules.split(' ').collect::<Vec<_>>());
+    run_command(&server, &["ACL", "SETUSER", "p", "-del"]);
+
+    let settings = Settings::default().url(server.url()).topic_refresh(SHORT);
+    let settings = settings.username("p").password("pw");
+    let streams = Streams::open(settings.with_topic(topic, external())).unwrap();
+    let publisher = streams.publisher(topic).unwrap();
+    publish_large(&publisher, 3);
+    run_command(&server, &["XTRIM", "re:s:{undeletable}:0", "MAXLEN", "0"]);
+
+    let line = [
+        "event=retention_failed topic=undeletable",
+        "payloads",
+        "+del",
+    ];
+    wait_until("the warning", || !logged(&line).is_empty());
+    assert_eq!(payload_count(&server), 3);
+
+    run_command(&server, &["ACL", "SETUSER", "p", "+del"]);
+    wait_until_nothing_is_left(&server);
+}
+
+#[test]
+fn publish_that_cannot_be_indexed_stores_nothing() {
+    let server = server();
+    let streams = open_eager(&server, "t", external());
+    run_command(&server, &["SET", "re:xi:{t}:0", "no sorted set"]);
+
+    let body = json_document(0, BODY_BYTES);
+    for (api, send) in publish_apis(&streams, "t") {
+        let message = TestMessage {
+            body: &body,
+            ..TestMessage::default()
+        };
+        let e = send(message).unwrap_err();
+        assert!(e.to_string().contains("WRONGTYPE"), "{api}: {e}");
+    }
+    assert_eq!(
+        (stream_len(&server, "t", 0), payload_count(&server)),
+        (0, 0)
+    );
+}
