@@ -17,7 +17,7 @@
 //!   [event sourcing](event_sourcing), [tracing], [other languages](other_languages),
 //!   [existing streams](existing_streams), [RedisEvents](interoperability).
 //! - **Reference:** [settings](crate::Settings), [command-line tool](tool), [log events](log_events), [metrics],
-//!   [health rules](health), [Redis keys](keys), [performance], [architecture].
+//!   [health rules](health), [Redis keys](keys), [stability], [performance], [architecture].
 
 /// Declares a module for each Markdown page in `src/docs`.
 ///

@@ -80,7 +80,7 @@ impl Site {
             assert!(m.key() == "ann" && m.message_type() == "Placed");
             Ok(sender.send((m.id(), String::from_utf8(m.body().to_vec())?))?)
         });
-        let _ = builder.start().unwrap().drain(TIMEOUT).unwrap();
+        builder.start().unwrap().drain(TIMEOUT).unwrap();
 
         // A redelivery has the same stream ID, unlike a second copy.
         let mut received: Vec<_> = bodies.try_iter().collect();
