@@ -276,9 +276,17 @@ impl Supervisor {
                 .workers
                 .as_ref()
                 .and_then(|pool| pool.take_exit(lane.spec.id));
-            this.on_lane_exit(&lane, by_worker.unwrap_or(end), &resources);
+            let end = by_worker.unwrap_or(end);
+            let is_by_policy = matches!(end, LaneExit::ByPolicy(_));
+            this.on_lane_exit(&lane, end, &resources);
             drop(exit_guard);
             this.flush_interrupt.set(LANE_EXITED);
+
+            // Once the lane counts as exited, a rebalance releases its partition without waiting for a commit.
+            if is_by_policy && !lane.is_dismissed() {
+                let until = clock::now() + this.state.env.settings.shutdown_timeout;
+                this.flush_partition(lane.spec.id.number(), until);
+            }
             this.release_or_restart(&lane);
         });
 

@@ -210,3 +210,18 @@ impl fmt::Display for ConsumerEnv {
         write!(f, "topic={} consumer={}", self.topic, self.name)
     }
 }
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stop_reports_only_the_commits_that_are_lost_after_it_has_begun() {
+        let env = ConsumerEnv::for_test("redis://127.0.0.1:1", ConsumerSettings::new("t"));
+        env.counters.record_uncommitted(0);
+        env.begin_stop();
+        env.counters.record_uncommitted(1);
+        env.begin_stop();
+        assert_eq!(*env.counters.uncommitted.lock(), [1].into());
+    }
+}

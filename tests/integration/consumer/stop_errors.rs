@@ -176,3 +176,18 @@ fn call_that_returns_after_the_deadline_is_reported_as_uncommitted() {
     wait_until_stopped(polling.consumer());
     assert_eq!(polling.consumer().stop().uncommitted, [0]);
 }
+
+#[test]
+fn partition_that_its_policy_stops_is_committed_before_it_can_move() {
+    let topic = &*unique_topic();
+    let (_server, streams, ids) = topic_with_messages(topic, 2);
+    let failing = ids[1];
+    let builder = streams.consumer(topic).name("c").commit_interval(HOUR);
+    let builder = builder.handler(move |m| (m.id() != failing).then_some(()).or_stop());
+    let _consumer = builder.start().unwrap();
+
+    wait_until("the commit", || {
+        let progress = streams.admin().progress(topic, "c").unwrap();
+        progress.partitions[0].position == Some(ids[0])
+    });
+}
