@@ -36,8 +36,8 @@
 //! prepares it for deployment. The [guide] has the details, including the
 //! [guarantees and their limits](guide::guarantees).
 //!
-//! [`Streams`] is the entry point. It is configured by [`Settings`], and creates [`Publisher`]s,
-//! [`Consumer`]s and the [`Admin`](admin::Admin) client.
+//! [`Streams`] is the entry point. It is configured by [`Settings`], and creates [`Publisher`]s
+//! and [`Consumer`]s.
 //!
 //! Install a logger for the `log` crate. Without one, you will not see the
 //! [warnings](guide::log_events) about failed messages and outages.
@@ -48,15 +48,23 @@
 //!
 //! | Feature | Adds |
 //! |---|---|
+//! | `admin` | `Streams::admin`, which inspects and changes topics, consumers, dead letters and state |
 //! | `tls` | [TLS connections](guide::security) (`rediss://`), with rustls |
 //! | `prometheus` | Metrics as Prometheus text, or as a collector for your `prometheus-client` registry |
 //! | `http` | `Streams::serve_http`, for Prometheus metrics and health probes |
 //! | `msgpack` | The MessagePack [codec](guide::codecs), with LZ4 compression |
 //! | `event-sourcing` | [Aggregates, projections and views](guide::event_sourcing) |
 //! | `tracing` | [Spans](guide::tracing) for the `tracing` crate |
-//! | `testing` | The `testing` module: [unit tests without Redis](guide::testing), temporary servers, fault injection and a delivery checker |
+//! | `testing` | The `testing` module: [unit tests without Redis](guide::testing), temporary servers and fault injection |
 //! | `cli` | The [`streamlane` command-line tool](guide::tool) |
 
+// The lower layers have many commands and types that only `admin` uses. A build with it still finds unused code.
+#![cfg_attr(
+    not(feature = "admin"),
+    allow(dead_code, unused_imports, unreachable_pub)
+)]
+
+#[cfg(feature = "admin")]
 pub mod admin;
 mod background;
 mod base;
@@ -99,19 +107,30 @@ pub use crate::{
 };
 
 /// Helpers for this crate's own tool, tests and fuzz targets. Not covered by semantic versioning.
+///
+/// Neither are the methods and fields that are marked `#[doc(hidden)]`.
 #[doc(hidden)]
 pub mod __private {
     #[cfg(fuzzing)]
     pub use crate::message::fuzzing::{
         entry, header_block, json, packed_entry, resp_value, stream_id, xread_index,
     };
+    #[cfg(feature = "admin")]
     pub use crate::{
-        admin::session::try_commit,
+        admin::{
+            session::{Session, try_commit},
+            status::{StatusReader, TopicReader},
+            write_rejection::WriteRejection,
+        },
+        health::lane_report::{LaneReport, ReportedProblem},
+    };
+    pub use crate::{
         base::{
             command_line::CommandBuilder,
             escape::{Escaped, escape_json},
         },
         config::{acl::acl_table, display::settings_table, suggestion::command_builder},
+        net::KnownServerBug,
         wire::{
             DocumentedKey, keys_of, keys_table,
             topic::{MAX_PARTITIONS, excess_partitions_error},

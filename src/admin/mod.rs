@@ -1,4 +1,4 @@
-//! The operator API: inspects and manages topics, consumers, dead letters and keyed state.
+//! The operator API: inspects and manages topics, consumers, dead letters and keyed state (Cargo feature `admin`).
 //!
 //! Get an [`Admin`] from [`Streams::admin`](crate::Streams::admin). It reads its data from Redis,
 //! so it also covers consumers in other processes. The submodules hold its builders and results.
@@ -12,7 +12,7 @@
 // - `client`: queries about one topic.
 // - `members`, `unprocessed`: find running instances and messages that a deletion would discard.
 // - `consumer_state`: loads the stored progress and leases of a consumer.
-// - `session`: runs arbitrary commands.
+// - `session` runs arbitrary commands, and `status` and `write_rejection` sample many topics. Only the tool uses them.
 // - `paging`: reply and page sizes.
 
 mod cache;
@@ -30,20 +30,20 @@ pub mod reset;
 pub mod scheduled;
 pub(crate) mod session;
 pub mod state;
-pub mod status;
+pub(crate) mod status;
 pub mod topics;
 pub mod trim;
 mod unprocessed;
-mod write_rejection;
+pub(crate) mod write_rejection;
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
+pub use self::paging::Page;
 use self::{
     cache::Cache,
     client::MAX_SCAN_AGE,
     context::{AdminContext, DEFAULT_TIMEOUT, MonitoringCache},
 };
-pub use self::{paging::Page, session::Session};
 use crate::{net::Pool, services::Context, wire::client_name};
 
 /// Inspects and manages topics and consumers, whether or not they are running.
@@ -98,6 +98,7 @@ impl Admin {
     /// It keeps its connections open. [`consumers`](Self::consumers) and [`backlogs`](Self::backlogs) share one keyspace
     /// scan per server and minute, so a new `RedisEvents` consumer can be missing for that long.
     #[must_use]
+    #[doc(hidden)]
     pub fn for_monitoring(&self) -> Self {
         let cache = MonitoringCache {
             pool: Pool::new(&self.context.client_name),
@@ -130,6 +131,7 @@ impl Admin {
     /// # Ok(()) }
     /// ```
     #[must_use]
+    #[doc(hidden)]
     pub fn on_progress(&self, callback: impl Fn(u64) -> bool + Send + Sync + 'static) -> Self {
         self.with(|context| context.on_progress = Some(Arc::new(callback)))
     }

@@ -33,6 +33,7 @@ impl Admin {
     /// # Errors
     ///
     /// Fails if Redis is unreachable or authentication fails.
+    #[doc(hidden)]
     pub fn session(&self) -> Result<Session> {
         Session::open(&self.context, &self.context.target)
     }
@@ -45,6 +46,7 @@ impl Admin {
     /// # Errors
     ///
     /// Fails if any node is unreachable or authentication fails.
+    #[doc(hidden)]
     pub fn sessions(&self) -> Result<Vec<Session>> {
         let first = self.session()?;
         let nodes = self.context.target.nodes();

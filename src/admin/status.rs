@@ -4,7 +4,6 @@
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-pub use super::write_rejection::WriteRejection;
 use super::{
     Admin,
     cache::Cache,
@@ -13,7 +12,7 @@ use super::{
     context::MemoryCache,
     operation::Operation,
     topics::{TopicDescription, describe},
-    write_rejection::check_server,
+    write_rejection::{WriteRejection, check_server},
 };
 use crate::{config::Address, error::Result, metrics::Backlog};
 
@@ -33,6 +32,7 @@ impl Admin {
     /// }
     /// # Ok(()) }
     /// ```
+    #[doc(hidden)]
     pub fn status_reader(&self) -> StatusReader {
         StatusReader {
             admin: self.clone(),

@@ -433,7 +433,7 @@ choices! {
 
 /// Where a consumer starts reading if no progress is stored.
 ///
-/// Later starts resume at the stored position, which only a [reset](crate::admin::Admin::reset) moves. With
+/// Later starts resume at the stored position, which only a [reset](crate::guide::operations) moves. With
 /// [`Commit::Never`], nothing is stored, so the value applies at every start.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]

@@ -172,7 +172,7 @@ impl Consumer {
         self.state().lanes.pause();
     }
 
-    /// Resumes all partitions, except those that an operator has [paused](crate::admin::Admin::pause).
+    /// Resumes all partitions, except those that an operator has [paused](crate::guide::operations).
     pub fn resume(&self) {
         self.state().lanes.resume();
     }

@@ -32,7 +32,7 @@ pub enum Action {
     /// [`OnError::Retry`](crate::config::OnError::Retry). Otherwise the retry preserves order.
     RetryAfter(Duration),
     /// Dead-letter the message and continue, regardless of the policy. See
-    /// [`Admin::dead_letters`](crate::admin::Admin::dead_letters).
+    /// `Admin::dead_letters`.
     DeadLetter,
     /// Stop this partition and leave its position before the message.
     Stop,

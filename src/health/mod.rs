@@ -40,10 +40,7 @@ pub(crate) use self::{
     rules::liveness_failure,
     sampler::{SampleTarget, Sampler},
 };
-pub use crate::{
-    metrics::{
-        cause::Cause,
-        partition_status::{PartitionStatus, Thresholds},
-    },
-    net::KnownServerBug,
+pub use crate::metrics::{
+    cause::Cause,
+    partition_status::{PartitionStatus, Thresholds},
 };

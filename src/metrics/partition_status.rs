@@ -94,7 +94,7 @@ pub struct PartitionStatus {
     pub handled: u64,
     /// Messages skipped after a failure under `on_error = "discard"`.
     pub skipped: u64,
-    /// Messages dead-lettered since start. See [`Admin::dead_letters`](crate::admin::Admin::dead_letters).
+    /// Messages dead-lettered since start. See `Admin::dead_letters`.
     pub dead_lettered: u64,
     /// Messages dead-lettered in about the last 10 minutes.
     pub recent_dead_letters: u64,

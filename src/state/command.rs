@@ -17,7 +17,7 @@ const READ_COMMANDS: &str = "EXISTS TYPE EXPIRETIME PEXPIRETIME GET MGET GETRANG
     SCARD SISMEMBER SMISMEMBER SMEMBERS SSCAN ZCARD ZCOUNT ZRANGE ZRANK ZREVRANK ZSCORE ZMSCORE ZSCAN \
     XLEN XRANGE XREVRANGE GEOPOS GEODIST JSON.GET EVAL_RO FCALL_RO";
 
-/// A Redis command to run in an outbox transaction or a [session](crate::admin::Admin::session).
+/// A Redis command to run in an outbox transaction.
 ///
 /// Add keys with [`key`](Self::key). In a transaction they must hash to the topic's slot, which is
 /// checked before sending. Arguments are binary-safe and cannot inject commands.

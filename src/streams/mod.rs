@@ -18,8 +18,9 @@ use parking_lot::Mutex;
 
 use serde::de::DeserializeOwned;
 
+#[cfg(feature = "admin")]
+use crate::admin::Admin;
 use crate::{
-    admin::Admin,
     config::{AclRole, Settings},
     consumer::ConsumerBuilder,
     error::Result,
@@ -247,7 +248,8 @@ impl Streams {
     }
 
     /// Returns the admin API, which inspects and modifies topics and consumers, including those of
-    /// other processes.
+    /// other processes (Cargo feature `admin`).
+    #[cfg(feature = "admin")]
     pub fn admin(&self) -> Admin {
         Admin::new(&self.context)
     }

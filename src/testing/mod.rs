@@ -11,7 +11,7 @@
 //!
 //! - [`PrivateServer`]: a temporary Redis or Valkey server that can be killed, paused and
 //!   restarted.
-//! - [`Relay`]: a TCP proxy that injects network faults.
+//! - [`Relay`]: a TCP proxy that cuts and refuses connections.
 //!
 //! Calls block, timeouts are generous and failures are [`std::io::Error`]s. All traffic is local.
 //! These tools have their own protocol code, so a bug in the library cannot hide itself.
@@ -38,9 +38,14 @@ pub use self::{
     consumer::{DeliveryReport, Disposition, TestConsumer},
     message::{TestBatch, TestMessage},
     publisher::MemoryPublisher,
-    relay::{Direction, Fault, Relay},
-    resp::{Client, Reply},
+    relay::Relay,
     server::{Aof, PrivateServer, ServerBuilder},
+};
+// For this crate's own tests. Not covered by semantic versioning.
+#[doc(hidden)]
+pub use self::{
+    relay::{Direction, Fault},
+    resp::{Client, Reply},
 };
 use crate::{
     base::clock,

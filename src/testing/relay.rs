@@ -48,24 +48,22 @@ pub enum Fault {
     CutAfter(u64),
 }
 
-/// A fault-injecting TCP proxy on a loopback port.
+/// A TCP proxy on a loopback port, which can cut and refuse connections.
 ///
-/// Faults are set per direction, for existing connections, new connections or both. If the server
-/// is down, connections are accepted and closed immediately; use [`refuse_new`](Self::refuse_new)
+/// If the server is down, connections are accepted and closed immediately; use [`refuse_new`](Self::refuse_new)
 /// to refuse them. Dropping the relay closes all connections.
 ///
 /// # Examples
 ///
 /// ```no_run
-/// use streamlane::testing::{Client, PrivateServer, Relay};
+/// use streamlane::{Streams, testing::{PrivateServer, Relay}};
 ///
 /// let server = PrivateServer::start()?;
 /// let relay = Relay::to(&server)?;
-/// let mut client = Client::connect(relay.addr())?;
-/// client.command(&["PING"])?;
+/// let publisher = Streams::connect(relay.url())?.publisher("orders")?;
 /// relay.reset();
-/// assert!(client.command(&["PING"]).is_err());
-/// # Ok::<(), std::io::Error>(())
+/// publisher.publish("customer-7", "OrderPlaced", "2 x tea")?; // Reconnects.
+/// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Relay {
     shared: Arc<RelayState>,
@@ -149,12 +147,14 @@ impl Relay {
     }
 
     /// Sets a fault for one direction of existing and new connections.
+    #[doc(hidden)]
     pub fn fault(&self, direction: Direction, fault: Fault) {
         self.fault_new(direction, fault);
         self.fault_existing(direction, fault);
     }
 
     /// Sets a fault for one direction of existing connections.
+    #[doc(hidden)]
     pub fn fault_existing(&self, direction: Direction, fault: Fault) {
         for link in self.shared.state.lock().links.values_mut() {
             link.faults[direction as usize] = fault;
@@ -164,6 +164,7 @@ impl Relay {
 
     /// Sets a fault for both directions of one connection, unless it is closed. Connections are
     /// numbered from 1 to [`accepted`](Self::accepted).
+    #[doc(hidden)]
     pub fn fault_connection(&self, number: u64, fault: Fault) {
         if let Some(link) = self.shared.state.lock().links.get_mut(&number) {
             link.faults = [fault; 2];
@@ -172,11 +173,13 @@ impl Relay {
     }
 
     /// Sets a fault for one direction of new connections.
+    #[doc(hidden)]
     pub fn fault_new(&self, direction: Direction, fault: Fault) {
         self.shared.state.lock().faults[direction as usize] = fault;
     }
 
     /// Removes all faults.
+    #[doc(hidden)]
     pub fn heal(&self) {
         self.fault(Direction::Requests, Fault::Pass);
         self.fault(Direction::Replies, Fault::Pass);
@@ -188,6 +191,7 @@ impl Relay {
     /// # Errors
     ///
     /// Fails if the server's socket path is invalid.
+    #[doc(hidden)]
     pub fn redirect_to(&self, server: &PrivateServer) -> io::Result<()> {
         let target = server.relay_target()?;
         self.shared.state.lock().target = target;
@@ -227,11 +231,13 @@ impl Relay {
     }
 
     /// Returns the total number of accepted connections.
+    #[doc(hidden)]
     pub fn accepted(&self) -> u64 {
         self.shared.state.lock().accepted
     }
 
     /// Returns the number of open connections.
+    #[doc(hidden)]
     pub fn open(&self) -> usize {
         self.shared.state.lock().links.len()
     }

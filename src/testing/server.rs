@@ -38,6 +38,7 @@ const TLS_FILES: [(&str, &str); 3] = [
 
 /// The `appendfsync` policy of the append-only file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum Aof {
     /// Before each reply.
     Always,
@@ -214,7 +215,7 @@ impl ServerBuilder {
 /// use streamlane::testing::PrivateServer;
 ///
 /// let server = PrivateServer::start()?;
-/// assert_eq!(server.command(&["PING"])?.text(), "PONG");
+/// println!("listening on {}", server.url());
 /// server.kill();
 /// server.restart()?;
 /// # Ok::<(), std::io::Error>(())
@@ -307,6 +308,7 @@ impl PrivateServer {
     /// # Errors
     ///
     /// Fails if the server is down, `SAVE` fails or the dump is invalid.
+    #[doc(hidden)]
     pub fn check_dump(&self) -> io::Result<()> {
         self.command(&["SAVE"])?;
         let name = self.command(&["CONFIG", "GET", "dbfilename"])?;
@@ -415,6 +417,7 @@ impl PrivateServer {
     /// # Errors
     ///
     /// See [`Client::command`]. A paused server causes a timeout after 10 s.
+    #[doc(hidden)]
     pub fn command<A: AsRef<[u8]>>(&self, args: &[A]) -> io::Result<Reply> {
         self.client()?.command(args)
     }
@@ -424,6 +427,7 @@ impl PrivateServer {
     /// # Errors
     ///
     /// Fails if the server is down or authentication times out after 10 s.
+    #[doc(hidden)]
     pub fn client(&self) -> io::Result<Client> {
         let mut client = Client::connect_unix(self.socket_path())?;
         if let Some(password) = &self.password {

@@ -88,7 +88,7 @@ fn limit_text(limit: u64) -> String {
 /// Two stream nodes of the default size. Approximate trimming keeps up to one node more than the limit.
 const MIN_SLACK: u64 = 200;
 
-/// The retention limits of a topic. See [`Admin::alter`](crate::admin::Admin::alter).
+/// The retention limits of a topic. See `Admin::alter`.
 #[derive(Clone, Copy, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct RetentionLimits {

@@ -317,7 +317,7 @@ fn every_public_item_has_one_path() {
 }
 
 #[test]
-fn hidden_items_are_in_the_private_module() {
+fn hidden_items_are_the_private_module_and_our_own_test_tools() {
     let library = library();
     let exports = library.exports();
     let is_hidden = |export: &&Export<'_>| {
@@ -330,7 +330,93 @@ fn hidden_items_are_in_the_private_module() {
             .chain([export.item])
             .any(|item| item.has_attribute("doc(hidden)"))
     };
-    assert_eq!(paths(exports.iter().filter(is_hidden)), ["__private"]);
+    assert_eq!(
+        paths(exports.iter().filter(is_hidden)),
+        [
+            "__private",
+            "testing::Client",
+            "testing::Direction",
+            "testing::Fault",
+            "testing::Reply"
+        ]
+    );
+}
+
+fn is_documented(export: &Export<'_>) -> bool {
+    export.path[0] != "__private" && !export.item.has_attribute("doc(hidden)")
+}
+
+/// Returns the public fields and method signatures of `source` that are not hidden, outside the `hidden` types.
+fn documented_signatures<'a>(source: &'a str, hidden: &[&str]) -> Vec<&'a str> {
+    let mut signatures = Vec::new();
+    let mut is_in_hidden_type = false;
+    let mut previous = "";
+    let mut rest = source;
+    for line in source.split_inclusive('\n') {
+        if line.starts_with(char::is_alphabetic) {
+            is_in_hidden_type = words(line).any(|word| hidden.contains(&word));
+        } else if line.starts_with("    pub ")
+            && !is_in_hidden_type
+            && !previous.contains("doc(hidden)")
+        {
+            let end = if line.contains(" fn ") {
+                ['{', ';']
+            } else {
+                ['\n'; 2]
+            };
+            signatures.extend(rest.split(end).next());
+        }
+
+        previous = line;
+        rest = &rest[line.len()..];
+    }
+
+    signatures
+}
+
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_alphanumeric() && c != '_')
+}
+
+#[test]
+fn documented_signatures_mention_no_hidden_type() {
+    let library = library();
+    let exports = library.exports();
+    let hidden = exports
+        .iter()
+        .filter(|e| !is_documented(e) && e.item.keyword == "use");
+    let hidden: Vec<_> = hidden
+        .filter(|e| e.item.name.starts_with(char::is_uppercase))
+        .collect();
+
+    let mut mentions = Vec::new();
+    for (path, module) in library
+        .modules
+        .iter()
+        .filter(|(path, _)| !path.is_empty() && path[0] != "__private")
+    {
+        // Another type can have the same name, as `Reply` has.
+        let is_in_scope =
+            |e: &&&Export<'_>| library.resolve(path, &e.path[e.path.len() - 1..]) == e.definition;
+        let names: Vec<_> = hidden
+            .iter()
+            .filter(is_in_scope)
+            .map(|e| &*e.item.name)
+            .collect();
+
+        let source = fs::read_to_string(&module.file).unwrap();
+        let signatures = documented_signatures(&source, &names).into_iter();
+        let found = signatures.filter(|s| words(s).any(|word| names.contains(&word)));
+        mentions.extend(found.map(str::to_owned));
+    }
+    assert!(mentions.is_empty(), "{mentions:#?}");
+
+    let source = "impl A {\n    pub fn a() -> H {}\n    #[doc(hidden)]\n    pub fn b() -> H {}\n}\n\
+                  impl H {\n    pub fn c() -> H {}\n}";
+    assert_eq!(
+        documented_signatures(source, &["H"]),
+        ["    pub fn a() -> H "]
+    );
 }
 
 #[test]
@@ -371,28 +457,27 @@ fn public_enums_and_plain_structs_are_non_exhaustive() {
             .as_ref()
             .and_then(|d| library.declaration(d));
 
-        export.path[0] != "testing"
+        is_documented(export)
             && declaration.is_some_and(|item| {
-                (item.keyword == "enum" || item.has_only_public_fields)
-                    && !["non_exhaustive", "choices!", "causes!"]
-                        .iter()
-                        .any(|a| item.has_attribute(a))
+                match item.attributes.iter().find_map(|a| a.strip_suffix('!')) {
+                    // The input of a macro does not show the fields that it generates.
+                    Some(name) => !adds_non_exhaustive(&library, name),
+                    None => {
+                        (item.keyword == "enum" || item.has_only_public_fields)
+                            && !item.has_attribute("non_exhaustive")
+                    }
+                }
             })
     });
     assert_eq!(paths(exhaustive), EXHAUSTIVE);
+}
 
-    // The two macros add the attribute.
-    for name in ["choices", "causes"] {
-        let declares = |source: &String| source.contains(&format!("macro_rules! {name} "));
-        let source = library
-            .modules
-            .values()
-            .map(|m| fs::read_to_string(&m.file).unwrap())
-            .find(declares)
-            .unwrap();
-        assert!(
-            source.contains("#[non_exhaustive]\n        pub enum "),
-            "{name}"
-        );
-    }
+/// Returns whether the macro `name` marks the type that it declares as `#[non_exhaustive]`.
+fn adds_non_exhaustive(library: &SourceTree, name: &str) -> bool {
+    library.modules.values().any(|module| {
+        let source = fs::read_to_string(&module.file).unwrap();
+        let definition = source.split(&format!("macro_rules! {name} ")).nth(1);
+        let definition = definition.and_then(|rest| rest.split("\n}\n").next());
+        definition.is_some_and(|text| text.contains("#[non_exhaustive]\n        pub "))
+    })
 }

@@ -28,7 +28,6 @@ use super::{
     members::{Leases, MAX_LISTED_MEMBERS, active_foreign_members},
     operation::Operation,
 };
-pub use crate::health::lane_report::{LaneReport, ReportedProblem};
 use crate::{
     error::Result,
     net::commands::{self, GroupInfo},
@@ -83,6 +82,7 @@ impl Admin {
     /// Applies to [`consumers`](Self::consumers), [`backlogs`](Self::backlogs) and
     /// [`foreign_members`](Self::foreign_members).
     #[must_use]
+    #[doc(hidden)]
     pub fn require_complete_scan(&self) -> Self {
         self.with(|context| context.require_complete_scan = true)
     }

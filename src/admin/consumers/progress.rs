@@ -72,6 +72,7 @@ pub struct ConsumerProgress {
     pub silent: Vec<(Member, SystemTime)>,
     /// The reports of a queue's retry lanes. While one waits for a message, its report is in that message's
     /// [partition](PartitionProgress::lanes).
+    #[doc(hidden)]
     pub retry_lanes: Vec<LaneReport>,
     /// The number of messages awaiting retry, whether scheduled or due. Consumer groups only.
     pub retries: u64,
@@ -189,6 +190,7 @@ pub struct PartitionProgress {
     ///
     /// Instances report a change within about a second. Lanes that work normally and have had no failures or losses
     /// are omitted, as are those of other libraries.
+    #[doc(hidden)]
     pub lanes: Vec<LaneReport>,
     /// When an operator [paused](Admin::pause) the partition or its consumer.
     pub paused: Option<SystemTime>,

@@ -174,7 +174,7 @@ impl ConsumerBuilder {
     ///
     /// [`start`](Self::start) fails for a queue, and with `concurrency` or `Commit::Never`. It also
     /// fails if the topic is spread over a cluster, or if neither [`name`](Self::name) nor the settings name the consumer.
-    /// Under a new name every retained message takes effect again, so [copy](crate::admin::Admin::copy_consumer) the
+    /// Under a new name every retained message takes effect again, so [copy](crate::guide::changes) the
     /// progress before a rename.
     pub fn transactional_handler<F>(self, handle: F) -> Self
     where

@@ -147,7 +147,7 @@ impl ConsumerBuilder {
         /// Sets how often a failed message is retried before it is dead-lettered. Default: 5, or 0 for an ordered
         /// consumer without [`on_error`](Self::on_error).
         ///
-        /// See [`Admin::dead_letters`](crate::admin::Admin::dead_letters) to inspect and replay dead letters.
+        /// See `Admin::dead_letters` to inspect and replay dead letters.
         pub fn retries(retries: u32);
 
         /// Sets the delay before the first retry, which doubles with each retry. Default: 1 s under

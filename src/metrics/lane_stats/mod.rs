@@ -61,7 +61,7 @@ pub enum LaneState {
     Ahead,
     /// The partition's lease may have expired, or another instance may have taken it. The lane waits for a renewal.
     LeaseExpired,
-    /// The lane was paused by [`Consumer::pause`](crate::Consumer::pause) or [`Admin::pause`](crate::admin::Admin::pause).
+    /// The lane was paused by [`Consumer::pause`](crate::Consumer::pause) or `Admin::pause`.
     Paused,
     /// The lane has exited.
     Stopped,

@@ -49,12 +49,6 @@ impl KnownServerBug {
     ///
     /// `version` has the format of `redis_version` in `INFO`, such as `8.2.1`. Other formats return
     /// `None`.
-    ///
-    /// ```
-    /// let bug = streamlane::health::KnownServerBug::for_version("8.2.1").unwrap();
-    /// assert_eq!(bug.fixed_in, "8.2.3");
-    /// assert!(streamlane::health::KnownServerBug::for_version("8.2.3").is_none());
-    /// ```
     pub fn for_version(version: &str) -> Option<&'static Self> {
         let version = parse(version)?;
         KNOWN_BUGS

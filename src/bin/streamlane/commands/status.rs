@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use streamlane::{
-    admin::consumers::{ConsumerKind, ConsumerProgress, LaneReport, PartitionProgress},
+    __private::LaneReport,
+    admin::consumers::{ConsumerKind, ConsumerProgress, PartitionProgress},
     health::Cause,
 };
 

@@ -14,11 +14,11 @@ use std::{
 };
 
 use streamlane::{
+    __private::{LaneReport, StatusReader, WriteRejection},
     ErrorKind,
     admin::{
         Admin,
-        consumers::{ConsumerKind, ConsumerProgress, LaneReport, PartitionProgress},
-        status::{StatusReader, WriteRejection},
+        consumers::{ConsumerKind, ConsumerProgress, PartitionProgress},
         topics::TopicDescription,
     },
     health::Cause,

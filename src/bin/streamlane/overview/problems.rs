@@ -10,10 +10,9 @@ use std::{
 };
 
 use streamlane::{
+    __private::{LaneReport, ReportedProblem},
     admin::{
-        consumers::{
-            ConsumerKind, ConsumerProgress, LaneReport, PartitionProgress, ReportedProblem,
-        },
+        consumers::{ConsumerKind, ConsumerProgress, PartitionProgress},
         topics::PartitionDescription,
     },
     config::WhenFull,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use streamlane::{ErrorKind, admin::Session, config::AclRole, state::Command};
+use streamlane::{__private::Session, ErrorKind, config::AclRole, state::Command};
 
 use super::scope::{DoctorScope, try_call};
 use crate::exit::Result;

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use streamlane::__private::{MAX_PARTITIONS, excess_partitions_error};
-use streamlane::{admin::status::WriteRejection, health::KnownServerBug, metrics::Backlog};
+use streamlane::__private::{
+    KnownServerBug, MAX_PARTITIONS, WriteRejection, excess_partitions_error,
+};
+use streamlane::metrics::Backlog;
 
 use streamlane::{ErrorKind, ServerErrorKind, config::AclRole};
 

@@ -5,11 +5,8 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use streamlane::__private::{MAX_PARTITIONS, try_commit};
-use streamlane::{
-    admin::Session,
-    state::{Command, Reply},
-};
+use streamlane::__private::{MAX_PARTITIONS, Session, try_commit};
+use streamlane::state::{Command, Reply};
 
 use super::{
     acl,

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use streamlane::{
+    __private::Session,
     ErrorKind,
-    admin::Session,
     state::{Command, Reply},
 };
 

@@ -4,11 +4,14 @@ use std::{mem::discriminant, time::SystemTime};
 
 use maud::{DOCTYPE, Markup, html};
 use oxhttp::model::StatusCode;
-use streamlane::admin::{
-    consumers::{ConsumerProgress, LaneReport, PartitionProgress},
-    topics::TopicDescription,
-};
 use streamlane::health::Cause;
+use streamlane::{
+    __private::LaneReport,
+    admin::{
+        consumers::{ConsumerProgress, PartitionProgress},
+        topics::TopicDescription,
+    },
+};
 
 use super::{
     lists::{Page, Rows},
