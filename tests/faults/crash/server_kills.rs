@@ -85,8 +85,11 @@ fn kill_server_repeatedly() {
         );
 
         slowest = slowest.max(took);
-        let now = ResourceUsage::settled(|now| *now == before);
-        assert_eq!(now, before, "round {round}, {phase:?}");
+        let now = ResourceUsage::settled(|now| now.has_no_leak_since(&before));
+        assert!(
+            now.has_no_leak_since(&before),
+            "round {round}, {phase:?}: {now:?}, before: {before:?}"
+        );
     }
 
     eprintln!("slowest: {slowest:?}; {}", fixture.load.finish());
@@ -316,6 +319,11 @@ impl ResourceUsage {
             threads,
             sockets: sockets.count(),
         }
+    }
+
+    /// A pool replaces its closed sockets only as they are needed, so there can be fewer.
+    fn has_no_leak_since(&self, before: &Self) -> bool {
+        self.threads == before.threads && self.sockets <= before.sockets
     }
 
     /// Samples until the value satisfies `wanted` and is stable for 50 ms.

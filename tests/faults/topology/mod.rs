@@ -22,8 +22,8 @@ mod unclean_failover;
 
 use crate::workload::slots::Slot;
 
-/// These tests mostly wait, so only the number of test threads limits them.
-const MAX_PARALLEL_TESTS: usize = usize::MAX;
+/// These tests mostly wait, but each runs several servers.
+const MAX_PARALLEL_TESTS: usize = 8;
 
 fn serial_guard() -> Slot {
     Slot::acquire(module_path!(), MAX_PARALLEL_TESTS)

@@ -27,13 +27,22 @@ use self::{
     faults::Schedule,
     workload::{Timeouts, Workload},
 };
-use super::serial_guard;
-use crate::support::{rng::Rng, tls::Pki, *};
+use crate::{
+    support::{rng::Rng, tls::Pki, *},
+    workload::slots::Slot,
+};
 
 const DEPLOYMENTS: u64 = 6;
 const DEFAULT_FAULTS: u64 = 18;
 
 static STARTING: Mutex<()> = Mutex::new(());
+
+/// These tests use much CPU time, so they do not run beside those that check deadlines. A run with a fixed
+/// duration would take twice as long in two groups.
+fn serial_guard() -> Slot {
+    let is_timed = number_from_env("STREAMLANE_FAULT_SECONDS").is_some();
+    Slot::acquire(module_path!(), if is_timed { usize::MAX } else { 4 })
+}
 
 /// Each failover causes about a hundred handshakes, and some servers prefer the much slower P-384.
 #[allow(deprecated, reason = "the library uses the same provider")]
