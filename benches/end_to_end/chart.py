@@ -1,4 +1,4 @@
-"""Draws the guide's charts from the output of this benchmark.
+"""Draws the guide's charts from the output of this benchmark. `cargo bench -- --save` runs it.
 
 Usage: python3 benches/end_to_end/chart.py latency < benches/end_to_end/results.md > src/docs/latency.svg
        python3 benches/end_to_end/chart.py pauses < benches/end_to_end/results.md > src/docs/pauses.svg

@@ -34,6 +34,10 @@ const LINES: u64 = 2;
 pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
+    if bench.options.tls {
+        return Ok(()); // The paced publisher reads replies from the raw socket.
+    }
+
     for &size in &bench.options.bodies {
         let title = format!("publish to handler: {size} B, {RATE} messages/s");
         let columns = ["p50 us", "p99 us", "publisher and reader CPU us/msg"];

@@ -1,5 +1,5 @@
 //! Compares streamlane with a bare-socket baseline on one private server:
-//! `cargo bench --bench end_to_end -- --help`.
+//! `cargo bench -- --help`.
 //!
 //! Results depend on machine load, so they are reported rather than asserted. Each ratio is the
 //! median of the per-round ratios to a baseline, and transfers between machines better than
@@ -19,6 +19,7 @@ mod drain;
 mod fleet;
 #[path = "../../tests/support/harness/mod.rs"]
 mod harness;
+mod headline;
 mod lanes;
 mod large_messages;
 mod latency;
@@ -33,6 +34,7 @@ mod publish;
 mod renewals;
 mod report;
 mod round_trips;
+mod save;
 mod scale;
 mod setup;
 mod slow_jobs;
@@ -60,6 +62,30 @@ pub(crate) const TYPE: &[u8] = b"OrderPlaced";
 pub(crate) const KEY: &[u8] = b"order-123456";
 /// The approximate `MAXLEN` of the publishing benchmarks.
 pub(crate) const MAX_LEN: u64 = 10_000;
+
+/// The benchmarks after the headline. Each runs the rows that `--only` selects.
+const GROUPS: &[fn(&Bench) -> BenchResult<()>] = &[
+    scale::measure,
+    fleet::measure,
+    pauses::measure,
+    drain::measure,
+    publish::measure,
+    buffered::measure,
+    backlog::measure,
+    packed::measure,
+    contention::measure,
+    round_trips::measure,
+    round_trips::measure_failures,
+    lanes::measure,
+    renewals::measure,
+    cluster::measure,
+    large_messages::measure,
+    overhead::measure,
+    slow_jobs::measure,
+    transactions::measure,
+    timers::measure,
+    latency::measure,
+];
 
 pub(crate) struct Bench {
     pub(crate) options: Options,
@@ -163,30 +189,26 @@ fn run() -> BenchResult<()> {
         return Ok(());
     };
 
-    let bench = Bench::open(options)?;
-    scale::measure(&bench)?;
-    fleet::measure(&bench)?;
-    pauses::measure(&bench)?;
-    drain::measure(&bench)?;
-    publish::measure(&bench)?;
-    buffered::measure(&bench)?;
-    backlog::measure(&bench)?;
-    packed::measure(&bench)?;
-    contention::measure(&bench)?;
-    round_trips::measure(&bench)?;
-    round_trips::measure_failures(&bench)?;
-    lanes::measure(&bench)?;
-    renewals::measure(&bench)?;
-    cluster::measure(&bench)?;
-    large_messages::measure(&bench)?;
-    overhead::measure(&bench)?;
-    slow_jobs::measure(&bench)?;
-    transactions::measure(&bench)?;
-    timers::measure(&bench)?;
-    if bench.options.tls {
-        return Ok(()); // The paced publisher reads replies from the raw socket.
+    if options.save {
+        return save::run();
     }
-    latency::measure(&bench)
+
+    let bench = Bench::open(options)?;
+    headline::measure(&bench)?;
+    if !bench.options.all && bench.options.only.is_none() {
+        eprintln!(
+            "\nFor the pauses under failures and the other benchmarks, see `cargo bench -- --help`."
+        );
+        return Ok(());
+    }
+
+    for (n, measure) in GROUPS.iter().enumerate() {
+        if bench.options.only.is_none() {
+            eprintln!("\ngroup {} of {}", n + 1, GROUPS.len());
+        }
+        measure(&bench)?;
+    }
+    Ok(())
 }
 
 fn main() -> ExitCode {

@@ -5,25 +5,45 @@ use std::time::Duration;
 use crate::{BenchResult, machine::Cores};
 
 pub(crate) const HELP: &str = "\
-Compares streamlane with a bare socket on one private server.
+Compares streamlane with a bare socket on one private server. Usage: cargo bench -- [OPTIONS]
 
+By default, it measures publish latency, latency to the handler and throughput, in about three minutes.
+
+  --only TEXT      instead, run the rows whose title and label contain TEXT, such as 'batch handler' or a group below
+  --all            run every benchmark, which takes a long time
+  --smoke          run every benchmark briefly, as does `cargo test --benches`
+  --save           record the run in benches/end_to_end/results.md, and redraw the charts in src/docs
   --unix           over a Unix socket instead of loopback TCP
   --tls            over TLS, compared with a bare rustls socket (needs --features tls)
   --cores 1|1+1|2  server and client together on one core (default), on one each, or together on two
-  --rounds N       interleaved rounds (default 5)
+  --rounds N       interleaved rounds (default 11, or 5 with --only or --all)
+  --entries N      messages in a drained stream of 100 B bodies (default 300000)
+
+With --only or --all:
+
   --bodies A,B     body sizes in bytes (default 100,1024)
   --counts A,B     batch sizes (default 100,1000)
   --threads A,B    threads that share a publisher (default 1,2,4,8,16)
   --lanes A,B      partitions that are read at once (default 1,4,16,64)
   --fleets A,B     instances of one consumer (default 10,40,100)
-  --entries N      messages in a drained stream of 100 B bodies (default 300000)
-  --only TEXT      only rows whose title and label contain TEXT, such as 'scale:', '100 B' or 'batch handler'
-  --smoke          run every benchmark briefly, as does `cargo test --benches`
+
+Groups for --only:
+
+  publishing       'one publisher:' 'shared publisher:' buffered: 'full topics:' packed:
+  consuming        drain: group: polling: JSON: read-ahead: lanes: large: 'publish to handler:' 'slow jobs:'
+  state            transactions: wallet timers: positions:
+  operations       pauses: 'round trips:' scale: fleet: idle: renewals: cluster:
 
 Set STREAMLANE_TEST_SERVER to use a server other than `redis-server`.";
 
+/// As many as fit into three minutes. An odd number has a true median.
+const HEADLINE_ROUNDS: usize = 11;
+
 #[derive(Clone, Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct Options {
+    pub(crate) all: bool,
+    pub(crate) save: bool,
     pub(crate) unix: bool,
     pub(crate) tls: bool,
     pub(crate) cores: Cores,
@@ -55,6 +75,8 @@ pub(crate) struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
+            all: false,
+            save: false,
             unix: false,
             tls: false,
             cores: Cores::One,
@@ -80,6 +102,7 @@ impl Default for Options {
 impl Options {
     fn smoke() -> Self {
         Self {
+            all: true,
             slow_job: Duration::from_millis(10),
             event_second: Duration::from_millis(10),
             rounds: 1,
@@ -106,12 +129,18 @@ impl Options {
         } else {
             Self::smoke()
         };
+        if measures && !given("--all") && !given("--only") {
+            options.rounds = HEADLINE_ROUNDS;
+        }
+
         let mut args = args.iter().cloned();
         while let Some(arg) = args.next() {
             let mut value = || args.next().ok_or(format!("{arg} needs a value"));
             match arg.as_str() {
                 "--bench" | "--smoke" => {}
                 "--help" | "-h" => return Ok(None),
+                "--all" => options.all = true,
+                "--save" => options.save = true,
                 "--unix" => options.unix = true,
                 "--tls" => options.tls = true,
                 "--cores" => options.cores = value()?.parse()?,
@@ -132,6 +161,14 @@ impl Options {
         }
         if options.fleets.contains(&0) {
             return Err("--fleets must be at least 1".into());
+        }
+        if options.save && options.all {
+            return Err(
+                "--save records one group, so it cannot be combined with --all or --smoke".into(),
+            );
+        }
+        if options.tls && !cfg!(feature = "tls") {
+            return Err("--tls needs `cargo bench --features tls`".into());
         }
         if options.tls && options.unix {
             return Err("--tls cannot be combined with --unix".into());

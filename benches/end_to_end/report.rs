@@ -39,13 +39,29 @@ pub(crate) type Samples = Vec<Vec<f64>>;
 /// Runs every case once per round, rotating their order to reduce bias.
 pub(crate) fn measure(rounds: usize, cases: &mut [Case<'_>]) -> BenchResult<Vec<Samples>> {
     let mut samples = vec![Samples::new(); cases.len()];
-    for round in 0..rounds {
+    with_progress(rounds, |round| {
         for turn in 0..cases.len() {
             let i = (round + turn) % cases.len();
             samples[i].push((cases[i].run)()?);
         }
-    }
+        Ok(())
+    })?;
     Ok(samples)
+}
+
+/// Runs the rounds, and counts them on standard error so that standard output contains only results.
+pub(crate) fn with_progress<T>(
+    rounds: usize,
+    mut run: impl FnMut(usize) -> BenchResult<T>,
+) -> BenchResult<Vec<T>> {
+    eprint!("round");
+    let results = (0..rounds).map(|round| {
+        eprint!(" {}/{rounds}", round + 1);
+        run(round)
+    });
+    let results = results.collect();
+    eprintln!();
+    results
 }
 
 pub(crate) fn column(samples: &Samples, c: usize) -> Vec<f64> {
@@ -77,22 +93,39 @@ pub(crate) fn compare(
         println!("x: ratio to {}\n", names.join(" / "));
     }
 
-    let heads = columns.iter().map(|c| format!(" {c} | x |"));
-    println!("| |{}", heads.collect::<String>());
-    println!("|---|{}", "---|---|".repeat(columns.len()));
+    let mut head = vec![String::new()];
+    head.extend(columns.iter().flat_map(|&c| [c.into(), "x".into()]));
+
+    let mut rows = vec![head];
     for (case, sample) in cases.iter().zip(&samples) {
-        let cells = (0..columns.len()).map(|c| {
+        let mut row = vec![case.label.clone()];
+        for c in 0..columns.len() {
             let values = column(sample, c);
             let by = baselines
                 .iter()
                 .map(|baseline| format!("{:.2}", ratio(&values, &column(&samples[*baseline], c))));
-            let by = by.collect::<Vec<_>>().join(" / ");
-            format!(" {} | {by} |", spread(&values))
-        });
-        println!("| {} |{}", case.label, cells.collect::<String>());
+            row.extend([spread(&values), by.collect::<Vec<_>>().join(" / ")]);
+        }
+        rows.push(row);
     }
 
+    print_table(&rows);
     Ok(())
+}
+
+/// Prints a Markdown table whose columns also line up in a terminal. The first row is the header.
+pub(crate) fn print_table(rows: &[Vec<String>]) {
+    let width = |c: usize| rows.iter().map(|row| row[c].len()).max().unwrap_or(0);
+    for (r, row) in rows.iter().enumerate() {
+        let cells = row.iter().enumerate();
+        let cells = cells.map(|(c, cell)| format!("{cell:0$}", width(c)));
+        println!("| {} |", cells.collect::<Vec<_>>().join(" | "));
+
+        if r == 0 {
+            let rules = (0..row.len()).map(|c| "-".repeat(width(c) + 2));
+            println!("|{}|", rules.collect::<Vec<_>>().join("|"));
+        }
+    }
 }
 
 /// Formats `median [min-max]`.
@@ -104,7 +137,7 @@ pub(crate) fn spread(results: &[f64]) -> String {
     format!("{middle:.digits$} [{min:.digits$}-{max:.digits$}]")
 }
 
-fn median(mut results: Vec<f64>) -> f64 {
+pub(crate) fn median(mut results: Vec<f64>) -> f64 {
     results.sort_by(f64::total_cmp);
     results[results.len() / 2]
 }

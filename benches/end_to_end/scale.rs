@@ -1,4 +1,4 @@
-//! Measures a service with many topics: its idle cost, its throughput and its tail latency.
+//! Measures a service with many topics: its idle cost, its latency beside idle lanes, and its throughput.
 
 use std::{
     collections::BTreeSet,
@@ -14,7 +14,7 @@ use streamlane::{
 };
 
 use crate::{
-    Bench, BenchResult, KEY, TYPE, drain, latency, load,
+    Bench, BenchResult, KEY, TYPE, drain, load,
     machine::now_ns,
     publish,
     report::{self, Case, Samples, column, ratio, spread},
@@ -23,7 +23,6 @@ use crate::{
 const BODY_BYTES: usize = 100;
 const PARTITIONS: usize = 4;
 const TOPICS_PER_CONSUMER: usize = 4;
-const PERCENTILES: [f64; 7] = [50.0, 75.0, 90.0, 97.0, 99.0, 99.7, 99.9];
 const TAILS: [f64; 2] = [99.0, 99.9];
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
@@ -36,9 +35,6 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     }
     if wants("throughput") {
         throughput(bench)?;
-    }
-    if wants("latency") {
-        tail_latency(bench)?;
     }
     Ok(())
 }
@@ -299,88 +295,6 @@ fn throughput(bench: &Bench) -> BenchResult<()> {
                 let label = format!("work queue, batches of {count}, {handler} handler, {unit}");
                 print_row(&label, c, samples, &results[0], &results[1]);
             }
-        }
-    }
-
-    Ok(())
-}
-
-/// The client under test.
-#[derive(Clone, Copy)]
-enum Client {
-    Bare,
-    Streamlane,
-    RedisCrate,
-}
-
-/// Returns the percentiles of a blocking publish, followed by those from publish to handler.
-fn percentiles(bench: &Bench, client: Client) -> BenchResult<Vec<f64>> {
-    let body = &drain::body(BODY_BYTES);
-    let messages = 2 * bench.options.paced;
-    let (blocking, paced) = match client {
-        Client::Bare => (
-            publish::bare_latency(bench, body)?,
-            latency::baseline(bench, BODY_BYTES, messages)?,
-        ),
-        Client::Streamlane => (
-            publish::shared_latency(bench, body)?,
-            latency::lane(bench, BODY_BYTES, messages, Duration::ZERO)?,
-        ),
-        Client::RedisCrate => (
-            publish::redis_crate_latency(bench, body)?,
-            latency::redis_crate(bench, BODY_BYTES, messages)?,
-        ),
-    };
-
-    let both = [blocking, paced.times]
-        .map(|times| PERCENTILES.map(|p| times.value_at_percentile(p) as f64 / 1e3));
-    Ok(both.concat())
-}
-
-fn tail_latency(bench: &Bench) -> BenchResult<()> {
-    let mut cases = [
-        Case::baseline("bare socket", || percentiles(bench, Client::Bare)),
-        Case::new("bare socket again", || percentiles(bench, Client::Bare)),
-        Case::new("streamlane", || percentiles(bench, Client::Streamlane)),
-        Case::new("redis crate", || percentiles(bench, Client::RedisCrate)),
-    ];
-    let results = report::measure(bench.options.rounds, &mut cases)?;
-    let paths = [
-        ("blocking publish", 0),
-        ("publish to handler", PERCENTILES.len()),
-    ];
-    print_header("latency, us");
-
-    for (path, first) in paths {
-        for (c, p) in (first..)
-            .zip(PERCENTILES)
-            .filter(|(_, p)| TAILS.contains(p))
-        {
-            print_row(
-                &format!("{path} p{p} against a bare socket"),
-                c,
-                &results[2],
-                &results[0],
-                &results[1],
-            );
-        }
-    }
-
-    // The input of `chart.py`.
-    for (path, first) in paths {
-        println!(
-            "\n**percentiles: {path}**\n\n| us | {} |",
-            PERCENTILES.map(|p| format!("p{p}")).join(" | ")
-        );
-        println!("|---|{}", "---|".repeat(PERCENTILES.len()));
-
-        for (case, samples) in cases.iter().zip(&results) {
-            let cells = (first..first + PERCENTILES.len()).map(|c| spread(&column(samples, c)));
-            println!(
-                "| {} | {} |",
-                case.label,
-                cells.collect::<Vec<_>>().join(" | ")
-            );
         }
     }
 

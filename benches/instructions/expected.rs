@@ -97,8 +97,8 @@ impl Expected {
 }
 
 const HEAD: &str = "\
-# Instructions per message, by processor and path, as counted by `cargo bench --bench instructions`.
-# Written by `cargo bench --bench instructions -- --accept`.
+# Instructions per message, by processor and path, as counted by `cargo bench --profile instructions --bench instructions`.
+# Written by `cargo bench --profile instructions --bench instructions -- --accept`.
 ";
 
 fn file() -> PathBuf {

@@ -1,6 +1,6 @@
-//! Counts instructions per message with callgrind: `cargo bench --bench instructions`. The counts
-//! do not depend on machine load, so the run fails if a code path exceeds `expected.txt` by more
-//! than 5%.
+//! Counts instructions per message with callgrind:
+//! `cargo bench --profile instructions --bench instructions`. The counts do not depend on machine
+//! load, so the run fails if a code path exceeds `expected.txt` by more than 5%.
 //!
 //! Pass `--accept` to update the file. Baselines are keyed by CPU features, which determine the
 //! string functions that libc selects. On other CPUs, the counts are only reported.
@@ -79,6 +79,18 @@ fn main() -> ExitCode {
 
 /// Prints the counts and returns `false` if any path regressed.
 fn count(args: &[&str]) -> BenchResult<bool> {
+    // Cargo reveals the profile only through the path: `target/PROFILE/deps/NAME`.
+    let executable = env::current_exe()?;
+    let profile = executable.ancestors().nth(2);
+    if !profile.is_some_and(|dir| dir.ends_with("instructions")) {
+        return Err("the expected counts need `--profile instructions`".into());
+    }
+
+    if Command::new("valgrind").arg("--version").output().is_err() {
+        eprintln!("skipped: cannot count instructions (requires valgrind)");
+        return Ok(true);
+    }
+
     let only = args
         .iter()
         .position(|a| *a == "--only")
@@ -112,8 +124,8 @@ fn count(args: &[&str]) -> BenchResult<bool> {
 
     if !passed {
         println!(
-            "\nIf this is intended, run `cargo bench --bench instructions -- --accept` and \
-             commit expected.txt"
+            "\nIf this is intended, run `cargo bench --profile instructions --bench instructions \
+             -- --accept` and commit expected.txt"
         );
     }
 
@@ -157,7 +169,7 @@ impl StubServer {
             .args(["run", path, &messages.to_string(), &self.url])
             .stdin(Stdio::null())
             .output()
-            .map_err(|e| format!("failed to run valgrind: {e}; check that it is installed"))?;
+            .map_err(|e| format!("failed to run valgrind: {e}"))?;
         if !run.status.success() {
             let stderr = String::from_utf8_lossy(&run.stderr);
             return Err(format!("{path} failed under valgrind: {stderr}").into());

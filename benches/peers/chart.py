@@ -1,4 +1,4 @@
-"""Draws the README's throughput chart from the output of this benchmark.
+"""Draws the guide's throughput chart from the output of this benchmark.
 
 Usage: python3 benches/peers/chart.py < benches/peers/results.md > src/docs/throughput.svg
 """

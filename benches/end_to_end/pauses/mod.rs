@@ -50,8 +50,8 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     println!("|---|---|---|---|---|---|---|");
     let mut timelines = Vec::new();
     for event in events {
-        let rounds = (0..options.rounds).map(|_| run(event, options.event_second));
-        let mut rounds = rounds.collect::<BenchResult<Vec<_>>>()?;
+        let mut rounds =
+            report::with_progress(options.rounds, |_| run(event, options.event_second))?;
         print_row(event, &rounds);
 
         rounds.sort_by(|a, b| longest(&a.waits[0]).total_cmp(&longest(&b.waits[0])));
