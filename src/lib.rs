@@ -3,24 +3,40 @@
 //! streamlane provides partitioned topics with per-key ordering and at-least-once delivery, and
 //! work queues with retries and dead letters. It requires Redis 7.0 or later, or Valkey.
 //!
+//! A blocking publish takes little longer than on a bare socket. The [performance](guide::performance)
+//! page has the measured latencies, and the pauses during deployments and failovers.
+//!
 //! # Example
 //!
 //! ```
 //! use std::time::Duration;
-//! use streamlane::Streams;
+//!
+//! use serde::{Deserialize, Serialize};
+//! use streamlane::{MessageType, Record, Streams};
+//!
+//! #[derive(Serialize, Deserialize)]
+//! struct OrderPlaced {
+//!     item: String,
+//! }
+//!
+//! impl MessageType for OrderPlaced {
+//!     const MESSAGE_TYPE: &'static str = "OrderPlaced";
+//! }
 //!
 //! # let server = streamlane::testing::PrivateServer::start()?;
 //! # let url = server.url();
 //! let streams = Streams::connect(url)?; // For example, "redis://127.0.0.1:6379".
 //!
+//! // `send` returns when Redis has stored the message. Messages with the same key stay in order.
 //! let publisher = streams.publisher("orders")?;
-//! publisher.publish("customer-7", "OrderPlaced", "2 x tea")?;
+//! let order = OrderPlaced { item: "tea".into() };
+//! publisher.send(&Record::typed(&order)?.key("customer-7"))?;
 //!
 //! let consumer = streams
 //!     .consumer("orders")
 //!     .name("billing")
-//!     .handler(|message| {
-//!         println!("{} ordered {}", message.key(), str::from_utf8(message.body())?);
+//!     .json_handler(|order: OrderPlaced, message| {
+//!         println!("{} ordered {}", message.key(), order.item);
 //!         Ok(())
 //!     })
 //!     .start()?;
@@ -33,7 +49,7 @@
 //! # Where to start
 //!
 //! The [tutorial](guide::tutorial) builds a complete service, and the [production checklist](guide::checklist)
-//! prepares it for deployment. The [guide] has the details, including the
+//! prepares it for deployment. The [guide] sorts its pages by task, and lists the
 //! [guarantees and their limits](guide::guarantees).
 //!
 //! [`Streams`] is the entry point. It is configured by [`Settings`], and creates [`Publisher`]s
