@@ -162,10 +162,9 @@ impl Options {
         if options.fleets.contains(&0) {
             return Err("--fleets must be at least 1".into());
         }
-        if options.save && options.all {
-            return Err(
-                "--save records one group, so it cannot be combined with --all or --smoke".into(),
-            );
+        // The charts need the latest run of each group, over TCP.
+        if options.save && (options.all || options.tls || options.unix) {
+            return Err("--save cannot be combined with --all, --smoke, --tls or --unix".into());
         }
         if options.tls && !cfg!(feature = "tls") {
             return Err("--tls needs `cargo bench --features tls`".into());

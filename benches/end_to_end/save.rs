@@ -53,11 +53,7 @@ fn measure(args: &[String]) -> BenchResult<String> {
 
 /// Returns the command that repeats this run.
 fn command_line(args: &[String]) -> String {
-    let mut words = vec!["cargo bench".to_owned()];
-    if args.iter().any(|arg| arg == "--tls") {
-        words.push("--features tls".into());
-    }
-    words.push("-- --save".into());
+    let mut words = vec!["cargo bench -- --save".to_owned()];
 
     // Cargo appends `--bench` itself.
     for arg in args.iter().filter(|arg| *arg != "--bench") {
