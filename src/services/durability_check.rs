@@ -60,7 +60,7 @@ fn durability_warnings<'c>(get: impl Fn(&str) -> Option<&'c str>) -> Vec<String>
         let evicted = if policy.starts_with("allkeys") {
             "whole topics and positions"
         } else {
-            "keys with a TTL (keyed state with a ttl, bodies with claim_check_ttl, dedupe markers, idempotency claims and locks)"
+            "keys with a TTL (keyed state with a ttl, claim_check_above bodies with a claim_check_ttl, dedupe markers, idempotency claims and locks)"
         };
         lines.push(format!(
             "maxmemory-policy is {policy}: the server may evict {evicted} when memory is low; \

@@ -260,7 +260,7 @@ fn eviction(facts: &ServerFacts) -> Finding {
             let victims = if policy.starts_with("allkeys") {
                 "whole topics and positions"
             } else {
-                "keys with a TTL: keyed state with a ttl, bodies with claim_check_ttl, dedupe markers, idempotency claims and locks"
+                "keys with a TTL: keyed state with a ttl, claim_check_above bodies with a claim_check_ttl, dedupe markers, idempotency claims and locks"
             };
             let evicted = facts.number("evicted_keys").unwrap_or(0);
             let message = format!(
