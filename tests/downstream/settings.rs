@@ -41,7 +41,10 @@ const VARIABLES: [(&str, &str); 5] = [
         "APP__STREAMLANE__CONSUMERS__BILLING__COMMIT_INTERVAL",
         "250ms",
     ),
-    ("APP__STREAMLANE__BUFFERED_PUBLISHERS__ORDERS__DROP_OLDEST", "true"),
+    (
+        "APP__STREAMLANE__BUFFERED_PUBLISHERS__ORDERS__DROP_OLDEST",
+        "true",
+    ),
 ];
 
 type Load = fn(&str) -> Result<App, String>;
@@ -76,7 +79,10 @@ fn file_is_loaded_and_all_errors_are_reported() {
         assert_eq!(s.consumers[0].delivery, Delivery::WorkQueue);
         let day = std::time::UNIX_EPOCH + Duration::from_hours(24);
         assert_eq!(s.consumers[0].start_from, Some(StartFrom::Timestamp(day)));
-        assert_eq!(s.buffered_publishers["orders"].linger, Some(Duration::from_millis(5)));
+        assert_eq!(
+            s.buffered_publishers["orders"].linger,
+            Some(Duration::from_millis(5))
+        );
 
         let e = load(&FILE.replace("url", "ur").replace("5ms", "5")).unwrap_err();
         assert!(e.contains("ur: unknown key; did you mean url?"), "{e}");
