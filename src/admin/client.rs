@@ -29,6 +29,7 @@ use crate::{
         ClientRole, CommitMode, ConsumerScan, Registry, RetentionLimits, RetentionRecord,
         ScanRecord, TopicRef, count_streams, infer_partition_count, read_positions,
         retention::{PartitionReader, measure, read_partitions, readers},
+        verify_existing,
     },
     wire::{
         ExistingStreams, FieldMap, Keys, PartitionStream, StreamId, slot_of,
@@ -192,7 +193,7 @@ impl<'a> TopicClient<'a> {
         let max_len = text(4).and_then(|n| n.parse().ok());
         let trimmed_ms = text(5).and_then(|ms| ms.parse().ok());
         let memory_trimmed = trimmed_ms.and_then(|ms| StreamId::new(ms, 0).checked_timestamp());
-        let existing = match ExistingStreams::parse([get(6), get(7)]) {
+        let existing = match self.verify_existing(ExistingStreams::parse([get(6), get(7)]))? {
             None if record.partitions.is_none() => {
                 self.context.settings.topic(topic).existing_streams()
             }
@@ -243,6 +244,15 @@ impl<'a> TopicClient<'a> {
             memory_trimmed,
             field_map: None,
         })
+    }
+
+    /// Returns the `recorded` streams if they are valid as a setting.
+    pub(super) fn verify_existing(
+        &mut self,
+        recorded: Option<ExistingStreams>,
+    ) -> Result<Option<ExistingStreams>> {
+        let deadline = self.deadline();
+        verify_existing(self.connection, self.keys, self.topic, recorded, deadline)
     }
 
     /// Detects co-location from the key of partition 0, falling back to the settings.

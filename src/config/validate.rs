@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     error::{ErrorKind, Result},
-    wire::{self, Keys, XXH3, hash_tag},
+    wire::{self, Keys, XXH3},
 };
 
 impl Settings {
@@ -254,19 +254,7 @@ fn check_existing_streams(
     let text = "with stream_keys; remove it, and set limits with `streamlane topics alter`";
     validator.no_effect(&keys, "stream_keys", text);
 
-    let mut seen = BTreeSet::new();
-    for key in &topic.stream_keys {
-        let problem = if key.is_empty() || !seen.insert(key) {
-            "is empty or repeated; list each stream once"
-        } else if hash_tag(key.as_bytes()).contains(&b'}') {
-            "has a closing brace but no hash tag, so no other key can share its tag; rename the stream"
-        } else if own.tag().is_some() && !own.has_topic_tag(key.as_bytes(), name) {
-            "does not have the hash tag of key_prefix; use a prefix with the stream's tag, or with none"
-        } else if own.read(key.as_bytes()).is_some() {
-            "belongs to streamlane, which may trim or delete it; consume its topic instead"
-        } else {
-            continue;
-        };
+    for (key, problem) in wire::invalid_stream_keys(own, name, &topic.stream_keys) {
         validator.conflict(&["stream_keys"], &format!("{key:?} {problem}"));
     }
 }

@@ -13,13 +13,66 @@ use crate::{
         commands::{self, Request, StreamInfo},
         scripts::{IS_STREAM, RECORD_STREAMS},
     },
-    wire::{ExistingStreams, KeyKind, Keys, StreamId},
+    wire::{ExistingStreams, KeyKind, Keys, StreamId, invalid_stream_keys},
 };
 
-/// Reads the recorded streams of a topic. The reply is `None` for an ordinary topic.
+/// Reads the recorded streams of a topic. The reply is `None` for an ordinary topic. Pass it to [`verify_existing`]
+/// before you change a stream or read its entries.
 pub(crate) fn read_existing(keys: &Keys, topic: &str) -> Request<Option<ExistingStreams>> {
     commands::hmget(keys.topic_meta(topic), ExistingStreams::FIELDS)
         .map(|values| ExistingStreams::parse([0, 1].map(|i| values[i].as_deref())))
+}
+
+/// Applies the rules for the `stream_keys` setting to the `recorded` streams, which any client of the topic can write.
+/// Logs an error and returns `None` if they break a rule. Otherwise the topic's clients could direct an operator to
+/// the streams of others.
+pub(crate) fn verify_existing(
+    connection: &mut Connection,
+    keys: &Keys,
+    topic: &str,
+    recorded: Option<ExistingStreams>,
+    deadline: Deadline,
+) -> Result<Option<ExistingStreams>> {
+    let Some(existing) = recorded else {
+        return Ok(None);
+    };
+    let Some(problem) = find_problem(connection, keys, topic, &existing.keys, deadline)? else {
+        return Ok(Some(existing));
+    };
+
+    log::error!(
+        "ignoring the recorded stream_keys, because {problem} (event=topic_metadata_corrupt topic={topic}); \
+         find the client that wrote the field streamKeys of {}, and delete that field",
+        keys.topic_meta(topic)
+    );
+    Ok(None)
+}
+
+fn find_problem(
+    connection: &mut Connection,
+    keys: &Keys,
+    topic: &str,
+    streams: &[String],
+    deadline: Deadline,
+) -> Result<Option<&'static str>> {
+    if invalid_stream_keys(keys, topic, streams).next().is_some() {
+        return Ok(Some("a key is invalid or belongs to streamlane"));
+    }
+
+    // The settings of this client may list the streams, so its `keys` do not return the topic's own.
+    let plain = Keys::with_prefix(keys.prefix())?;
+    let own = [true, false].map(|co_located| commands::exists(plain.stream(topic, 0, co_located)));
+    let exist = commands::run_each(connection, own, deadline)?;
+    if exist.iter().any(|exists| matches!(exists, Ok(true))) {
+        return Ok(Some("the topic has its own streams"));
+    }
+
+    for key in streams {
+        if find_owner(connection, key, deadline)?.is_some() {
+            return Ok(Some("a key belongs to a topic with another key_prefix"));
+        }
+    }
+    Ok(None)
 }
 
 /// Fails if `stream` is an existing stream whose owner assigns IDs that are not times. Call it before
@@ -55,13 +108,12 @@ pub(crate) fn date_position(
     }
 }
 
-/// Fails if `key` is a stream of a topic with another key prefix, whose consumers would be invisible.
-fn check_other_prefixes(
+/// Returns the key prefix and the topic that have the stream `key`. Their consumers are invisible to other prefixes.
+fn find_owner<'a>(
     connection: &mut Connection,
-    name: &str,
-    key: &str,
+    key: &'a str,
     deadline: Deadline,
-) -> Result<()> {
+) -> Result<Option<(Keys, &'a str)>> {
     let prefixes = key.char_indices().map(|(end, _)| &key[..end]);
     for keys in prefixes.filter_map(|prefix| Keys::with_prefix(prefix).ok()) {
         let kinds = [KeyKind::Stream, KeyKind::SpreadStream, KeyKind::Retries];
@@ -73,20 +125,13 @@ fn check_other_prefixes(
         };
 
         match commands::exists(keys.topic_meta(own.topic)).run(connection, deadline) {
-            Ok(true) => {
-                return Err(Error::config(format!(
-                    "topics.{name}.stream_keys: {key:?} belongs to streamlane; consume the \
-                     topic {:?} with key_prefix {:?} instead",
-                    own.topic,
-                    keys.prefix()
-                )));
-            }
+            Ok(true) => return Ok(Some((keys, own.topic))),
             Err(e) if !e.is_connection_reusable() => return Err(e),
             _ => {}
         }
     }
 
-    Ok(())
+    Ok(None)
 }
 
 /// Fails if a key holds another type or belongs to streamlane, and logs a warning if it does not exist.
@@ -99,7 +144,14 @@ pub(super) fn check_streams(
     let keys = &topic.settings.stream_keys;
     let types = commands::run_each(connection, keys.iter().map(commands::key_type), deadline)?;
     for (key, found) in keys.iter().zip(types) {
-        check_other_prefixes(connection, name, key, deadline)?;
+        if let Some((other, owner)) = find_owner(connection, key, deadline)? {
+            return Err(Error::config(format!(
+                "topics.{name}.stream_keys: {key:?} belongs to streamlane; consume the \
+                 topic {owner:?} with key_prefix {:?} instead",
+                other.prefix()
+            )));
+        }
+
         match found.as_deref() {
             // The lane reports a stream that it cannot read.
             Ok("stream") | Err(_) => {}

@@ -40,7 +40,9 @@ pub(crate) use self::{
     consumer_scan::{ConsumerScan, ScanRecord, ScanState},
     create::{ensure_topic, infer_partition_count, inspect_topic, restore_metadata},
     credit::{HandlerScope, Measurement, PartitionCredit, RenewalSignal, Size, TopicId},
-    existing::{date_position, has_stream_with_topic_name, read_existing, require_time_ids},
+    existing::{
+        date_position, has_stream_with_topic_name, read_existing, require_time_ids, verify_existing,
+    },
     extra_partitions::{count_streams, has_more_streams, may_have_more_streams},
     future::reject_future,
     limits::{LimitsCache, RetentionRecord, UNLIMITED},

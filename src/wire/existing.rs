@@ -1,8 +1,36 @@
 //! The keys and field names of streams that another application writes.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
-use super::{entry::Field, topic::MAX_PARTITIONS};
+use super::{Keys, entry::Field, hash_tag, topic::MAX_PARTITIONS};
+
+/// The search for other key prefixes takes quadratic time in the length of a key.
+const MAX_KEY_BYTES: usize = 1024;
+
+/// Returns each of a topic's `stream_keys` that is invalid, with the end of a sentence about it.
+pub(crate) fn invalid_stream_keys<'a>(
+    own: &Keys,
+    topic: &str,
+    streams: &'a [String],
+) -> impl Iterator<Item = (&'a str, &'static str)> {
+    let mut seen = BTreeSet::new();
+    streams.iter().filter_map(move |key| {
+        let problem = if key.is_empty() || !seen.insert(key) {
+            "is empty or repeated; list each stream once"
+        } else if key.len() > MAX_KEY_BYTES {
+            "is longer than 1024 bytes; rename the stream"
+        } else if hash_tag(key.as_bytes()).contains(&b'}') {
+            "has a closing brace but no hash tag, so no other key can share its tag; rename the stream"
+        } else if own.tag().is_some() && !own.has_topic_tag(key.as_bytes(), topic) {
+            "does not have the hash tag of key_prefix; use a prefix with the stream's tag, or with none"
+        } else if own.read(key.as_bytes()).is_some() {
+            "belongs to streamlane, which may trim or delete it; consume its topic instead"
+        } else {
+            return None;
+        };
+        Some((key.as_str(), problem))
+    })
+}
 
 /// The names of the fields that hold a message's body, key and type. Each is optional.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -44,7 +44,7 @@ pub use self::{
 pub(crate) use self::{
     dead_letter::{DeadLetterMetadata, FIRST_ID, MAX_FIELDS, PAYLOAD_MISSING, ParsedDeadLetter},
     entry::{Entry, Field, REFERENCE, TOKEN},
-    existing::{ExistingStreams, FieldMap},
+    existing::{ExistingStreams, FieldMap, invalid_stream_keys},
     headers::{MAX_ATTEMPTS_LEN, max_attempts, pack, pack_one},
     id::MAX_ID_BYTES,
     identity::{InstanceId, client_name, host_name, pod_name},

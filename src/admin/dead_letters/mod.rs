@@ -641,7 +641,7 @@ impl DeadLetters {
             commands::hmget(records, ids),
             read_existing(client.keys, client.topic),
         ))?;
-        let existing = existing.map(Arc::new);
+        let existing = client.verify_existing(existing)?.map(Arc::new);
 
         let parse = |((id, fields), record): (StreamEntry, Option<Vec<u8>>)| {
             let Some(letter) = ParsedDeadLetter::parse(fields) else {

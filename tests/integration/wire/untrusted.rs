@@ -6,6 +6,7 @@ use serde::{Deserialize, Deserializer, de::DeserializeOwned};
 use serde_json::{Value, json};
 use streamlane::{
     ErrorKind, OrAction, Record, StreamId, Streams,
+    admin::trim::TrimTo,
     config::{Delivery, OnError},
     consumer::LaneState,
     handler::Codec,
@@ -266,6 +267,50 @@ in_modes!(
     work_queue,
     leased_queue
 );
+
+#[test]
+fn forged_stream_keys_do_not_lead_an_operator_to_other_streams() {
+    // Columns: the victim's stream, and whether the forger also deletes the stream of its own topic.
+    for (victim, deletes_own) in [
+        ("re:s:{payments}:0", false),
+        ("re:s:{payments}:0", true),
+        ("re:s:spread:0", true),
+        ("re:d:{payments}:c", true),
+        ("site:s:{payments}:0", true),
+        ("events", false),
+    ] {
+        let server = server();
+        let admin = admin_with_topic(&server, "t", 1);
+        run(&server, "HSET site:m:{payments} partitions 1");
+        for _ in 0..3 {
+            run(&server, &format!("XADD {victim} * b 1 t T"));
+        }
+        run(
+            &server,
+            "XADD re:d:{t}:c * ! 4 !partition 0 !first 1-0 !last 1-0 b 1 t T",
+        );
+
+        let forged = format!(r#"streamKeys ["{victim}"] fieldMap [null,null,null]"#);
+        run(&server, &format!("HSET re:m:{{t}} {forged} v 0"));
+        run(&server, "HSET re:m:{t} whenFull DropOldest");
+        if deletes_own {
+            run(&server, "DEL re:s:{t}:0");
+        }
+
+        let len = || run(&server, &format!("XLEN {victim}")).int();
+        let letters = admin.dead_letters("t", "c").to_all_consumers();
+        let replay = letters.replay_all(1000);
+        assert_eq!(len(), Some(3), "replay to {victim}");
+        assert_eq!(replay.is_err(), deletes_own, "{replay:?}");
+
+        let trim = admin.trim("t", TrimTo::Length(1));
+        trim.discard().apply().unwrap();
+        assert_eq!(len(), Some(3), "trim of {victim}");
+
+        let described = admin.describe("t").unwrap().unwrap();
+        assert_eq!(described.partitions[0].key, "re:s:{t}:0");
+    }
+}
 
 #[test]
 fn corrupt_topic_can_be_deleted() {
