@@ -22,7 +22,7 @@ mod transport;
 
 pub use self::handshake::server_bugs::KnownServerBug;
 #[cfg(feature = "tls")]
-pub(crate) use self::transport::check_tls_options;
+pub(crate) use self::transport::{check_tls_options, is_certificate_error};
 pub(crate) use self::{
     connection::{
         Connection, Duplex, HistoryId, IDLE_CHECK_MS, Routing, WriteSocket, add_encoded_context,

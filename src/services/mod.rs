@@ -360,6 +360,12 @@ impl Context {
             let should_wait = may_be_failover
                 || self.target.options().wait_for_server
                 || e.server_error_kind().is_some();
+
+            #[cfg(feature = "tls")]
+            if !should_wait && crate::net::is_certificate_error(&e) {
+                return Err(e);
+            }
+
             let timeout = if should_wait {
                 start_timeout
             } else {

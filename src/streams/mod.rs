@@ -97,7 +97,8 @@ impl Streams {
     /// Logs the effective settings with secrets masked, and a warning for each questionable value.
     ///
     /// Retries a failed connection for `connect_timeout` (default 5 s), or for 60 s while the server is loading its
-    /// dataset or failing over. A wrong password fails immediately. With `abortConnect=false` in the
+    /// dataset or failing over. A wrong password fails immediately, and so does a certificate error of a single server.
+    /// With `abortConnect=false` in the
     /// URL or connection string, succeeds even if the server is not up yet.
     ///
     /// # Errors

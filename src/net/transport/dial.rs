@@ -75,7 +75,7 @@ pub(in crate::net) fn start_tls(
     let session = TlsSession::new(options, host)
         .map_err(|reason| Error::new(ErrorKind::Connect, "connect", reason))?;
     let started = socket.start_tls(session, deadline);
-    started.map_err(|e| handshake_error(&e, timeout))
+    started.map_err(|e| handshake_error(e, timeout))
 }
 
 /// Connects to the first address that accepts. The remaining time is split evenly, so that an

@@ -14,7 +14,7 @@ mod tls;
 
 pub(crate) use self::interrupt::{Interrupt, STOP};
 #[cfg(feature = "tls")]
-pub(crate) use self::tls::check_tls_options;
+pub(crate) use self::tls::{check_tls_options, is_certificate_error};
 pub(super) use self::{
     circuit_breaker::CircuitBreaker,
     interrupt::REROUTE,

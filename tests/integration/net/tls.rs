@@ -99,6 +99,27 @@ fn ssl_host_replaces_the_name_that_is_verified() {
 }
 
 #[test]
+fn open_does_not_wait_after_a_certificate_error() {
+    let pki = Pki::new();
+    let mutual = || pki.server().config("tls-auth-clients yes");
+    for server in [
+        Pki::new().server(),
+        pki.server_for(&["db.test"], 2999),
+        mutual(),
+        mutual().config("tls-protocols TLSv1.2"),
+    ] {
+        let server = server.start().unwrap();
+        let settings = pki.trust(Settings::default().url(server.tcp_url()));
+        let settings = settings.connect_timeout(TOO_LONG).start_timeout(NEVER);
+        let opened = thread::spawn(|| Streams::open(settings));
+        wait_until("the error", || opened.is_finished());
+
+        let e = opened.join().unwrap().unwrap_err();
+        assert!(e.to_string().contains("certificate"), "{e}");
+    }
+}
+
+#[test]
 fn each_handshake_failure_has_its_own_error() {
     let pki = Pki::new();
     let other = Pki::new();

@@ -1,6 +1,6 @@
 //! Creates rustls connections from the settings, and describes their failures.
 
-use std::{fs, io, sync::Arc, time::Duration};
+use std::{error::Error as StdError, fmt, fs, io, sync::Arc, time::Duration};
 
 use rustls::{
     AlertDescription, CertificateError, ClientConfig, ClientConnection, RootCertStore,
@@ -111,9 +111,40 @@ fn read(key: &str, pem: &PemSource) -> Result<Vec<u8>, String> {
     bytes.map_err(|e| format!("{key}: cannot read {pem}: {e}"))
 }
 
-/// Names the cause of a TLS failure and its remedy.
+/// One side has rejected the certificate of the other.
+#[derive(Debug)]
+struct CertificateRejection(String);
+
+impl fmt::Display for CertificateRejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl StdError for CertificateRejection {}
+
+/// Returns `true` if a connection has failed because of a certificate.
+pub(crate) fn is_certificate_error(e: &Error) -> bool {
+    let source = e.source().and_then(|e| e.downcast_ref::<io::Error>());
+    let cause = source.and_then(io::Error::get_ref);
+    cause.is_some_and(<dyn StdError + Send + Sync>::is::<CertificateRejection>)
+}
+
 #[cold]
-pub(super) fn describe(e: &rustls::Error) -> String {
+pub(super) fn io_error(e: &rustls::Error) -> io::Error {
+    use rustls::Error::{AlertReceived, InvalidCertificate};
+
+    let text = describe(e);
+    match e {
+        // A proxy can send this alert if its server is not ready.
+        AlertReceived(AlertDescription::InternalError) => io::Error::other(text),
+        InvalidCertificate(_) | AlertReceived(_) => io::Error::other(CertificateRejection(text)),
+        _ => io::Error::other(text),
+    }
+}
+
+/// Names the cause of a TLS failure and its remedy.
+fn describe(e: &rustls::Error) -> String {
     use AlertDescription as Alert;
     use CertificateError as Invalid;
     use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage};
@@ -168,7 +199,7 @@ pub(super) fn describe(e: &rustls::Error) -> String {
 }
 
 #[cold]
-pub(in crate::net::transport) fn handshake_error(e: &io::Error, timeout: Duration) -> Error {
+pub(in crate::net::transport) fn handshake_error(e: io::Error, timeout: Duration) -> Error {
     let reason = match e.kind() {
         // On a plaintext port, Redis parses the handshake as an incomplete command and waits.
         io::ErrorKind::TimedOut => format!(
@@ -183,5 +214,6 @@ pub(in crate::net::transport) fn handshake_error(e: &io::Error, timeout: Duratio
     };
 
     let message = format!("TLS handshake failed: {reason}");
-    Error::new(ErrorKind::Connect, "connect", message)
+    let error = Error::new(ErrorKind::Connect, "connect", "");
+    error.with_source(e).with_reason(message)
 }

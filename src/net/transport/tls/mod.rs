@@ -8,5 +8,5 @@ mod client;
 mod session;
 mod verifier;
 
-pub(crate) use self::client::check_tls_options;
+pub(crate) use self::client::{check_tls_options, is_certificate_error};
 pub(super) use self::{client::handshake_error, session::TlsSession};

@@ -13,7 +13,7 @@ use std::{
 use parking_lot::Mutex;
 use rustls::ClientConnection;
 
-use super::client::{describe, new_connection};
+use super::client::{io_error, new_connection};
 use crate::config::TlsOptions;
 
 /// The maximum plaintext size of a TLS record.
@@ -191,7 +191,7 @@ impl IncomingRecords {
             n => self.unread.start += n,
         }
         let processed = state.process_new_packets().map(drop);
-        processed.map_err(|e| io::Error::other(describe(&e)))
+        processed.map_err(|e| io_error(&e))
     }
 }
 
