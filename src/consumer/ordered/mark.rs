@@ -390,7 +390,11 @@ impl MarkStore {
             Ok(BatchResult::Committed(replies)) => match &replies[..] {
                 [Reply::Failed(reply), _, _] => {
                     let what = format!("the dead letters of the messages from {first} to {last}");
-                    self.store_error(control, format!("Redis rejected {what}: {reply}"));
+                    let reason = format!(
+                        "Redis rejected {what}: {reply}; first copy these messages with `streamlane tail`, \
+                         because the failed ones are not delivered again"
+                    );
+                    self.store_error(control, reason);
                     Ok(Some(Reply::Nil))
                 }
                 [letters, detected, _] => self.finish(detected).map(|()| Some(letters.clone())),

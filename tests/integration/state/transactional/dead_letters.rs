@@ -237,6 +237,9 @@ fn dead_letter_that_fails_inside_exec_stops_the_partition() {
         let bank = Bank::open(&server.url());
         let _consumer = bank.start(book_numbers);
         let reason = bank.wait_for_state(LaneState::Stopped);
-        assert_contains(&reason, &["dead letters", &ids[0].to_string()]);
+        assert_contains(
+            &reason,
+            &["dead letters", &ids[0].to_string(), "first copy"],
+        );
     }
 }
