@@ -369,6 +369,36 @@ fn check_oversized_skip(case: &mut Case) {
     assert!(sorted(bodies(&processed)) == ["a", "b", &body]);
 }
 
+pub fn oversized_replay_stops_only_its_partition(mode: Mode) {
+    let mut case = Case::for_replays(mode, 2);
+    let large = "x".repeat(1_200_000);
+    let configure = |b: ConsumerBuilder| b.batch_bytes(64 * 1024);
+    let letters = dead_letter_admin(&case.streams, &case.topic);
+    let reject = |_: &Message<'_>| Err("no").or_dead_letter();
+
+    let instance = case.start_as("a", configure, reject).unwrap();
+    let id = case.publish(1, &[&large])[0];
+    wait_for_dead_letters(&case.streams, &case.topic, 1);
+    case.publish(0, &["replayed"]);
+    wait_for_dead_letters(&case.streams, &case.topic, 2);
+    instance.finish();
+    letters.replay_all(1000).unwrap();
+
+    case.settings = case.settings.clone().max_message_bytes(1000);
+    let _instance = case.start_as("a", configure, |_| Ok(())).unwrap();
+    case.processed.wait_for(1);
+    case.publish(0, &["new"]);
+    assert_eq!(bodies(&case.processed.wait_for(2)), ["replayed", "new"]);
+
+    let admin = case.streams.admin();
+    wait_until("the report", || {
+        let progress = admin.progress(&case.topic, "c").unwrap();
+        let lanes = progress.partitions[1].lanes.iter();
+        let mut problems = lanes.flat_map(|lane| &lane.problems);
+        problems.any(|p| p.cause == health::Cause::Blocked && p.message_id == Some(id))
+    });
+}
+
 /// A remaining request would dead-letter the message again after a replay or a reset.
 pub fn skip_request_ends_with_the_call_that_it_came_too_late_for(mode: Mode) {
     for (body, caller_waits) in [("ok", false), ("no", false), ("ok", true)] {

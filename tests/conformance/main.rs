@@ -347,6 +347,13 @@ in_modes!(
     transactional
 );
 in_modes!(
+    oversized_replay_stops_only_its_partition,
+    dead_letters::oversized_replay_stops_only_its_partition,
+    ordered,
+    keyed,
+    transactional
+);
+in_modes!(
     skip_request_ends_with_the_call_that_it_came_too_late_for,
     dead_letters::skip_request_ends_with_the_call_that_it_came_too_late_for,
     ordered,

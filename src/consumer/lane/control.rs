@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{
-    read::io::LaneIo,
+    read::{io::LaneIo, payloads::Oversized},
     resources::LaneResources,
     signals::{BY_OPERATOR, INTERRUPTS, LOST, PAUSE, RESET},
     spec::LaneSpec,
@@ -527,7 +527,11 @@ impl Control {
             Cause::Unreachable => LaneState::Disconnected,
             _ => LaneState::Refused,
         });
-        if state == LaneState::Blocked || cause == Cause::Migrating {
+        if let Some(Oversized { message, .. }) = e.details::<Oversized>() {
+            let fault = Fault::new(Cause::Blocked, Some(message.id), e);
+            self.stats()
+                .enter(state, fault.in_partition(message.partition));
+        } else if state == LaneState::Blocked || cause == Cause::Migrating {
             self.stats().enter(state, Fault::new(cause, None, e));
         } else {
             self.stats().set_state(state, &e.to_string());

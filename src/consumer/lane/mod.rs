@@ -51,6 +51,7 @@ pub(crate) use self::{
         batch::FetchedBatch,
         history::{ReadHistories, ReadHistory},
         io::LaneIo,
+        payloads::Oversized,
         retry_metadata::RetryMetadata,
     },
     reader::{Fetched, Reader},

@@ -23,8 +23,8 @@ use crate::{
     config::ResolvedSettings,
     consumer::lane::{
         CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Fetcher, Interruption,
-        JoinPolicy, LaneIo, RetryMetadata, RetryState, Step, StoredDeadLetter, Tracker, Transacted,
-        TransactionCall, retry,
+        JoinPolicy, LaneIo, Oversized, RetryMetadata, RetryState, Step, StoredDeadLetter, Tracker,
+        Transacted, TransactionCall, retry,
     },
     error::Result,
     handler::HandlerResult,
@@ -145,10 +145,10 @@ impl ReplayScan {
 
         let raised = signal.raised.load(Relaxed);
         let from = if has_queued { self.cursor } else { self.after };
-        let batch = Fetcher::read_replays(io, control, from, PAGE_LEN)?;
+        let (batch, last) = read_page(io, control, from)?;
         let replays = own_replays(&batch, from, control);
 
-        if let Some(last) = batch.index().last() {
+        if let Some(last) = last {
             self.cursor = last;
             if replays.is_empty() && from == self.after {
                 self.after = last;
@@ -158,6 +158,31 @@ impl ReplayScan {
             self.turn = Turn::Idle;
         }
         Ok((batch, replays))
+    }
+}
+
+/// Reads the page after the ID `from`, and returns it with its last ID. An oversized replay of another partition counts
+/// as an empty page that ends with its entry.
+fn read_page(
+    io: &mut LaneIo,
+    control: &Control,
+    from: StreamId,
+) -> Result<(FetchedBatch, Option<StreamId>)> {
+    let e = match Fetcher::read_replays(io, control, from, PAGE_LEN) {
+        Ok(batch) => {
+            let last = batch.index().last();
+            return Ok((batch, last));
+        }
+        Err(e) => e,
+    };
+
+    match e.details::<Oversized>() {
+        Some(Oversized { message, entry }) if message.partition != control.partition() => {
+            io.disconnect(); // The rest of the reply is still arriving.
+            let resources = control.resources();
+            Ok((FetchedBatch::new(&resources.env, &resources.arenas), *entry))
+        }
+        _ => Err(e),
     }
 }
 

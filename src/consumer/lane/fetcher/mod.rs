@@ -16,7 +16,10 @@ use super::{
     control::Control,
     gates::skips::Skips,
     read::{
-        batch::FetchedBatch, fetch_size::FetchSize, io::LaneIo, payloads::describe_limit,
+        batch::FetchedBatch,
+        fetch_size::FetchSize,
+        io::LaneIo,
+        payloads::{Oversized, describe_limit},
         retry_metadata::RetryMetadata,
     },
 };
@@ -450,7 +453,12 @@ impl Fetcher {
             "{subject} is {size} bytes or more, {}",
             describe_limit(&self.env, message)
         );
-        Err(self.with_context(Error::new(ErrorKind::TooLarge, "read", description)))
+        let mut error = Error::new(ErrorKind::TooLarge, "read", description);
+        if let Some(message) = message {
+            let entry = entry.map(|(id, ..)| id);
+            error = error.with_details(Oversized { message, entry });
+        }
+        Err(self.with_context(error))
     }
 
     /// Keeps the complete entries and closes the connection to discard the rest.

@@ -12,7 +12,7 @@ use crate::{
     services::ConsumerEnv,
     topic::MessageRef,
     wire::{
-        PayloadRef,
+        PayloadRef, StreamId,
         resp::{self, ByteRange, Cursor, Head, ParseError},
     },
 };
@@ -260,7 +260,9 @@ impl Payloads {
                     reference.len(),
                     describe_limit(&self.env, Some(message))
                 );
-                Err(Error::new(ErrorKind::TooLarge, "fetch", description))
+                let entry = None;
+                let error = Error::new(ErrorKind::TooLarge, "fetch", description);
+                Err(error.with_details(Oversized { message, entry }))
             }
             // The payload is missing or has the wrong length.
             Head::Text(_) | Head::Nil | Head::Scalar(_) => Ok(None),
@@ -276,6 +278,13 @@ impl Payloads {
             _ => Err(invalid_reply("an aggregate")),
         }
     }
+}
+
+/// The details of the error for a message above `max_message_bytes`.
+pub(crate) struct Oversized {
+    pub(crate) message: MessageRef,
+    /// The ID of the entry that could not be read. `None` for an external payload.
+    pub(crate) entry: Option<StreamId>,
 }
 
 /// Ends the error for a message above `max_message_bytes` with the limit and the remedies.
