@@ -43,7 +43,7 @@ pub(crate) use self::{
     forward_log::{ForwardCall, ForwardLog},
     index::{BodyLocation, Filter, Index, IndexEntry, ParseProgress, SkipReason, UnpackOptions},
     message_type::MessageType,
-    scratch::{decode_owned, recycle_vec},
+    scratch::{decode_owned, is_too_deep, recycle_vec},
     source_id::SourceId,
     variant::encode_variant,
     view::{Batch, Message, MessageContext},

@@ -67,17 +67,34 @@ fn is_oversized(capacity: usize, used: usize) -> bool {
 /// The most bytes outside strings that simd-json receives. It reserves up to 36 bytes for each.
 const MAX_STRUCTURE_BYTES: usize = 1 << 20;
 
-/// Returns whether `json`, which may be invalid, is too large for simd-json.
-#[cold]
-fn has_large_structure(json: &[u8]) -> bool {
+/// Returns the bytes of `json` that are neither in a string nor whitespace. The JSON may be invalid.
+fn structure(json: &[u8]) -> impl Iterator<Item = &u8> {
     let mut in_string = false;
     let mut is_escaped = false;
-    let mut structure = json.iter().filter(|byte| {
+    json.iter().filter(move |byte| {
         in_string ^= **byte == b'"' && !is_escaped;
         is_escaped = **byte == b'\\' && !is_escaped;
         !in_string && !matches!(byte, b' ' | b'\t' | b'\n' | b'\r')
-    });
-    structure.nth(MAX_STRUCTURE_BYTES).is_some()
+    })
+}
+
+/// Returns whether `json` is too large for simd-json.
+#[cold]
+fn has_large_structure(json: &[u8]) -> bool {
+    structure(json).nth(MAX_STRUCTURE_BYTES).is_some()
+}
+
+/// Returns whether the decoders would reject the depth of `json`.
+pub(crate) fn is_too_deep(json: &[u8]) -> bool {
+    let mut depth = 0_usize;
+    structure(json).any(|byte| {
+        match byte {
+            b'[' | b'{' => depth += 1,
+            b']' | b'}' => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        depth > MAX_DEPTH
+    })
 }
 
 impl Json {

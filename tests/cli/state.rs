@@ -187,7 +187,7 @@ fn import_restores_an_export_with_its_expiry_times() {
     fs::write(&file, format!("{export}\r\n{expired}")).unwrap();
     let import = format!("state import a {} -y --json", file.display());
     let counts = |o: Value| ["added", "replaced", "expired", "malformed"].map(|n| o[n].clone());
-    assert_eq!(counts(cli(&url, &import).object(0)), [10, 0, 1, 3]);
+    assert_eq!(counts(cli(&url, &import).object(0)), [10, 0, 1, 4]);
     assert!(stored(&server, "a") == stored(&server, "t"));
     assert_eq!(
         number(&server, "PEXPIRETIME re:kv:{a}:expiring"),
@@ -199,7 +199,7 @@ fn import_restores_an_export_with_its_expiry_times() {
     query(&server, "SET re:kv:{b}:other 1");
     let args = ["state", "import", "b", "-y", "--discard", "--json"];
     let report = run_with(&server, &args, export.as_bytes()).object(0);
-    assert_eq!(counts(report), [9, 1, 0, 3]);
+    assert_eq!(counts(report), [9, 1, 0, 4]);
     cli(&url, "state delete b other -y --discard").stdout(0);
     assert!(stored(&server, "b") == stored(&server, "t"));
 
@@ -274,6 +274,39 @@ fn invalid_or_unconfirmed_change_writes_nothing() {
         ("delete t ann --all -y --discard", 64, "cannot be used with"),
     ] {
         assert_refused(cli(&server.url(), &format!("state {line}")), status, text);
+    }
+}
+
+#[test]
+fn set_accepts_only_the_depth_that_a_handler_can_read() {
+    const TREES: KeyedState<Value> = KeyedState::new("trees");
+
+    let server = server();
+    let reader = Streams::connect(server.url()).unwrap().state_reader(TREES);
+    let nested = |open: &str, close: &str, n| open.repeat(n) + "1" + &close.repeat(n);
+    for (value, status) in [
+        (nested("[", "]", 127), 0),
+        (nested("[", "]", 128), 2),
+        (nested(r#"{"\"]":"#, "}", 127), 0),
+        (nested(r#"{"\"]":"#, "}", 128), 2),
+        (json!("[".repeat(200)).to_string(), 0),
+        (json!(vec![[1]; 200]).to_string(), 0),
+    ] {
+        let args = ["state", "set", "trees", "k", "-y", "--discard"];
+        let output = run_with(&server, &args, value.as_bytes());
+        assert_eq!(output.status, status, "{value}: {output:?}");
+        reader.get("k").unwrap().unwrap();
+    }
+}
+
+#[test]
+fn preview_warns_that_a_table_is_new() {
+    let server = server();
+    query(&server, "SET re:kv:{balances}:ann 1");
+    for (table, is_new) in [("balances", false), ("balance", true), ("bal*", true)] {
+        let line = format!("state set {table} bob 1 --dry-run");
+        let preview = cli(&server.url(), &line).stdout(0);
+        assert_eq!(preview.contains("creates the table"), is_new, "{preview}");
     }
 }
 

@@ -17,6 +17,7 @@ use crate::{
     },
     base::{Escaped, clock, log},
     error::{Error, ErrorKind, Result},
+    message::is_too_deep,
     net::commands::{self, Expiry, Request},
     publisher::check_ttl,
 };
@@ -95,7 +96,7 @@ impl Change {
     fn is_malformed(&self) -> bool {
         let is_json = |text| serde_json::from_str::<IgnoredAny>(text).is_ok();
         self.value()
-            .is_some_and(|value| !str::from_utf8(value).is_ok_and(is_json))
+            .is_some_and(|value| is_too_deep(value) || !str::from_utf8(value).is_ok_and(is_json))
     }
 
     fn has_expired(&self, now_ms: u64) -> bool {
@@ -152,8 +153,10 @@ pub struct ChangeStatePreview {
     pub deleted: u64,
     /// The number of entries that are skipped, because their expiry time has passed on the server.
     pub expired: u64,
-    /// How many of the written values are not JSON. A handler cannot decode them.
+    /// How many of the written values are not JSON, or are nested 128 levels deep. A handler cannot decode them.
     pub malformed: u64,
+    /// Whether the change adds the first values of the table, so its name may be mistyped.
+    pub creates_table: bool,
     /// Describes the running transactional consumers of the key prefix. Any of them requires
     /// [`force`](ChangeState::force), because Redis has no record of which tables a handler uses.
     pub alive: Vec<String>,
@@ -184,11 +187,18 @@ impl fmt::Display for ChangeStatePreview {
             (self.replaced, "  replace", ""),
             (self.deleted, "  delete", ""),
             (self.expired, "  skip", " whose expiry time has passed"),
-            (self.malformed, "Warning: writes", " with invalid JSON"),
+            (
+                self.malformed,
+                "Warning: writes",
+                " with invalid JSON, or nested too deeply",
+            ),
         ] {
             if count > 0 {
                 write!(f, "\n{verb} {count} value(s){detail}")?;
             }
+        }
+        if self.creates_table {
+            f.write_str("\nWarning: creates the table; check its name")?;
         }
         self.with_effects(|effects| write_warnings(f, effects))
     }
@@ -217,14 +227,19 @@ impl ChangeState {
 
     /// Validates the whole input and reports its effect, without changing anything.
     ///
-    /// Blocks for one scan, which finds the running consumers, and for a round trip per 250 values.
+    /// Blocks for up to two scans, which find the running consumers and the table, and for a round trip per 250 values.
     ///
     /// # Errors
     ///
     /// Returns [`ErrorKind::Argument`] if a key is empty or repeated, an expiry is out of range, or the value of
-    /// [`set_state_value`](Admin::set_state_value) is not JSON. Otherwise fails like [`Admin::export_state`].
+    /// [`set_state_value`](Admin::set_state_value) is not JSON or is nested 128 levels deep. Otherwise fails like [`Admin::export_state`].
     pub fn preview(&self) -> Result<ChangeStatePreview> {
-        self.run(|client| Ok(self.plan(client)?.0))
+        self.run(|client| {
+            let (mut preview, _) = self.plan(client)?;
+            preview.creates_table =
+                preview.added > 0 && preview.replaced == 0 && client.is_empty()?;
+            Ok(preview)
+        })
     }
 
     /// Checks a preview as [`apply`](Self::apply) checks the current state. Does not block.
@@ -357,6 +372,9 @@ fn validate(changes: &[Change]) -> Result<()> {
         }
 
         match change.action {
+            Action::Set(ref value, _) if is_too_deep(value) => {
+                return refuse("the value is nested too deeply (128 levels or more)");
+            }
             Action::Set(..) if change.is_malformed() => {
                 return refuse("the value is not JSON; a string needs double quotes");
             }

@@ -396,6 +396,15 @@ impl<'a> TableClient<'a> {
         commands::require_stable_slot(&mut self.connection, &self.prefix, timeout)
     }
 
+    fn is_empty(&mut self) -> Result<bool> {
+        let mut is_empty = true;
+        self.scan(|_, _| {
+            is_empty = false;
+            Ok(false)
+        })?;
+        Ok(is_empty)
+    }
+
     /// Describes the running consumers that have a high-water mark. Those on other nodes cannot use the table.
     fn running_consumers(&mut self) -> Result<Vec<String>> {
         let context = self.context;
