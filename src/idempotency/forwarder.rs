@@ -26,7 +26,7 @@ use crate::{
     },
     services::{Context, SetUp},
     state::Reply,
-    wire::{StreamId, resp},
+    wire::{Keys, StreamId, resp},
 };
 
 /// Forwards messages from ordered sources to a topic without duplicates.
@@ -187,7 +187,7 @@ impl<'a> SourcePosition<'a> {
             _ if source.kind == SourceKind::Unordered => SourceKind::Unordered,
             None => SourceKind::Unidentified,
             Some(source_id) => SourceKind::Consumer {
-                name: format!("{topic}/{consumer}"),
+                name: Keys::forward_source(topic, consumer),
                 source_id,
             },
         };
@@ -342,7 +342,7 @@ impl Forwarder {
             format.require_plain(&topic.name, "forwarders")?;
         }
 
-        let sources_key = topic.keys.state(&topic.name, "forward:sources");
+        let sources_key = topic.keys.forward_sources(&topic.name);
         let target = &context.target;
         let target_id = format!(
             "{} {} {sources_key}",

@@ -317,6 +317,16 @@ impl Keys {
         format!("{}{{{topic}}}:state:{name}", self.prefix)
     }
 
+    /// The hash of the first source ID of each consumer that forwards to `topic`.
+    pub(crate) fn forward_sources(&self, topic: &str) -> String {
+        self.state(topic, "forward:sources")
+    }
+
+    /// A consumer's field in [`forward_sources`](Self::forward_sources).
+    pub(crate) fn forward_source(topic: &str, consumer: &str) -> String {
+        format!("{topic}/{consumer}")
+    }
+
     /// A value of the keyed state `name`.
     pub(crate) fn keyed_state(&self, name: &str, key: &[u8]) -> Vec<u8> {
         [

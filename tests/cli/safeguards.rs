@@ -1,6 +1,6 @@
 //! Commands refuse unknown names, and discard or repeat messages only on request.
 
-use streamlane::{Streams, testing::PrivateServer};
+use streamlane::{Record, Streams, idempotency::SourcePosition, testing::PrivateServer};
 
 use crate::support::*;
 
@@ -468,6 +468,56 @@ fn replay_to_everyone_needs_repeat_for_another_transactional_consumer() {
 
     cli(&server, &replay("--all --to everyone --repeat -y")).stdout(0);
     assert_eq!(number(&server, "XLEN re:s:{lost}:0"), 5);
+}
+
+#[test]
+fn replay_to_everyone_needs_repeat_for_another_consumer_that_forwards() {
+    let server = with_dead_letters(2);
+    let letters = ids(&server, DEAD_LETTERS);
+    let streams = Streams::connect(server.url()).unwrap();
+    let forward = |name| {
+        let target = streams.forwarder("shipping").unwrap();
+        let builder = streams.consumer("lost").name(name).handler(move |m| {
+            target.forward(&SourcePosition::from_message(m), &[Record::new("T", "x")])?;
+            Ok(())
+        });
+        builder.start().unwrap().drain(TIMEOUT).unwrap();
+    };
+    let replay = |rest: &str| format!("dead-letters replay lost billing --to everyone -y {rest}");
+
+    cli(&server, "publish lost --type T x").stdout(0);
+    forward("billing");
+    cli(&server, &replay(&letters[0])).stdout(0);
+
+    forward("to-shipping");
+    let error = cli(&server, &replay("--all")).stderr(2);
+    for text in ["to-shipping", "topic shipping", "--repeat"] {
+        assert!(error.contains(text), "{error}");
+    }
+    cli(&server, &replay("--all --repeat")).stdout(0);
+}
+
+#[test]
+fn status_suggests_skip_for_an_oversized_message() {
+    let server = server();
+    let publisher = Streams::connect(server.url()).unwrap().publisher("t");
+    let record = Record::new("T", vec![b'x'; 1_200_000]).partition(1);
+    let id = publisher.unwrap().send(&record).unwrap().id;
+
+    let settings = streamlane::Settings::default().url(server.url());
+    let streams = Streams::open(settings.max_message_bytes(1000)).unwrap();
+    let builder = streams.consumer("t").name("c").batch_bytes(64 * 1024);
+    let _consumer = builder.handler(|_| Ok(())).start().unwrap();
+
+    let mut status = String::new();
+    assert!(streamlane::testing::eventually(TIMEOUT, || {
+        status = cli(&server, "status t").out;
+        status.contains("max_message_bytes")
+    }));
+    let skip = format!("streamlane skip t c {id} --partition 1");
+    let is_skip = |line: &str| line.contains(&skip) && !line.contains("max_message_bytes");
+    assert!(status.lines().any(is_skip), "{status}");
+    assert!(!status.contains("doctor"), "{status}");
 }
 
 #[test]

@@ -9,7 +9,7 @@ use crate::{
         operation::Effects,
         unprocessed,
     },
-    base::clock,
+    base::{Escaped, clock},
     consumer::RetryMetadata,
     error::{Error, ErrorKind, Result},
     metrics::{DURATION_BOUNDS, DeadLetterCounts},
@@ -17,10 +17,10 @@ use crate::{
         commands,
         scripts::{PUBLISH_DEDUPED, REPLAY_DEAD_LETTER},
     },
-    topic::require_time_ids,
+    topic::{CommitMode, require_time_ids},
     wire::{
-        FIRST_ID, Headers, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE, StreamId,
-        TOKEN, hash_tag, pack_one, packed, resp, slot_of,
+        FIRST_ID, Headers, Keys, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE,
+        StreamId, TOKEN, hash_tag, pack_one, packed, resp, slot_of,
     },
 };
 
@@ -106,7 +106,7 @@ impl DeadLetters {
     /// Replays by publishing a new message to the original partition.
     ///
     /// Every consumer receives it, including those that already processed the original. If one of them is
-    /// transactional, the replay needs [`repeat`](Self::repeat). It fails on an
+    /// transactional or forwards, the replay needs [`repeat`](Self::repeat). It fails on an
     /// [existing stream](crate::guide::existing_streams) whose IDs are not times, because the new ID could collide with
     /// the owner's next one.
     pub fn to_all_consumers(mut self) -> Self {
@@ -115,7 +115,10 @@ impl DeadLetters {
     }
 
     /// Allows a replay [to all consumers](Self::to_all_consumers) although another consumer of the topic is
-    /// [transactional](crate::guide::exactly_once). That consumer applies the effects of each message again.
+    /// [transactional](crate::guide::exactly_once) or uses a [`Forwarder`](crate::idempotency::Forwarder). That consumer
+    /// applies the effects of each message again.
+    ///
+    /// The check misses a forwarder that has a custom source name, or whose target has another server or key prefix.
     pub fn repeat(mut self) -> Self {
         self.operation.repeat = true;
         self
@@ -152,6 +155,7 @@ impl DeadLetters {
                 repeated.push(format!("the effects of transactional consumer {name}"));
             }
         }
+        repeated.extend(find_forwarders(client, &others)?);
 
         self.operation.check(Effects {
             repeated: &repeated,
@@ -348,6 +352,33 @@ impl DeadLetters {
             _ => Err(Error::script_reply("replay a dead letter")),
         }
     }
+}
+
+/// Describes those of a topic's `consumers` that have forwarded to a registered topic with the same key prefix.
+fn find_forwarders(
+    client: &mut TopicClient<'_>,
+    consumers: &BTreeMap<String, CommitMode>,
+) -> Result<Vec<String>> {
+    let keys = client.keys;
+    let source = |consumer: &String| Keys::forward_source(client.topic, consumer);
+    let sources: Vec<_> = consumers.keys().map(source).collect();
+    let all = commands::zrange_by_lex(&keys.topics(), None, i32::MAX as usize);
+    let targets = commands::if_available(client.run_on_registry(&all))?.unwrap_or_default();
+    let targets: Vec<_> = targets.iter().map(|t| String::from_utf8_lossy(t)).collect();
+
+    let read = |target: &Cow<'_, str>| commands::hmget(keys.forward_sources(target), &sources);
+    let mut found = Vec::new();
+    for (target, reply) in targets.iter().zip(client.run_each(&targets, read)?) {
+        // An operator's permissions may cover only some topics.
+        let source_ids = commands::if_available(reply)?.unwrap_or_default();
+        for (name, source_id) in consumers.keys().zip(source_ids) {
+            if source_id.is_some() {
+                let target = Escaped(target);
+                found.push(format!("the forwards of consumer {name} to topic {target}"));
+            }
+        }
+    }
+    Ok(found)
 }
 
 impl DeadLetter {

@@ -215,8 +215,8 @@ pub(crate) struct Show {
 /// By default, only the consumer that failed receives the message again.
 /// `--to everyone` publishes it to the topic, so consumers that have already
 /// processed it receive it too. That requires --repeat if one of them is
-/// transactional. Each dead letter is replayed at most once. `skip` withdraws a
-/// replay that keeps failing.
+/// transactional or uses a forwarder. Each dead letter is replayed at most once.
+/// `skip` withdraws a replay that keeps failing.
 ///
 /// `--to everyone` fails if the partition's backlog is full or, in a topic that
 /// drops its oldest messages, once it reaches half of the length limit. Repeat the
@@ -242,7 +242,7 @@ pub(crate) struct ReplayArgs {
     #[arg(long)]
     allow_missing_payload: bool,
 
-    /// Allow transactional consumers to apply a message again
+    /// Allow transactional and forwarding consumers to apply a message again
     #[arg(long)]
     repeat: bool,
 }
