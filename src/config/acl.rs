@@ -94,6 +94,10 @@ const OPTIONAL: [&str; 9] = [
     "script|load",
 ];
 
+/// Matches the kinds of keys that a publisher writes: the consumer registry, metadata, streams and payloads, delayed
+/// messages and payload indexes, and dedupe markers.
+const PUBLISHER_KEYS: [&str; 3] = ["[cmsx]", "[dx][il]", "once"];
+
 impl AclRole {
     /// Returns the commands as ACL rules name them, such as `xadd` or `xinfo|stream`.
     pub fn commands(self) -> impl Iterator<Item = &'static str> {
@@ -116,7 +120,8 @@ pub(crate) struct AclRules {
     roles: Vec<AclRole>,
     /// Whether [`AclRole::FieldExpiry`] is needed if the server supports it, which is not known yet.
     may_need_field_expiry: bool,
-    patterns: Vec<String>,
+    /// Key patterns and selectors, as `ACL SETUSER` takes them.
+    key_rules: Vec<String>,
 }
 
 impl AclRules {
@@ -159,30 +164,38 @@ impl AclRules {
             .with(AclRole::Trimming, !consumer.dead_letters_max_age.is_zero())
     }
 
-    /// Adds the keys of a topic, and the roles that all of its clients need.
+    /// Adds the keys of a topic that the roles so far need, and the roles that all of its clients need.
     pub(crate) fn topic(mut self, prefix: &str, name: &str, topic: &TopicSettings) -> Self {
         let prefix = escape(prefix);
         let name = escape(name);
-        self.patterns.push(format!("{prefix}topics"));
-        self.patterns.push(format!("{prefix}*{{{name}}}*"));
+        // All topics share the registry. The selector keeps the client's other commands, such as `ZREM`, away from it.
+        self.key_rules
+            .push(format!("(+zadd +zmscore ~{prefix}topics)"));
+        self.add_tag(&prefix, &name);
 
         if topic.co_locate_partitions {
             // Startup checks that the topic does not exist with the other layout.
-            self.patterns.push(format!("{prefix}s:{name}:0"));
+            self.key_rules.push(format!("~{prefix}s:{name}:0"));
         } else {
-            self.patterns.push(format!("{prefix}s:{name}:*"));
-            self.patterns
-                .push(format!("{prefix}*{{{prefix}s:{name}:*}}*"));
+            // The digit excludes a topic such as `orders:eu`.
+            let streams = format!("{prefix}s:{name}:[0-9]*");
+            self.key_rules.push(format!("~{streams}"));
+            self.add_tag(&prefix, &streams);
         }
 
         for key in &topic.stream_keys {
             let tag = escape(&String::from_utf8_lossy(hash_tag(key.as_bytes())));
-            self.patterns
-                .extend([escape(key), format!("{prefix}*{{{tag}}}*")]);
+            self.key_rules.push(format!("~{}", escape(key)));
+            self.add_tag(&prefix, &tag);
             if prefix != DEFAULT_PREFIX {
-                self.patterns
-                    .push(escape(&Keys::stream_users(key.as_bytes())));
+                let users = escape(&Keys::stream_users(key.as_bytes()));
+                self.key_rules.push(format!("~{users}"));
             }
+        }
+
+        if self.has_any(&[AclRole::Outbox, AclRole::Forwarder]) {
+            self.key_rules.push(format!("~{prefix}{{{name}}}:*"));
+            self.key_rules.push(format!("~{prefix}dedupe:{{{name}}}:*"));
         }
 
         self.with(AclRole::ExistingStreams, topic.has_existing_streams())
@@ -190,26 +203,50 @@ impl AclRules {
             .with(AclRole::Trimming, topic.retention.is_some())
     }
 
+    fn has_any(&self, roles: &[AclRole]) -> bool {
+        roles.iter().any(|role| self.roles.contains(role))
+    }
+
+    /// Adds the keys with a hash tag. Both arguments are patterns.
+    fn add_tag(&mut self, prefix: &str, tag: &str) {
+        use AclRole::{LiveReader, OrderedConsumer, QueueConsumer, TransactionalHandler};
+
+        let all = format!("~{prefix}*{{{tag}}}*");
+        if self.has_any(&[
+            OrderedConsumer,
+            QueueConsumer,
+            LiveReader,
+            TransactionalHandler,
+        ]) {
+            self.key_rules.push(all);
+            return;
+        }
+
+        // A publisher reads the progress of the consumers to measure the backlog.
+        self.key_rules.push(format!("%R{all}"));
+        let writable = PUBLISHER_KEYS.map(|kind| format!("~{prefix}{kind}:{{{tag}}}*"));
+        self.key_rules.extend(writable);
+    }
+
     /// Adds a placeholder for the keys of a topic, for a service that handles many.
     pub(crate) fn any_topic(mut self, prefix: &str) -> Self {
-        self.patterns
-            .push(format!("{}*{{<topic>}}*", escape(prefix)));
+        self.add_tag(&escape(prefix), "<topic>");
         self
     }
 
     /// Adds all keys that start with `prefix`.
     pub(crate) fn keys(mut self, prefix: &str) -> Self {
-        self.patterns.push(format!("{}*", escape(prefix)));
+        self.key_rules.push(format!("~{}*", escape(prefix)));
         self
     }
 
-    /// Returns the rules, such as `+xadd ~re:topics`.
+    /// Returns the rules, such as `+xadd ~re:*`.
     pub(crate) fn list(&self) -> String {
         let commands = self.roles.iter().flat_map(|role| role.commands());
         let mut rules: Vec<_> = commands.map(|command| format!("+{command}")).collect();
         rules.sort_unstable();
         rules.dedup();
-        rules.extend(self.patterns.iter().map(|pattern| format!("~{pattern}")));
+        rules.extend_from_slice(&self.key_rules);
         rules.join(" ")
     }
 

@@ -33,6 +33,9 @@ const MAX_PIPELINED_PROBES: usize = 4;
 /// The streams of a topic that this process neither consumes nor publishes to are checked at every nth refresh.
 const IDLE_CHECK_PERIOD: u64 = 6;
 
+/// The topic registry is checked at every nth refresh, which is once a minute by default.
+const REGISTRY_CHECK_PERIOD: u64 = 12;
+
 /// A surplus connection of a handle is closed after this many refreshes without use, which is ten minutes by default.
 /// That outlasts the pauses between bursts. A stall grows every pool of a fleet, so they must shrink eventually.
 const SURPLUS_REFRESHES: u32 = 120;
@@ -139,9 +142,15 @@ impl TopicWatcher {
             state.are_tails_checked = topic.tails.check(round, &topic.name);
         }
 
+        let checks_registry = self.refreshes.is_multiple_of(REGISTRY_CHECK_PERIOD);
         round.for_each_server(&mut topics, ServedTopic::server, |c, topics, errors| {
             refresh_counts(c, topics, errors, timeout)?;
-            find_unrecorded(c, topics, checks_idle, errors, timeout)
+            find_unrecorded(c, topics, checks_idle, errors, timeout)?;
+            if checks_registry {
+                let topics: Vec<_> = topics.iter().map(|watched| &*watched.topic).collect();
+                Topic::restore_registry(c, &topics, Deadline::after(timeout))?;
+            }
+            Ok(())
         });
     }
 

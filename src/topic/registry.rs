@@ -11,7 +11,10 @@ use std::{
 use crate::{
     base::{Deadline, log},
     error::Result,
-    net::{Connection, Target, commands},
+    net::{
+        Connection, Target,
+        commands::{self, Request},
+    },
     wire::{Keys, slot_of},
 };
 
@@ -54,26 +57,9 @@ impl TopicRegistry {
         topic: &str,
         deadline: Deadline,
     ) -> Result<bool> {
-        let cmd = commands::zadd(&self.key, (0, topic));
-        let same_node = self.server.is_served_by(c.address());
-        let result = if same_node {
-            c.call(&cmd, deadline.remaining())
-        } else {
-            // An outage of an unrelated node must not stall publishing.
-            let timeout = match self.server.outage() {
-                Some(_) => OUTAGE_CONNECT_TIMEOUT.min(deadline.remaining()),
-                None => deadline.remaining() / TIMEOUT_DIVISOR,
-            };
-            let connection = self.server.connect(&self.client_name, None, timeout);
-            connection.and_then(|mut c| c.call(&cmd, deadline.remaining() / TIMEOUT_DIVISOR))
-        };
-
-        let e = match result {
-            Ok(_) => return Ok(true),
-            Err(e) if same_node && !e.is_connection_reusable() => {
-                return Err(e.with_operation("register a topic"));
-            }
-            Err(e) => e,
+        let result = self.run(c, &commands::zadd(&self.key, (0, topic)), deadline);
+        let Err(e) = result.map_err(|e| e.with_operation("register a topic"))? else {
+            return Ok(true);
         };
 
         let is_permanent = e.is_denied() || e.server_code() == Some("WRONGTYPE");
@@ -89,5 +75,55 @@ impl TopicRegistry {
         }
 
         Ok(is_permanent)
+    }
+
+    /// Registers those of `topics` whose entry is missing or has another score. Otherwise like [`register`](Self::register).
+    pub(crate) fn restore(
+        &self,
+        c: &mut Connection,
+        topics: &[&str],
+        deadline: Deadline,
+    ) -> Result<()> {
+        if self.warned.load(Relaxed) {
+            return Ok(());
+        }
+
+        let scores = self.run(c, &commands::zmscore(&self.key, topics), deadline)?;
+        let scores = scores.unwrap_or_else(|e| {
+            log::debug!("failed to check the topic registry, will retry: {e}");
+            Vec::new()
+        });
+        for (topic, score) in topics.iter().zip(scores) {
+            if score != Some(0.0) {
+                self.register(c, topic, deadline)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs `request` on the registry's server. The outer error means that `c` has become unusable.
+    fn run<T: 'static>(
+        &self,
+        c: &mut Connection,
+        request: &Request<T>,
+        deadline: Deadline,
+    ) -> Result<Result<T>> {
+        if self.server.is_served_by(c.address()) {
+            return match request.run(c, deadline.remaining()) {
+                Err(e) if !e.is_connection_reusable() => Err(e),
+                result => Ok(result),
+            };
+        }
+
+        // An outage of an unrelated node must not stall publishing.
+        let timeout = match self.server.outage() {
+            Some(_) => OUTAGE_CONNECT_TIMEOUT.min(deadline.remaining()),
+            None => deadline.remaining() / TIMEOUT_DIVISOR,
+        };
+        let connection = self.server.connect(&self.client_name, None, timeout);
+        Ok(
+            connection
+                .and_then(|mut c| request.run(&mut c, deadline.remaining() / TIMEOUT_DIVISOR)),
+        )
     }
 }

@@ -222,6 +222,19 @@ impl Topic {
         self.register(c, deadline)
     }
 
+    /// Registers those of one client's `topics` that were removed from the registry. Usually takes one round trip.
+    pub(crate) fn restore_registry(
+        c: &mut Connection,
+        topics: &[&Self],
+        deadline: Deadline,
+    ) -> Result<()> {
+        let Some(first) = topics.first() else {
+            return Ok(());
+        };
+        let names: Vec<_> = topics.iter().map(|topic| &*topic.name).collect();
+        first.shared.registry.restore(c, &names, deadline)
+    }
+
     /// Loads the source ID in one round trip. If none is stored, stores the last known one, or else a new one.
     pub(crate) fn ensure_source_id(&self, c: &mut Connection, timeout: Duration) -> Result<()> {
         let stored = self.request_source_id().run(c, timeout)?;

@@ -61,7 +61,7 @@ macro_rules! key_table {
 key_table! {
     Topics: "topics", "zset", Persistent, Prefix,
         "All topic names, with score 0 for lexicographic paging. Written by publishers \
-         and consumers on first use of a topic, and by `Admin::adopt`.";
+         and consumers on first use of a topic, again if its entry is missing, and by `Admin::adopt`.";
     TopicMeta: "m:{T}", "hash", Persistent, Topic,
         "A topic's partition count, entry format, partitioner, retention limits and creation time. \
          Written by the client that creates the topic or adds partitions. Its first consumer adds a random source ID, and a trim for memory its time.";

@@ -201,7 +201,11 @@ fn doctor_checks_permissions_with_and_without_acl_dryrun() {
     topic(&server, "t", 1);
 
     for (i, role) in roles.into_iter().enumerate() {
-        query(&server, "ACL SETUSER one reset on >pw ~re:topics ~re:*{t}*");
+        let keys = match role {
+            AclRole::Publisher => "%R~re:*{t}* ~re:[cmsx]:{t}*",
+            _ => "~re:*{t}*",
+        };
+        query(&server, &format!("ACL SETUSER one reset on >pw {keys}"));
         for command in role.commands().chain(AclRole::FieldExpiry.commands()) {
             // Older servers reject the rules for field expiry.
             let _ = server.command(&["ACL", "SETUSER", "one", &format!("+{command}")]);

@@ -52,7 +52,7 @@ pub(crate) use self::{
         MemoryInfo, client_kill, client_list, client_list_id, config_get, discard, info,
         info_replication, ping, server_memory, time, unwatch,
     },
-    sorted_set::{zadd, zadd_lower, zcard, zrange_by_lex, zrange_by_rank, zrem, zscore},
+    sorted_set::{zadd, zadd_lower, zcard, zmscore, zrange_by_lex, zrange_by_rank, zrem, zscore},
     stream::{
         RangeSize, StreamEntry, first_id, id_args, last_id, measure_range, measure_stream, xdel,
         xlen, xrange, xrange_ids, xread, xrevrange,

@@ -21,6 +21,10 @@ pub(crate) fn zscore(key: impl AsRef<[u8]>, member: impl ToRedisArgs) -> Request
     request("ZSCORE", (key.as_ref(), member))
 }
 
+pub(crate) fn zmscore(key: &str, members: &[&str]) -> Request<Vec<Option<f64>>> {
+    request("ZMSCORE", (key, members))
+}
+
 /// Lowers the score of a member. Does nothing if it is missing or has a lower score.
 pub(crate) fn zadd_lower(key: impl AsRef<[u8]>, score: u64, member: &str) -> Request<()> {
     request("ZADD", (key.as_ref(), "XX", "LT", score, member))

@@ -101,7 +101,7 @@ fn denied_registry_write_warns_once_and_topic_works() {
         .filter(|l| l.contains("re:topics"))
         .collect();
     assert_eq!(about.len(), 1, "{warnings:?}");
-    assert!(about[0].contains(" +zadd ") && about[0].contains(" ~re:topics "));
+    assert!(about[0].contains(" (+zadd +zmscore ~re:topics) "));
     assert!(registered_topics(&server).is_empty());
 
     drop(consumer);
@@ -129,6 +129,29 @@ fn registry_is_restored_after_flushall() {
         registered_topics(&server) == ["listed-again"]
     });
     drop(consumer);
+}
+
+#[test]
+fn running_clients_restore_their_entries_in_the_registry() {
+    let server = server();
+    let settings = settings(&server.url(), "read", 1).topic_refresh(ms(20));
+    let streams = Streams::open(settings).unwrap();
+    let _publisher = streams.publisher("written").unwrap();
+    let builder = streams.consumer("read").name("c");
+    let _consumer = recording(builder, &Seen::default()).start().unwrap();
+
+    // Another score breaks the order that paging needs.
+    for damage in [
+        &["ZREM", "re:topics", "written"][..],
+        &["DEL", "re:topics"],
+        &["ZADD", "re:topics", "1", "read"],
+    ] {
+        run_command(&server, damage);
+        wait_until(damage[0], || {
+            command_int(&server, &["ZCOUNT", "re:topics", "0", "0"]) == 2
+        });
+    }
+    assert_eq!(registered_topics(&server), ["read", "written"]);
 }
 
 #[test]

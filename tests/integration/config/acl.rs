@@ -27,14 +27,26 @@ fn knows(server: &PrivateServer, command: &str) -> bool {
         .is_empty()
 }
 
+/// Returns the key rules that the guide lists for `role`.
+fn documented_keys(role: AclRole, topic: &str) -> String {
+    let start = match role {
+        AclRole::Publisher => "| Publishers |",
+        AclRole::OrderedConsumer | AclRole::QueueConsumer => "| Consumers and",
+        AclRole::Outbox | AclRole::Forwarder => "| Outbox,",
+        AclRole::Admin => "| Admin API",
+        _ => return String::new(),
+    };
+    let page = fs::read_to_string(format!("{SOURCES}/docs/security.md")).unwrap();
+    let row = page.lines().find(|line| line.starts_with(start)).unwrap();
+    row.split('`').nth(1).unwrap().replace("orders", topic)
+}
+
 /// Creates a user with only the rules of `roles`, and returns its settings.
 fn user_with(server: &PrivateServer, topic: &str, roles: &[AclRole]) -> Settings {
     let user = format!("{roles:?}").replace(' ', "");
-    set_user(
-        server,
-        &user,
-        &format!("~re:topics ~re:*{{{topic}}}* ~re:s:{topic}:0"),
-    );
+    for role in roles {
+        set_user(server, &user, &documented_keys(*role, topic));
+    }
 
     let is_supported = |r: &&AclRole| **r != AclRole::FieldExpiry || knows(server, "hpexpire");
     for command in roles.iter().filter(is_supported).flat_map(|r| r.commands()) {
@@ -145,7 +157,6 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
     limited.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
 
     let admin = open(&[AclRole::Admin]).admin();
-    set_user(&server, "[Admin]", "~re:*");
     let letters = admin.dead_letters(topic, "c");
     wait_until("a dead letter", || letters.count().unwrap() == 1);
 
@@ -299,7 +310,11 @@ fn documented_rules_suffice_for_timers() {
 
 /// Runs `start` as a user with `rules`, grants the advice in its error, and runs it again.
 fn start_twice(server: &PrivateServer, rules: &str, start: impl Fn() -> Result<()>) {
-    set_user(server, "app", &format!("-@all resetkeys {rules}"));
+    set_user(
+        server,
+        "app",
+        &format!("-@all resetkeys clearselectors {rules}"),
+    );
     let error = start().unwrap_err().to_string();
     let (cause, advice) = error.split_once("ACL SETUSER <user>").expect(&error);
     assert!(!advice.contains("SETUSER"), "{error}");
@@ -386,3 +401,75 @@ fn failed_start_lists_the_keys_of_existing_streams(Mode { delivery, .. }: Mode) 
     });
 }
 in_modes!(failed_start_lists_the_keys_of_existing_streams: ordered, work_queue, leased_queue);
+
+/// Asserts that `user` may run none of `commands`.
+#[track_caller]
+fn assert_denied(server: &PrivateServer, user: &str, commands: &[&str]) {
+    let is_allowed = |command: &&&str| {
+        let mut words = vec!["ACL", "DRYRUN", user];
+        words.extend(command.split(' '));
+        let reply = command_text(server, &words);
+        assert!(reply == "OK" || reply.contains("permissions"), "{reply}");
+        reply == "OK"
+    };
+    let allowed: Vec<_> = commands.iter().filter(is_allowed).collect();
+    assert!(allowed.is_empty(), "{user}: {allowed:?}");
+}
+
+const OF_CONSUMERS: &[&str] = &[
+    "HSET re:p:{orders}:c 0 9-0",
+    "HSET re:p:{orders}:c:meta a b",
+    "HSET re:p:{re:s:orders:0}:c:meta a b",
+    "HSET re:hw:{orders}:c:0 mark x",
+    "HSET re:o:{orders}:c 0 x",
+    "HSET re:pa:{orders}:c all 1",
+    "HSET re:st:{orders}:c a b",
+    "HSET re:ri:{orders}:c a b",
+    "HSET re:d:{orders}:c:meta a b",
+    "XTRIM re:d:{orders}:c MAXLEN 0",
+    "XTRIM re:rt:{orders}:c MAXLEN 0",
+];
+
+const OF_OTHER_TOPICS: &[&str] = &[
+    "ZREM re:topics payments",
+    "DEL re:topics",
+    "XTRIM re:s:orders:eu:0 MAXLEN 0",
+    "HSET re:di:{re:s:orders:eu:0} a b",
+    "HSET re:m:{orders:eu} a b",
+];
+
+#[test]
+fn documented_rules_confine_each_client() {
+    use AclRole::{Delay, Forwarder, Markers, Publisher, QueueConsumer};
+
+    let server = server();
+    let publisher = [Publisher, Markers, Delay, Forwarder];
+    user_with(&server, "orders", &publisher);
+    let publisher = format!("{publisher:?}").replace(' ', "");
+    assert_denied(&server, &publisher, OF_CONSUMERS);
+    assert_denied(&server, &publisher, OF_OTHER_TOPICS);
+
+    user_with(&server, "orders", &[QueueConsumer]);
+    assert_denied(&server, "[QueueConsumer]", OF_OTHER_TOPICS);
+}
+
+#[test]
+fn advised_rules_confine_each_client() {
+    for co_located in [true, false] {
+        let server = server();
+        let topic = TopicSettings::default().co_locate_partitions(co_located);
+        let settings = Settings::default().url(server.url());
+        let settings = settings.username("app").password("pw");
+        let open = || Streams::open(settings.clone().with_topic("orders", topic.clone()));
+
+        start_twice(&server, "", || open()?.publisher("orders").map(drop));
+        assert_denied(&server, "app", OF_CONSUMERS);
+        assert_denied(&server, "app", OF_OTHER_TOPICS);
+
+        start_twice(&server, "", || {
+            let consumer = open()?.consumer("orders").handler(|_| Ok(())).start()?;
+            consumer.drain(WAIT_TIMEOUT).map(drop)
+        });
+        assert_denied(&server, "app", OF_OTHER_TOPICS);
+    }
+}

@@ -473,7 +473,7 @@ fn acl_denial_publishes_nothing_and_lists_required_permissions() {
         );
 
         let error_text = e.to_string();
-        for grant in [&*format!("+{denied}"), "+xadd", "~re:*{shipping}*"] {
+        for grant in [&*format!("+{denied}"), "+xadd", "~re:{shipping}:*"] {
             assert!(error_text.contains(grant), "{error_text}");
         }
         assert_eq!(stream_len(&server, "shipping", 0), before, "{denied}");

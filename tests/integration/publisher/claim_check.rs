@@ -959,7 +959,7 @@ fn payload_acl_errors_list_required_permissions() {
 
     let e = writer.publish("k", "T", json_document(0, MB)).unwrap_err();
     assert!(
-        e.to_string().contains("+eval") && e.to_string().contains("~re:*{rights}*"),
+        e.to_string().contains("+eval") && e.to_string().contains("~re:[cmsx]:{rights}*"),
         "{e}"
     );
 }

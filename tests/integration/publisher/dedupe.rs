@@ -416,7 +416,7 @@ fn acl_denial_stores_nothing_and_lists_required_permissions() {
             "{forbidden}: {e}"
         );
 
-        for rule in "+eval +evalsha +get +set +xadd +del ~re:*{orders}*".split(' ') {
+        for rule in "+eval +evalsha +get +set +xadd +del ~re:once:{orders}*".split(' ') {
             assert!(e.to_string().contains(&format!(" {rule} ")), "{rule}: {e}");
         }
         assert_eq!(stream_len(&server, "orders", 0), 1, "{forbidden}");
@@ -440,7 +440,7 @@ fn acl_denial_stores_nothing_and_lists_required_permissions() {
     let e = publisher
         .send(&Record::new("T", "B").dedupe("id", HOUR))
         .unwrap_err();
-    assert!(e.to_string().contains("~re:*{orders}*"), "{e}");
+    assert!(e.to_string().contains("~re:once:{orders}*"), "{e}");
     publisher.publish("", "T", "B").unwrap();
 
     // The failed attempts left no marker.

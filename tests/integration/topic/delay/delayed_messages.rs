@@ -46,7 +46,7 @@ fn total(server: &PrivateServer, topic: &str, partitions: u32) -> i64 {
 
 /// Returns all delay queue keys.
 fn keys(server: &PrivateServer) -> Vec<String> {
-    let keys = server.command(&["KEYS", "re:d[il]:*"]).unwrap();
+    let keys = server.command(&["KEYS", "re:[dx][il]:*"]).unwrap();
     keys.items().iter().map(Reply::text).collect()
 }
 
@@ -927,7 +927,7 @@ fn missing_acl_permission_is_reported_only_when_scheduling() {
         "{e}"
     );
     assert!(
-        e.to_string().contains("~re:*{denied-delays}*")
+        e.to_string().contains("~re:[dx][il]:{denied-delays}*")
             && e.to_string().contains("+zrevrangebyscore"),
         "{e}"
     );
@@ -960,7 +960,11 @@ fn scheduler_logs_required_acl_permissions() {
         command_text(&server, &["ACL", "SETUSER", "part", &deny]);
         wait_until("a warning", || {
             let log_lines = warned("event=delayed_");
-            let grant = [&format!(" +{denied} "), " +pexpire ", " ~re:*{<topic>}*"];
+            let grant = [
+                &format!(" +{denied} "),
+                " +pexpire ",
+                " ~re:[dx][il]:{<topic>}*",
+            ];
             log_lines
                 .iter()
                 .any(|l| l.contains(&format!("'{denied}'")) && grant.iter().all(|g| l.contains(g)))

@@ -34,7 +34,7 @@ pub(crate) enum Access {
 }
 
 /// Returns arguments that pass the arity check, which precedes the ACL check, but change nothing.
-/// `S` and `H` stand for nonexistent stream and position keys.
+/// `S` and `H` stand for a nonexistent stream and another nonexistent key.
 fn probe_arguments(command: &str) -> &'static str {
     match command {
         "ping" | "time" | "asking" | "cluster|info" | "cluster|slots" | "multi" | "exec" => "",
@@ -80,12 +80,18 @@ pub(super) fn check(
         let is_consumer = matches!(role, AclRole::OrderedConsumer | AclRole::QueueConsumer);
         let leases = AclRole::FieldExpiry.commands().filter(|_| is_consumer);
         let cluster = AclRole::Cluster.commands().filter(|_| is_in_cluster);
+        // A publisher may write the topic's metadata, but no positions.
+        let kind = if is_consumer || role == AclRole::Admin {
+            "p"
+        } else {
+            "m"
+        };
         for command in role.commands().chain(leases).chain(cluster) {
-            let access = match known.remove(command) {
+            let access = match known.remove(&(command, kind)) {
                 Some(access) => access,
-                None => probe(session, scope, user, command)?,
+                None => probe(session, scope, user, command, kind)?,
             };
-            known.insert(command, access.clone());
+            known.insert((command, kind), access.clone());
             permissions.push(Permission {
                 role,
                 command,
@@ -103,6 +109,7 @@ fn probe(
     scope: &DoctorScope<'_>,
     user: Option<&str>,
     name: &str,
+    key_kind: &str,
 ) -> Result<Access> {
     let words = name
         .split('|')
@@ -110,7 +117,7 @@ fn probe(
     let words: Vec<_> = words
         .map(|word| match word {
             "S" => probe_key(scope, "s"),
-            "H" => probe_key(scope, "p"),
+            "H" => probe_key(scope, key_kind),
             word => word.to_owned(),
         })
         .collect();
