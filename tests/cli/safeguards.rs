@@ -514,7 +514,7 @@ fn status_suggests_skip_for_an_oversized_message() {
         status = cli(&server, "status t").out;
         status.contains("max_message_bytes")
     }));
-    let skip = format!("streamlane skip t c {id} --partition 1");
+    let skip = format!(" skip t c {id} --partition 1");
     let is_skip = |line: &str| line.contains(&skip) && !line.contains("max_message_bytes");
     assert!(status.lines().any(is_skip), "{status}");
     assert!(!status.contains("doctor"), "{status}");

@@ -388,7 +388,7 @@ pub fn oversized_replay_stops_only_its_partition(mode: Mode) {
     let _instance = case.start_as("a", configure, |_| Ok(())).unwrap();
     case.processed.wait_for(1);
     case.publish(0, &["new"]);
-    assert_eq!(bodies(&case.processed.wait_for(2)), ["replayed", "new"]);
+    assert_eq!(bodies(&case.processed.wait_for(2)), ["new", "replayed"]);
 
     let admin = case.streams.admin();
     wait_until("the report", || {

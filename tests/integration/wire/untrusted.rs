@@ -285,10 +285,9 @@ fn forged_stream_keys_do_not_lead_an_operator_to_other_streams() {
         for _ in 0..3 {
             run(&server, &format!("XADD {victim} * b 1 t T"));
         }
-        run(
-            &server,
-            "XADD re:d:{t}:c * ! 4 !partition 0 !first 1-0 !last 1-0 b 1 t T",
-        );
+        let metadata = "! 12 !since 1 !until 1 !topic t !partition 0 !consumer c !first 1-0 !last 1-0 \
+                        !attempts 1 !deliveries 1 !error e !reason handler";
+        run(&server, &format!("XADD re:d:{{t}}:c * {metadata} b 1 t T"));
 
         let forged = format!(r#"streamKeys ["{victim}"] fieldMap [null,null,null]"#);
         run(&server, &format!("HSET re:m:{{t}} {forged} v 0"));
