@@ -312,6 +312,27 @@ fn forged_stream_keys_do_not_lead_an_operator_to_other_streams() {
 }
 
 #[test]
+fn forged_payload_index_deletes_only_payloads_of_its_topic() {
+    let server = server();
+    let admin = admin_with_topic(&server, "t", 1);
+    let id = "a".repeat(32);
+    let own = format!("re:x:{{t}}:{id}");
+    let of_other_topic = format!("re:x:{{u}}:{id}");
+    let foreign = [&*id, &*of_other_topic, "re:x:{t}:other", "re:m:{u}"];
+    for key in foreign.into_iter().chain([&*own, "other"]) {
+        run(&server, &format!("SET {key} 1"));
+        run(&server, &format!("ZADD re:xi:{{t}}:0 1 1-0~{key}~1"));
+    }
+    run(&server, "ZADD re:xi:{t}:0 -6 bytes");
+
+    add_many(&server, "re:s:{t}:0", 0..3);
+    let trim = admin.trim("t", TrimTo::Length(1));
+    trim.discard().apply().unwrap();
+    assert!(!exists(&server, &own));
+    assert!(foreign.iter().all(|key| exists(&server, key)));
+}
+
+#[test]
 fn corrupt_topic_can_be_deleted() {
     let server = server();
     for damage in [
