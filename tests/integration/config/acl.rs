@@ -468,7 +468,7 @@ fn advised_rules_confine_each_client() {
 
         start_twice(&server, "", || {
             let consumer = open()?.consumer("orders").handler(|_| Ok(())).start()?;
-            consumer.drain(WAIT_TIMEOUT).map(drop)
+            consumer.drain(WAIT_TIMEOUT)
         });
         assert_denied(&server, "app", OF_OTHER_TOPICS);
     }
