@@ -201,7 +201,7 @@ fn load_topic(env: &ConsumerEnv, c: &mut Connection, partitions: &Topic) -> Resu
     let recorded = streams.len() as u32;
     partitions.note_consumer();
 
-    // Each list has at most one request.
+    // Each list has at most one request. A list can be empty, and gives its request a separate result.
     let is_ordinary = !env.topic_settings.has_existing_streams();
     let key = |p| env.stream_key(p);
     let extra = may_have_more_streams(c, key).then(|| has_more_streams(key, recorded));
@@ -223,6 +223,7 @@ fn load_topic(env: &ConsumerEnv, c: &mut Connection, partitions: &Topic) -> Resu
              for a topic with a new name"
         );
     }
+    // If the probe has failed, the full count decides.
     if !matches!(has_more[..], [] | [Ok(false)]) {
         let readable = count_streams(c, key, recorded, deadline())?;
         streams.extend((recorded..readable).map(|p| key(p).into_bytes().into()));

@@ -626,6 +626,7 @@ impl FlushTask {
     /// Commits during a stop. Returns when to do so again, unless a lane exits earlier.
     fn flush(&mut self, deadline: Instant) -> Instant {
         let supervisor = &self.supervisor;
+        // Read before the flush. A lane that exits during it can have progress that the flush has not tried to commit.
         let running = supervisor.running();
         let uncommitted = self.flusher.flush_all();
 
@@ -668,6 +669,7 @@ impl Task for FlushTask {
         self.supervisor.flush_interrupt.clear(LANE_EXITED);
         if clock::now() < deadline {
             let next_flush = self.flush(deadline);
+            // The assignment task can now release the partitions that this flush has finished.
             self.supervisor.state.lease.mailbox().notify();
             if !self.supervisor.all_done() {
                 return Some(NextStep::at(next_flush, LANE_EXITED));

@@ -348,6 +348,7 @@ impl Control {
                 return Ok(());
             };
 
+            // Progress from another history stays invalid, so a retry cannot help.
             let is_invalid = self.spec.history.divergence().is_some() || self.has_stale_ids();
             let has_time = self.has_signal(STOP) && clock::now() + STOP_RETRY_DELAY < deadline;
             let may_retry = e.is_retryable() && !is_invalid && has_time;

@@ -173,6 +173,7 @@ impl Driver {
             return NextStep::at(clock::now(), 0); // All partitions may have finished meanwhile.
         }
 
+        // After a failure, releases wait for the next renewal. Otherwise each notification would bypass the retry delay.
         if self.error.is_none() {
             let result = self.renewer.release_finished();
             self.record(&result);

@@ -238,6 +238,7 @@ impl Renewer {
         let Some(timeout) = self.lease.takeover_timeout() else {
             return Duration::MAX;
         };
+        // The other two thirds leave time for a request that times out, and for its retry.
         let own = (timeout / 3).saturating_sub(sent.elapsed());
         let other = self.stamp_watch.next_due().map(clock::until);
         own.min(other.unwrap_or(Duration::MAX))
@@ -325,6 +326,7 @@ impl Renewer {
         let result = self
             .connect()
             .and_then(|()| self.delete_leases(&free, true));
+        // Once the fields have expired, nothing is left to release, so a failure is no error.
         if result.is_err() && clock::now() < expires_by {
             return result;
         }
@@ -941,8 +943,10 @@ impl Renewer {
             || self.mailbox().watches_members()
             || self.member_list.refresh_at().is_some_and(|at| at <= now);
         let process = self.local_members.own_field().to_owned();
+        // These become arguments 1 to 16 of `renew_leases.lua`, where `stamps` is two. `call` appends the deadline.
         let args = (args, process, wants_members, stamps);
 
+        // Set before the request, which may extend the fields even if its reply is lost.
         self.expires_by = Some(clock::now() + self.timeout() + lease.ttl());
         let sent = RenewalTime::now();
         let requested_ms = clock::boot_ms();

@@ -249,6 +249,7 @@ impl CrashCounts {
         let state = &mut *self.state.lock();
         let last = state.read.take().max(state.running.last().copied());
         state.running.clear();
+        // The next lane ignores a record whose range the position has passed, so that needs no write.
         if last.is_some_and(|last| last.max(state.earlier.through) > position) {
             self.write(state, &mut connect()?, control, timeout)?;
         }
@@ -265,6 +266,7 @@ impl CrashCounts {
         let mut record = state.earlier.clone();
         if let Some(last) = state.read {
             record.through = record.through.max(last);
+            // All writes of this lane add the same one crash. Beyond the threshold, only a counted call adds to a count.
             record.crashes = state.crashes.saturating_add(1).min(self.threshold.max(1));
         }
 

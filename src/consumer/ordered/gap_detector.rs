@@ -238,6 +238,7 @@ impl GapDetector {
         committer: &mut Committer,
         has_unprocessed: bool,
     ) -> Result<bool> {
+        // After any early return, the next check is sent alone.
         self.can_join_read = false;
         let deadline = Deadline::after(control.settings().read_timeout);
         let c = fetcher.io.connection("check the stream")?;

@@ -44,6 +44,7 @@ impl LookAhead {
     #[expect(clippy::option_option, reason = "the inner value is a pool offer")]
     pub(super) fn availability(&self) -> Option<Option<Instant>> {
         match (self.stream.availability(), self.replays.availability()) {
+            // The inner `None` means that a message is ready now, and is less than any time.
             (Some(stream), Some(replays)) => Some(stream.min(replays)),
             (stream, replays) => stream.or(replays),
         }

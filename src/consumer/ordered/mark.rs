@@ -387,6 +387,7 @@ impl MarkStore {
         let unnamed = format!("Redis rejected a command of a message from {first} to {last}");
         let after = letters.into_iter().chain([detect.clone().arg(unnamed)]);
         let confirmed = match self.execute(mark, conditions, &[detect], after.collect()) {
+            // The replies are those of the dead letters, if there are any, of `detect`, and of the write of the mark.
             Ok(BatchResult::Committed(replies)) => match &replies[..] {
                 [Reply::Failed(reply), _, _] => {
                     let what = format!("the dead letters of the messages from {first} to {last}");
@@ -400,6 +401,7 @@ impl MarkStore {
                 [letters, detected, _] => self.finish(detected).map(|()| Some(letters.clone())),
                 _ => self.finish(&replies[0]).map(|()| Some(Reply::Nil)),
             },
+            // A changed mark is also a conflict, but then the lane must claim it again instead of retrying.
             Ok(BatchResult::Conflict) => self.check().map(|()| None),
             Ok(BatchResult::PartlyFailed(id, e)) => {
                 let reply = e.server_reply().unwrap_or_default();

@@ -7,7 +7,8 @@
 //! - `gap_detector`: checks the stream for lost entries. `stream_query` has its requests, and `gap_check` interprets them.
 //! - `crash_counts`: the deliveries that ended in a crash.
 //! - `replays`: delivers replayed dead letters.
-//! - `transactions`: runs a transactional handler. `mark` stores its progress with its effects.
+//! - `transactions`: runs a transactional handler. `mark` stores its progress with its effects, and
+//!   `joined_letters` adds the dead letters.
 //! - `concurrent`: passes messages to worker threads. `window` keeps them in order per key, `look_ahead` adds the
 //!   replays, and `processed` lists those that are processed after the position.
 

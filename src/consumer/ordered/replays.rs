@@ -143,6 +143,7 @@ impl ReplayScan {
         };
         self.turn = Turn::Replays { until };
 
+        // Load before the read, so that a signal during the read causes another step.
         let raised = signal.raised.load(Relaxed);
         let from = if has_queued { self.cursor } else { self.after };
         let (batch, last) = read_page(io, control, from)?;
@@ -150,6 +151,7 @@ impl ReplayScan {
 
         if let Some(last) = last {
             self.cursor = last;
+            // A replay of this lane stays in the stream until it is processed, so later scans must start before it.
             if replays.is_empty() && from == self.after {
                 self.after = last;
             }

@@ -177,6 +177,7 @@ impl StreamQuery {
                         ..
                     }
                 );
+                // A plain `HSET` replies 0 if it has replaced the field.
                 let is_stored = !is_conditional || text == b"1";
                 replies.checkpoint = Some(reply.check().map(|()| is_stored.then_some(id)));
             }

@@ -95,6 +95,7 @@ impl AckSender {
     /// Applies the script's reply: removes the jobs from the table, and counts them.
     pub(super) fn apply_reply(&mut self, reply: &[u8]) -> Result<()> {
         let not_owned = reply.iter().filter(|code| **code != b'd').count() as u64;
+        // The usual reply has only `d`, and needs no second pass.
         let codes = if not_owned == 0 { &[] } else { reply };
         if reply.len() != self.sent.len() || codes.iter().any(|b| !b"dxy".contains(b)) {
             return Err(Error::script_reply("acknowledge"));
@@ -162,6 +163,7 @@ impl AckSender {
         }
 
         let send = |connection: &mut _, timeout| {
+            // The reclaimer can have started another request before this attempt.
             self.in_flight.jobs().abort_all_acks();
             self.send_all(connection, timeout)
         };

@@ -155,6 +155,7 @@ impl InFlight {
         let mut entries = self.entries.lock();
         entries.has_batch = open.len() > 0;
         entries.since_ms = clock::coarse_ms();
+        // With older jobs in the table, steady reads would otherwise postpone their keep-alive indefinitely.
         if entries.jobs.is_empty() {
             entries.refreshed_ms = entries.since_ms;
         }

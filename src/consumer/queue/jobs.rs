@@ -100,6 +100,7 @@ impl JobTable {
         self.jobs.extend(done.map(|id| job(id, JobState::Done)));
 
         if !self.jobs.is_sorted_by(|a, b| a.key.id < b.key.id) {
+            // `dedup_by_key` keeps the first job of each ID, which must be the one of this read.
             let latest_first = |job: &Job| (job.key.id, u64::MAX - job.key.read);
             self.jobs.sort_unstable_by_key(latest_first);
 

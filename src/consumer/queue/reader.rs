@@ -458,6 +458,7 @@ impl Reader for GroupReader {
         control: &Control,
     ) -> Result<Fetched> {
         let result = self.read(fetcher, batch, control);
+        // If the reply has not confirmed the acknowledgement, no later request would include its jobs.
         self.tracker.acks.abort_request();
 
         let is_full = matches!(result, Ok(FetchResult::Entries { full: true }));

@@ -82,6 +82,7 @@ pub(crate) fn create_groups(
             for source in all {
                 match ensure_groups(group, connection, &[source], known) {
                     // The lane restores the group if it is missing when the node is back.
+                    // This includes the retry lane, because `None` is less than any count.
                     Err(e) if e.is_node_failure() && source.lane.partition() < known => {}
                     result => result?,
                 }
@@ -273,6 +274,7 @@ fn create_lane_groups(
     let mut ordinals = Vec::new();
     for ((source, start), reply) in starts.iter().zip(replies) {
         let result = is_created(source.stream, reply);
+        // With the ordinal 0, the gap check reports entries that were trimmed before this start as lost.
         if matches!(result, Ok(true)) && *start == GroupStart::Beginning {
             let [_, field] = checkpoint_fields(source.lane);
             let key = group.checkpoints_key(source.stream);

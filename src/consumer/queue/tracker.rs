@@ -74,6 +74,7 @@ impl AckTracker {
         self.entries.clear();
         self.entries.extend((0..records.len()).map(entry));
         self.read = read;
+        // One of these jobs may have been dropped since its read, so any earlier drop must cause a check.
         self.checked_drops.set(0);
     }
 

@@ -18,6 +18,7 @@ local lease_error = check_lease(owners_key, expiries_key, ARGV[1], ARGV[2], ARGV
 if lease_error then return lease_error end
 
 local mark = mark_key and redis.call('HGET', mark_key, 'mark')
+-- The new value is accepted too, because the reply to an earlier attempt may have been lost.
 if mark_key and mark ~= old_mark and mark ~= new_mark then return 'o' end
 
 local function set_mark()

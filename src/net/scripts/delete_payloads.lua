@@ -16,11 +16,13 @@ for i, member in ipairs(ARGV) do
     -- The member stays if DEL fails, so that the next call tries again.
     redis.call('DEL', KEYS[2 + i])
     if redis.call('ZREM', index, member) == 1 then
+      -- The total is stored negated, so this reduces it.
       redis.call('ZADD', index, 'INCR', bytes, 'bytes')
       removed = removed + 1
     end
   end
 end
 
+-- The total has rank 0. If it is the only member, removing it deletes the key.
 if #redis.call('ZRANGE', index, 1, 1) == 0 then redis.call('ZREM', index, 'bytes') end
 return removed

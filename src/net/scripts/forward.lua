@@ -65,6 +65,7 @@ for k = first_stream, #KEYS do
 end
 
 for k = 1, payloads do
+  -- Payload k has the keys 3 + 2k and 4 + 2k. ARGV[6 + 2k] is the number of its message, and ARGV[7 + 2k] its body.
   store_payload(KEYS[3 + 2 * k], KEYS[4 + 2 * k], reply[1 + ARGV[6 + 2 * k]], ARGV[7], ARGV[7 + 2 * k])
 end
 return reply

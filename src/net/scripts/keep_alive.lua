@@ -16,6 +16,7 @@ local ids = {}
 local not_owned = {}
 for i = 3, #ARGV do
   local id = ARGV[i]
+  -- A full list may have ended before this ID, because the member can own other entries in the range.
   if owned[id] or #pending == count and #redis.call('XPENDING', stream, group, id, id, 1, member) == 1 then
     if first and not id_less(id, first[1]) then ids[#ids + 1] = id end
   else

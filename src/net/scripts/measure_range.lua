@@ -16,6 +16,7 @@ while true do
     messages = messages + (fields[1] == 'packed' and tonumber(string.match(fields[2], '^[1-9]%d?%d?%d?$') or 1) or 1)
     for i = 2, #fields, 2 do
       bytes = bytes + #fields[i]
+      -- `x` holds `<payload ID> <length>`. Any client can write it, so the length is capped at the 512 MiB of a payload.
       if fields[i - 1] == 'x' and fields[2] == '' then
         external = external + math.min(tonumber(string.match(fields[i], '^%x+ (%d+)$') or 0), 536870912)
       end

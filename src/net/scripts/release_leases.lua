@@ -19,6 +19,7 @@ local function searchers(fleet)
   local names = {}
   for i = 1, #fleet.members do
     if #names == SEARCHERS then break end
+    -- The checksum varies with the members, so the same ones are not always chosen.
     names[#names + 1] = fleet.members[(fleet.checksum + i) % #fleet.members + 1].incarnation
   end
   return table.concat(names, ' ')

@@ -104,6 +104,7 @@ local function remove_silent_members()
     local fields = read_fields({other, stamp_field_of(other)}, {})
     local other_token = fields[other]
     local is_silent = fields[stamp_field_of(other)] == last_stamp
+    -- A stamp starts with the incarnation of its writer. A newer process with that instance ID must not be removed.
     if is_silent and other_token and incarnation_of(other_token) == string.sub(last_stamp, 1, 8) then
       for p, owner in pairs(owners) do
         if owner == other_token then write(owners, p, nil) end
@@ -236,6 +237,7 @@ elseif rival then
   repair_expiries(read_all_fields())
   return {'superseded', rival}
 elseif phase == 'again' and stamp and own[process_field] and not own[stamp_field] then
+  -- A removal deletes the stamp and keeps the process field. If the hash was deleted, both are missing.
   return {'removed'}
 end
 

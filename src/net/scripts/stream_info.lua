@@ -7,6 +7,7 @@
 -- KEYS: 1 stream.
 -- ARGV (optional): 1 the known number of entries, 2 the first ID, 3 the last ID.
 -- Reply: as for XINFO STREAM, or 0 if the stream is unchanged.
+-- An error reply is a table with a field, so it counts as a change, and XINFO decides.
 local function is_empty(from, to) return not next(redis.pcall('XRANGE', KEYS[1], from, to, 'COUNT', 1)) end
 local has_length = ARGV[1] and redis.pcall('XLEN', KEYS[1]) == tonumber(ARGV[1])
 if has_length and is_empty('(' .. ARGV[3], '+') and is_empty('-', '(' .. ARGV[2]) then return 0 end

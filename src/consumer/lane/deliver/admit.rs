@@ -104,6 +104,7 @@ impl Gates {
                 if applies && !MAY_WAIT {
                     return self.wait(d, caller, attempts);
                 }
+                // Constant without `MAY_WAIT`, so the compiler omits the body of the gate.
                 applies && MAY_WAIT
             }};
         }

@@ -451,6 +451,7 @@ impl Attempts for RetryState {
             first,
             ..
         } = *policy;
+        // Only the first message has earlier attempts, because a failure that is retried ends the transaction.
         let fresh = Self::default();
         let attempts = if index == first { self } else { &fresh };
         let range = CallRange {

@@ -124,12 +124,14 @@ impl Tokens {
     /// Runs the script, and returns the time until the first free slot.
     fn reserve(&self, io: &mut LaneIo, control: &Control, count: u32) -> Result<Duration> {
         let length = |count| Duration::from_secs_f64(self.slot * f64::from(count));
+        // Reservations cannot cause a longer wait than the last accepted one plus its grant.
         let max_wait = MAX_RESERVATION + length(1).max(MAX_GRANT);
         let env = control.env();
         let connection = io.connection(OPERATION)?;
         let reply = eval(connection, env.timeout, |out, mode| {
             TAKE_TOKENS.begin(out, mode, 1, 3);
             resp::arg(out, env.keys.rate_limit.as_bytes());
+            // The time to reserve, the longest wait at which the script still reserves it, and the cap on any wait.
             for time in [length(count), MAX_RESERVATION, max_wait] {
                 resp::arg_number(out, time.as_nanos().div_ceil(1000) as u64);
             }

@@ -116,12 +116,14 @@ impl Reclaimer {
 
         if is_woken {
             self.orphans.request_search();
+            // The holder of the lock may be busy, or be the member that has left.
             if self.role != Role::Elected {
                 self.role = Role::Independent;
             }
         }
 
         lanes.retain(|lane| lane.can_read());
+        // A leased partition is still searched, because its lease shows who may claim, whatever the heartbeats say.
         if self.grace.is_active(clock::now()) {
             lanes.retain(|lane| !self.client.is_shared(lane.lane()));
         }
@@ -239,6 +241,7 @@ impl Task for Reclaimer {
         }
 
         let settings = self.client.settings();
+        // Each step also acknowledges finished jobs, so the pause follows `commit_interval`.
         let pause = (settings.claim_idle / 10)
             .min(settings.commit_interval)
             .clamp(Duration::from_millis(10), CHECK_INTERVAL / 4);

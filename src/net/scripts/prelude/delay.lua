@@ -21,6 +21,7 @@ end
 -- Items with the same due time must sort in insertion order.
 local function store_unnamed(due, item)
   local last = redis.call('ZREVRANGEBYSCORE', KEYS[1], due, due, 'LIMIT', 0, 1)[1] or ''
+  -- A generated ID is `<16 digits of µs>-<scheduler token>`. Any other ID is a name, and is ignored.
   last = #last == 33 and tonumber(string.match(last, '^(%d+)%-' .. string.rep('%x', 16) .. '$') or 0)
 
   -- From 2^53 on, adding 1 has no effect, and the loop below would not end.

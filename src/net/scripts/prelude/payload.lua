@@ -13,6 +13,7 @@ end
 local function store_payload(key, index, id, ttl, body)
   if ttl == '0' then redis.call('SET', key, body) else redis.call('SET', key, body, 'PX', ttl) end
   local bytes = string.format('%.0f', tonumber(redis.pcall('MEMORY', 'USAGE', key)) or #body)
+  -- The key ends with the 32 digits of the payload ID.
   redis.call('ZADD', index, string.match(id, '^%d+'), id .. ' ' .. string.sub(key, -32) .. ' ' .. bytes)
   redis.call('ZADD', index, 'INCR', '-' .. bytes, 'bytes')
 end
