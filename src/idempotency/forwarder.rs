@@ -263,6 +263,7 @@ impl<'a> SourcePosition<'a> {
 
     /// Returns the position as Redis stores it. Each part after the first is a separate source.
     fn resolve_part(&self) -> Cow<'_, Self> {
+        // Part 0 shares the mark of an unnumbered call, so numbering the calls later does not repeat the first.
         if self.part == 0 {
             return Cow::Borrowed(self);
         }
@@ -438,6 +439,7 @@ impl Forwarder {
                 let mut state = self.shared.acquire(deadline)?;
                 let forward = || state.forward(self, source, messages, deadline);
                 let mut result = retry_write(&context.target, deadline, forward);
+                // The rejection of a later attempt does not show that the earlier one had no effect.
                 if state.has_lost_reply {
                     result = result.map_err(|e| e.with_outcome(Outcome::Unknown));
                 }
@@ -521,6 +523,7 @@ impl Forwarder {
         })?;
 
         let result = forward(source);
+        // A failed call may be retried. A failed repetition must not remove the record of the original call.
         if is_new && result.is_err() {
             source.log.remove(source.position, &call);
         }

@@ -50,6 +50,7 @@ impl ClaimCheck {
             keys: topic.payload_keys(p),
             unswept: AtomicUsize::new(SWEEP_BYTES),
         };
+        // A topic that stores every body inline needs no payload keys.
         let in_use = if max_inline == usize::MAX {
             0
         } else {

@@ -57,6 +57,7 @@ impl DelayCall {
         Self {
             deadline,
             marker_id,
+            // The marker must outlast the call, or a resend would run the script again.
             marker_ttl: 2 * timeout.max(Duration::from_secs(1)),
             partition: None,
             unanswered: None,
@@ -107,6 +108,7 @@ impl DelayCall {
         }
         let (value, is_repeated) = reply.map_err(|e| encoder.add_context(e, partition))?;
 
+        // A repeated script writes nothing, so a wait without a barrier would not cover the earlier attempt.
         let durability = connection.confirm(wait, is_repeated.then_some(partition), deadline);
         Ok(Executed {
             value,
@@ -259,6 +261,7 @@ pub(super) fn cancel_named(
     name: &str,
     deadline: Deadline,
 ) -> Result<bool> {
+    // Only a co-located topic has names. Its partitions share one delay queue, so partition 0 finds any of them.
     let checked = delayed::check_name_in(writer.context(), name);
     checked
         .and_then(|()| cancel_item(writer, 0, name, deadline))

@@ -118,6 +118,8 @@ impl QueueUpdate {
     pub(crate) fn encode_all(changes: &[DelayChange], out: &mut Vec<u8>) -> Vec<Self> {
         let mut queues = BTreeMap::<_, Vec<_>>::new();
         let mut seen = HashSet::new();
+        // Go backwards to keep the last change of each name. Then restore the order, because unnamed messages with
+        // the same due time are published in the order of insertion.
         for change in changes.iter().rev() {
             if change.id.is_empty() || seen.insert((change.queue(), &change.id)) {
                 queues.entry(change.queue()).or_default().push(change);
@@ -165,6 +167,8 @@ impl QueueUpdate {
         self.keys.encode(out);
     }
 
+    /// Adds the remedy to an error of the check. `WRONGTYPE` becomes a configuration error, because a transactional
+    /// handler would take it for a conflict and be called again.
     #[cold]
     pub(crate) fn explain(&self, e: Error) -> Error {
         if e.is_wrong_type() {

@@ -659,7 +659,8 @@ impl Replies<'_> {
         }
     }
 
-    /// Leaves the commands of a transaction without a result if each has failed with `NOSCRIPT`.
+    /// Leaves the commands of a transaction without a result if each has failed with `NOSCRIPT`, so that the next pass
+    /// resends them. If any of them has run, resending the others could reorder the partition.
     fn repeat_if_script_is_missing(
         &mut self,
         transaction: &[PlannedCommand],

@@ -129,8 +129,9 @@ impl Effects {
             return;
         };
 
+        // One command has the timers of several messages, so its failure is attributed to the first of them.
         self.updates = QueueUpdate::encode_all(&self.timers, &mut self.encoded);
-        self.timer_bytes = 0;
+        self.timer_bytes = 0; // They now count as part of `encoded`.
         self.origins.extend((0..self.updates.len()).map(|i| Origin {
             message,
             update: Some(i),

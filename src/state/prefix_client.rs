@@ -124,6 +124,7 @@ impl PrefixClient {
                 continue;
             }
 
+            // A request that can be repeated needs no `PING`, because its second attempt replaces a dead socket.
             if repeat == Repeat::Always || !is_silent(&mut connection, idle.used_ms, deadline) {
                 return Some(connection);
             }

@@ -336,6 +336,7 @@ impl TransactionConnection {
         }
 
         let home = partitions.first().copied().unwrap_or(0);
+        // The timers' partitions only had to share the slot. Admission and the replies expect one for each message.
         partitions.truncate(parts.messages.len());
         let mut encoded_updates = Vec::new();
         Ok(TransactionRoutes {
@@ -400,6 +401,7 @@ pub(super) fn begin(
     let mut values = values.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
     c.defer_reauthentication();
 
+    // The replies to the checks precede that of `MULTI`. A refusal matters only if the transaction would run.
     let multi = values.len() - 1;
     let refusal = values
         .drain(multi - updates.len()..multi)

@@ -112,6 +112,7 @@ pub(super) fn register(
 
     let template = "consumers delete {T} {C} --dry-run";
     let delete = |consumer| keys.commands.build(template, topic, consumer);
+    // The reply is empty on success, `m<mode>` for a conflicting mode, or `o<name>` for a conflicting consumer.
     let description = match reply.split_at_checked(1) {
         None => return Ok(()),
         Some(("m", existing)) => format!(

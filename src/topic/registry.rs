@@ -94,6 +94,7 @@ impl TopicRegistry {
             Vec::new()
         });
         for (topic, score) in topics.iter().zip(scores) {
+            // Paging by name requires that all members have the same score.
             if score != Some(0.0) {
                 self.register(c, topic, deadline)?;
             }

@@ -36,6 +36,7 @@ impl TopicSetup {
     /// cause an attempt that ends with [`Self::mark_done`] or [`Self::mark_failed`].
     pub(crate) fn wait(&self, deadline: Deadline, request: impl FnOnce()) -> Result<()> {
         let mut state = self.state.lock();
+        // Holding the lock ensures that the requested attempt cannot fail before `before` is read.
         if !state.is_done {
             request();
         }

@@ -71,7 +71,8 @@ pub(crate) struct Stamp {
     previous: StreamId,
     /// The coarse time before the write.
     sent_ms: u64,
-    /// How far the clock of the server that returned `previous` is ahead of the coarse clock.
+    /// How far the clock of the server that returned `previous` is ahead of the coarse clock. A negative offset
+    /// wraps around, so add it with `wrapping_add`.
     clock_offset_ms: Option<u64>,
 }
 

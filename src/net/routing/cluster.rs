@@ -190,6 +190,7 @@ impl Cluster {
                 }
             };
 
+            // The slot map can change during the delay, so the owner is compared again after it.
             let has_moved = || self.owner(slot) != owner;
             let e = delay_error(e, connector, deadline, has_moved);
             if !has_moved() || deadline.remaining().is_zero() {

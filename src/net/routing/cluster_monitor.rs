@@ -201,6 +201,7 @@ impl ClusterMonitor<'_> {
                 survey(&self.connector, &hosts, AnyNode, by, View::read, |_| false)
             {
                 match result {
+                    // A node of another cluster has unrelated epochs, so it is neither informed nor worth waiting for.
                     Ok(view) if !self.cluster.includes(&view) => {}
                     Ok(view) if view.epoch < epoch => is_any_outdated = true,
                     Ok(_) => uninformed.retain(|(old, _)| old != host),

@@ -290,6 +290,7 @@ impl Accounting {
         self.flushes.push(PendingFlush {
             number: self.flush_count,
             end: self.end(),
+            // Every completed message has an offset below `end`, so the flush covers all outcomes so far.
             outcomes: self.outcomes.clone(),
         });
         self.flush_count

@@ -127,6 +127,7 @@ pub(crate) fn start_deleting_on_ack(
 
     if topic.scan_state() == ScanState::Sufficient {
         let other = errors.check(find_other_consumer(c, topic, cleanup, timeout))?;
+        // `None` means that the check has failed, which does not rule out another consumer.
         cleanup.set_deletes_on_ack(other == Some(None));
     }
     Ok(())

@@ -633,6 +633,7 @@ impl TopicState {
         }
 
         self.trim(c, topic, &work, timeout)?;
+        // A trim deletes only entries. The memory of their payloads is freed here.
         self.sweep_payloads(c, topic, |p| work.partitions.contains_key(&p), timeout)?;
 
         if is_due(self.last.dead_letters_due(topic)) {

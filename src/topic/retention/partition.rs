@@ -118,6 +118,7 @@ impl Partition {
             for (&partition, measured) in chunk.iter().zip(all) {
                 f(c, partition, measured)?;
                 partitions = &partitions[1..];
+                // The outer loop measures the remaining partitions again. Checking after `f` guarantees progress.
                 if clock::now() >= outdated {
                     break;
                 }

@@ -100,6 +100,7 @@ impl PayloadSweeper {
                 return Ok(());
             }
 
+            // Deleted members leave the index, so only those that stay precede the next page.
             skip += PAGE.saturating_sub(page.members.len() as u64);
             let mut is_done = until.remaining().is_zero();
             if page.members.is_empty() {

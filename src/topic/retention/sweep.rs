@@ -87,6 +87,7 @@ pub(crate) fn sweep(
     };
     let mut trimmed = trimmer.apply(c, age_cut(low, read.newest(), cutoff))?;
 
+    // A position before the cutoff holds nothing back, unless an expired message follows it.
     let first_held = commands::first_id(stream, low.next(), cutoff.before());
     let is_held = low < cutoff && first_held.run(c, timeout)?.is_some();
     let length = commands::length(stream, read.info.is_packed);

@@ -109,6 +109,7 @@ impl Usage {
                 let mut delayed_bytes = 0;
                 if memory.is_some_and(Memory::is_full) {
                     let size = if_available(queue_sizes[queue_indexes[i]].clone())?;
+                    // A queue that cannot be measured counts as full, so that it cannot use up the remaining memory.
                     delayed_bytes = size.unwrap_or(u64::MAX);
                 }
 
