@@ -89,6 +89,8 @@ pub mod consumer;
 mod error;
 #[cfg(feature = "event-sourcing")]
 pub mod event_sourcing;
+#[cfg(fuzzing)]
+mod fuzzing;
 #[cfg(any(doc, doctest))]
 #[path = "docs/guide.rs"]
 pub mod guide;
@@ -128,8 +130,11 @@ pub use crate::{
 #[doc(hidden)]
 pub mod __private {
     #[cfg(fuzzing)]
-    pub use crate::message::fuzzing::{
-        entry, header_block, json, packed_entry, resp_value, stream_id, xread_index,
+    pub use crate::fuzzing::{
+        messages::{entry, header_block, json, packed_entry, stream_id},
+        replies::{reply_reader, resp_value, server_reply, xread_index},
+        stored::{stored_fields, stored_value},
+        url::url,
     };
     #[cfg(feature = "admin")]
     pub use crate::{

@@ -15,7 +15,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        check: [soak, faults, properties, fuzz, peers, package]
+        check: [soak, faults, properties, fuzz, advisories, peers, package]
     # .ci/extended installs Debian packages, which requires root. --init reaps the processes that tests kill.
     container:
       image: rust:1.95-bookworm
@@ -27,3 +27,8 @@ jobs:
         with:
           init-shell: none
       - run: bash .ci/extended ${{ matrix.check }}
+      - if: failure() && matrix.check == 'fuzz'
+        uses: actions/upload-artifact@v4
+        with:
+          name: failing-inputs
+          path: fuzz/artifacts

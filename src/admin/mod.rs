@@ -22,6 +22,8 @@ pub mod consumers;
 mod context;
 pub mod dead_letters;
 pub mod entries;
+#[cfg(fuzzing)]
+pub(crate) mod fuzzing;
 pub mod groups;
 mod members;
 mod operation;

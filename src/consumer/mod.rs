@@ -16,6 +16,8 @@
 
 mod builder;
 mod drain;
+#[cfg(fuzzing)]
+pub(crate) mod fuzzing;
 pub(crate) mod handle;
 pub(crate) mod lane;
 mod lane_set;

@@ -15,6 +15,8 @@
 
 mod diagnosis;
 mod failure_rate;
+#[cfg(fuzzing)]
+pub(crate) mod fuzzing;
 mod group_lag;
 #[cfg(feature = "http")]
 mod http;

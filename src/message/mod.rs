@@ -13,7 +13,7 @@
 // `decode_error` removes the contents of a body from the errors of both. `message_type` names Rust types,
 // and `variant` the variants of an enum.
 
-// Checks: `fuzzing` has the fuzz targets. `json_differential` and `packed_differential` compare decoders.
+// Checks: `json_differential` and `packed_differential` compare decoders.
 
 mod arena;
 mod decode_error;
@@ -22,8 +22,6 @@ mod depth_tests;
 pub(crate) mod encode;
 mod finite;
 mod forward_log;
-#[cfg(fuzzing)]
-pub(crate) mod fuzzing;
 mod index;
 pub(crate) mod message_type;
 #[cfg(feature = "msgpack")]

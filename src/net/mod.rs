@@ -14,6 +14,8 @@
 
 pub(crate) mod commands;
 mod connection;
+#[cfg(fuzzing)]
+pub(crate) mod fuzzing;
 mod handshake;
 mod pool;
 mod routing;

@@ -38,6 +38,8 @@ mod delay_changes;
 pub(crate) mod delayed;
 mod durability;
 mod encoder;
+#[cfg(fuzzing)]
+pub(crate) mod fuzzing;
 mod marker;
 mod multiplexer;
 mod packer;

@@ -312,7 +312,7 @@ type Header = (Box<[u8]>, Box<[u8]>);
 
 impl StoredEvent {
     /// Parses one entry of an `XRANGE` reply.
-    fn parse(entry: StreamEntry) -> Result<Self> {
+    pub(super) fn parse(entry: StreamEntry) -> Result<Self> {
         let (id, fields) = entry;
         Self::decode(id, &fields).map_err(|e| {
             let description = format!("the entry {id}: {e}");

@@ -20,6 +20,8 @@ mod commit_result;
 mod condition;
 mod event_store;
 mod exec_reply;
+#[cfg(fuzzing)]
+pub(crate) mod fuzzing;
 mod handler_transaction;
 mod keyed_state;
 mod load_plan;

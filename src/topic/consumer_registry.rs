@@ -166,8 +166,11 @@ impl Registry {
         topic: &str,
         timeout: Duration,
     ) -> Result<Self> {
-        let all: BTreeMap<String, String> =
-            commands::hgetall(keys.consumers(topic)).run(connection, timeout)?;
+        let all = commands::hgetall(keys.consumers(topic)).run(connection, timeout)?;
+        Ok(Self::parse(all))
+    }
+
+    pub(super) fn parse(all: BTreeMap<String, String>) -> Self {
         let mut registry = Self::default();
         let now_ms = clock::unix_ms(clock::wall());
         for (name, value) in all {
@@ -182,7 +185,7 @@ impl Registry {
             }
         }
 
-        Ok(registry)
+        registry
     }
 
     /// Adds the consumers that a scan has found but not registered.

@@ -218,7 +218,7 @@ impl RetentionRecord {
     }
 
     /// Returns the request for the record, and for the topic's partition count, format and source ID.
-    fn request(meta: &str) -> Request<LimitsReply> {
+    pub(super) fn request(meta: &str) -> Request<LimitsReply> {
         let fields =
             FIELDS
                 .into_iter()
@@ -386,7 +386,7 @@ pub(crate) struct KnownMetadata {
 /// The reply to [`LimitsCache::request`].
 #[derive(Clone, Copy)]
 pub(crate) struct LimitsReply {
-    stored: RetentionRecord,
+    pub(super) stored: RetentionRecord,
     /// The cached record from before the request was sent.
     known: Option<RetentionRecord>,
     /// The recorded partition count, which the same command reads.

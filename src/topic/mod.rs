@@ -22,6 +22,8 @@ pub(crate) mod delay;
 mod existing;
 mod extra_partitions;
 mod future;
+#[cfg(fuzzing)]
+pub(crate) mod fuzzing;
 mod limits;
 mod metadata;
 mod ownership;

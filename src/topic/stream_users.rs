@@ -58,12 +58,12 @@ impl StreamUser {
         json!((&self.stream, &self.consumer, topic)).to_string()
     }
 
-    fn encode(&self) -> String {
+    pub(super) fn encode(&self) -> String {
         let names = [&self.stream, &self.prefix, &self.topic, &self.consumer];
         json!((names, self.partition, self.mode.as_str())).to_string()
     }
 
-    fn parse(value: &[u8]) -> Option<Self> {
+    pub(super) fn parse(value: &[u8]) -> Option<Self> {
         let ([stream, prefix, topic, consumer], partition, mode): ([String; 4], _, &str) =
             serde_json::from_slice(value).ok()?;
         Some(Self {

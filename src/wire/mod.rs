@@ -16,6 +16,8 @@ mod dead_letter;
 pub(crate) mod decimal;
 mod entry;
 mod existing;
+#[cfg(fuzzing)]
+pub(crate) mod fuzzing;
 mod headers;
 mod id;
 mod identity;

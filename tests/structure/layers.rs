@@ -31,6 +31,7 @@ const LAYERS: &[&str] = &[
     "admin",
     "streams",
     "testing",
+    "fuzzing",
     "guide",
     "__private",
 ];

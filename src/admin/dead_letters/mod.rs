@@ -216,7 +216,11 @@ impl DeadLetter {
         )
     }
 
-    fn from_entry(id: StreamId, letter: ParsedDeadLetter, replay_record: Option<&[u8]>) -> Self {
+    pub(super) fn from_entry(
+        id: StreamId,
+        letter: ParsedDeadLetter,
+        replay_record: Option<&[u8]>,
+    ) -> Self {
         let time = |ms| StreamId::new(ms, 0).timestamp();
         Self {
             id,

@@ -16,6 +16,8 @@
 
 mod driver;
 mod faults;
+#[cfg(fuzzing)]
+pub(crate) mod fuzzing;
 mod instance_slot;
 mod lease;
 mod local_members;

@@ -35,7 +35,7 @@ const PROBATION_INTERVALS: u32 = 10;
 
 /// Stored as `<after> <through> <count>`, followed by the ID and count of each listed message.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-struct CrashRecord {
+pub(super) struct CrashRecord {
     /// The range of messages that were read.
     after: StreamId,
     through: StreamId,
@@ -46,7 +46,7 @@ struct CrashRecord {
 }
 
 impl CrashRecord {
-    fn parse(text: &[u8]) -> Option<Self> {
+    pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let words: Vec<_> = str::from_utf8(text).ok()?.split(' ').collect();
         let id = |word: &str| StreamId::parse(word.as_bytes());
         let pair = |pair: &[&str]| Some((id(pair[0])?, pair.get(1)?.parse().ok()?));

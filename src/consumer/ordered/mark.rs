@@ -40,7 +40,7 @@ pub(super) struct Mark {
 }
 
 impl Mark {
-    fn parse(text: &[u8]) -> Option<Self> {
+    pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let mut words = str::from_utf8(text).ok()?.split(' ');
         let mut next_id = || StreamId::parse(words.next()?.as_bytes());
         let (id, replay, _reserved) = (next_id()?, next_id()?, next_id()?);

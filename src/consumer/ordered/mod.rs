@@ -17,6 +17,8 @@ mod committer;
 mod concurrent;
 mod crash_counts;
 mod flusher;
+#[cfg(fuzzing)]
+pub(crate) mod fuzzing;
 mod gap_check;
 mod gap_detector;
 mod joined_letters;

@@ -64,8 +64,8 @@ impl GapCheckSchedule {
 
 /// The reply of [`CHECKPOINT`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct CheckpointReply {
-    checkpoint: GroupCheckpoint,
+pub(super) struct CheckpointReply {
+    pub(super) checkpoint: GroupCheckpoint,
     /// The total number of lost messages that this member has detected.
     missed: u64,
     /// The stream's oldest entry.
@@ -73,7 +73,7 @@ struct CheckpointReply {
 }
 
 impl CheckpointReply {
-    fn parse(reply: &[u8]) -> Option<Self> {
+    pub(super) fn parse(reply: &[u8]) -> Option<Self> {
         let mut words = str::from_utf8(reply).ok()?.split(' ');
         let mut word = || words.next();
         let id = |word: &str| StreamId::parse(word.as_bytes());

@@ -22,6 +22,8 @@ mod acks;
 mod checkpoint;
 mod context;
 mod deliveries;
+#[cfg(fuzzing)]
+pub(crate) mod fuzzing;
 mod gap_check;
 mod in_flight;
 mod jobs;

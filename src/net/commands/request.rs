@@ -94,6 +94,11 @@ impl<T: 'static> Request<T> {
         self.cmd
     }
 
+    #[cfg(fuzzing)]
+    pub(crate) fn parse(&self, reply: Value) -> Option<T> {
+        (self.parse)(reply).ok()
+    }
+
     /// Runs the fallback if necessary, and parses the reply.
     fn finish(&self, c: &mut Connection, reply: Result<Value>, deadline: Deadline) -> Result<T> {
         let reply = match (reply, &self.fallback) {

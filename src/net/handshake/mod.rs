@@ -383,7 +383,7 @@ fn is_tls(received: &[u8]) -> bool {
 }
 
 /// Parses a `HELLO` reply in array or map form.
-fn parse_hello(reply: &[u8], client_name: &str) -> Option<HelloReply> {
+pub(super) fn parse_hello(reply: &[u8], client_name: &str) -> Option<HelloReply> {
     let mut cursor = Cursor::new(reply, 0);
     let pairs = match cursor.head().ok()? {
         Head::Array(n) => n / 2,

@@ -15,6 +15,8 @@
 mod cluster;
 mod cluster_monitor;
 mod dialer;
+#[cfg(fuzzing)]
+pub(crate) mod fuzzing;
 mod key_router;
 mod link;
 mod monitor;

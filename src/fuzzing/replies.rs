@@ -1,51 +1,118 @@
-//! Entry points for the fuzz targets, one function per target.
+//! Checks of the replies of a server.
 
 use crate::{
+    consumer, health,
     message::{BodyLocation, Filter, Index, ParseProgress},
+    net, state,
     wire::{
-        DecodeError, Entry, Headers, MAX_ID_BYTES, PayloadRef, StreamId, pack, resp::value_end,
+        PayloadRef, StreamId,
+        resp::{self, Cursor, ReplyReader, value_end},
     },
 };
 
-/// Checks that every parsed stream ID round-trips.
-pub fn stream_id(data: &[u8]) {
-    if let Some(id) = StreamId::parse(data) {
-        let mut buf = [0; MAX_ID_BYTES];
-        assert_eq!(StreamId::parse(id.encode(&mut buf)), Some(id));
-        assert!(id.before() <= id && id <= id.next());
-    }
-}
-
-/// Checks that parsed headers are no larger than the input and round-trip.
-pub fn header_block(data: &[u8]) {
-    let headers = Headers::new(data);
-    let size = |(name, value): (&[u8], &[u8])| name.len() + value.len();
-    assert!(headers.iter().flatten().map(size).sum::<usize>() <= data.len());
-    assert_eq!(headers.check().is_ok(), headers.iter().all(|h| h.is_ok()));
-    let mut packed = Vec::new();
-    if headers.check().is_ok() && pack(&mut packed, headers.iter().flatten()).is_ok() {
-        assert!(Headers::new(&packed).iter().eq(headers.iter()));
-    }
-}
-
-/// Treats the input as `name=value` lines and checks that the resulting entry round-trips.
-pub fn entry(data: &[u8]) {
-    let pairs = || {
-        data.split(|b| *b == b'\n').map(|line| {
-            let equals = line.iter().position(|b| *b == b'=').unwrap_or(line.len());
-            (&line[..equals], line.get(equals + 1..).unwrap_or_default())
-        })
-    };
-    let has = |name: &[u8]| pairs().any(|(n, _)| n == name);
-    match Entry::from_pairs(pairs()) {
-        Ok(entry) => {
-            assert_eq!(Entry::from_pairs(entry.pairs()), Ok(entry));
-            assert_eq!(entry.pairs().count(), entry.pair_count());
-            drop(format!("{:?}", Headers::new(entry.headers)));
+/// Builds RESP from one value per line. A line that starts with `"` becomes a bulk string, so that
+/// a mutation of its text does not invalidate its length.
+fn from_lines(data: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    for line in data.split_inclusive(|b| *b == b'\n') {
+        let line = line.strip_suffix(b"\n").unwrap_or(line);
+        match line.strip_prefix(b"\"") {
+            Some(text) => resp::arg(&mut out, text),
+            None => out.extend([line, b"\r\n"].concat()),
         }
-        Err(DecodeError::NoBody) => assert!(!has(b"b")),
-        Err(reason) => assert!(reason == DecodeError::NoType && !has(b"t")),
     }
+    out
+}
+
+/// Gives one reply, written as [lines](from_lines), to the parsers of all commands and scripts.
+pub fn server_reply(data: &[u8]) {
+    // A connection passes on only complete replies.
+    let bytes = from_lines(data);
+    let Ok(Some(end)) = value_end(&bytes) else {
+        return;
+    };
+    let reply = &bytes[..end];
+
+    net::fuzzing::raw_reply(reply);
+    health::fuzzing::reply(reply);
+    if let Ok(value) = redis::parse_redis_value(reply) {
+        net::fuzzing::reply(&value);
+        state::fuzzing::reply(&value);
+        consumer::fuzzing::reply(&value);
+    }
+}
+
+/// Checks that the reader returns the same replies however the bytes are split, also while it drops long strings.
+///
+/// The first byte selects the chunk size. The second selects how often the rest is repeated, and whether
+/// it is RESP or [lines](from_lines).
+pub fn reply_reader(data: &[u8]) {
+    let [step, kind, rest @ ..] = data else {
+        return;
+    };
+    let bytes = if kind % 2 == 0 {
+        rest.to_vec()
+    } else {
+        from_lines(rest)
+    };
+    let bytes = bytes.repeat(1 + usize::from(kind / 32));
+
+    let mut replies = Vec::new();
+    let mut unread = &bytes[..];
+    let defect = loop {
+        match value_end(unread) {
+            Ok(Some(end)) => replies.extend(unread.split_off(..end)),
+            result => break result.err(),
+        }
+    };
+    let shortened: Vec<_> = replies.iter().copied().map(without_long_strings).collect();
+
+    for step in [usize::from(*step), bytes.len()] {
+        let (read, read_defect) = read_in_chunks(ReplyReader::default(), &bytes, step);
+        assert_eq!(read, replies);
+        assert_eq!(read_defect, defect);
+
+        // The end of a dropped string is not validated, so more replies can follow a defect.
+        let mut reader = ReplyReader::default();
+        reader.drop_long_strings();
+        let (read, _) = read_in_chunks(reader, &bytes, step);
+        assert!(read.starts_with(&shortened));
+    }
+}
+
+/// Returns the complete replies, and the defect that follows them.
+fn read_in_chunks(
+    mut reader: ReplyReader,
+    bytes: &[u8],
+    step: usize,
+) -> (Vec<Vec<u8>>, Option<&'static str>) {
+    let mut replies = Vec::new();
+    for chunk in bytes.chunks(step.max(1)) {
+        reader.push(chunk);
+        loop {
+            match reader.try_read() {
+                Ok(true) => replies.push(reader.reply().bytes().to_vec()),
+                Ok(false) => break,
+                Err(defect) => return (replies, Some(defect)),
+            }
+        }
+    }
+    (replies, None)
+}
+
+/// Empties the bulk strings of a valid reply whose encoding is longer than that of 256 bytes.
+fn without_long_strings(reply: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    let mut cursor = Cursor::new(reply, 0);
+    while cursor.at() < reply.len() {
+        let start = cursor.at();
+        cursor.head().expect("the reply is valid");
+        match &reply[start..cursor.at()] {
+            value @ [b'$', ..] if value.len() > 264 => resp::arg(&mut out, b""),
+            value => out.extend(value),
+        }
+    }
+    out
 }
 
 /// RESP fragments, so that short inputs produce plausible replies.
@@ -125,7 +192,8 @@ fn checked_value_end(bytes: &[u8]) -> Option<usize> {
 /// Checks that indexing an `XREAD` reply does not depend on chunking, and that messages are in
 /// bounds and in order.
 ///
-/// The first byte selects the chunk size, the second the input mode and filter.
+/// The first byte selects the chunk size, and the second the filter and whether the rest
+/// is RESP or [lines](from_lines).
 pub fn xread_index(data: &[u8]) {
     let [step, kind, rest @ ..] = data else {
         return;
@@ -134,7 +202,7 @@ pub fn xread_index(data: &[u8]) {
     let bytes = if kind % 2 == 0 {
         rest.to_vec()
     } else {
-        from_fragments(rest)
+        from_lines(rest)
     };
     let filter = Filter::new((kind & 2 != 0).then_some("t"));
     let unchunked = index(&bytes, bytes.len().max(1), &filter);
@@ -178,14 +246,4 @@ fn index(bytes: &[u8], step: usize, filter: &Filter) -> (Vec<String>, String) {
         )
     });
     (described.collect(), end)
-}
-
-/// Checks that lanes and admin calls decode a packed entry to the same messages.
-pub fn packed_entry(data: &[u8]) {
-    crate::message::packed_differential::check(data);
-}
-
-/// Checks that JSON which `serde_json` decodes is decoded to the same value.
-pub fn json(data: &[u8]) {
-    crate::message::json_differential::check(data);
 }

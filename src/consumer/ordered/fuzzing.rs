@@ -1,0 +1,29 @@
+//! Fuzz checks of the values that are stored with a position.
+
+use super::{crash_counts::CrashRecord, mark::Mark, processed::ProcessedRanges};
+use crate::wire::fuzzing::{assert_entry_count, round_trip};
+
+pub(crate) fn value(data: &[u8]) {
+    round_trip(data, CrashRecord::parse, CrashRecord::to_string);
+
+    if let Some(mark) = round_trip(data, Mark::parse, Mark::to_string) {
+        assert_entry_count(mark.ordinal.unwrap_or(0));
+    }
+
+    let parse = |stored: &[u8]| ProcessedRanges::parse(stored, b"1-0");
+    if let Some(processed) = round_trip(data, parse, |ranges| format!("1-0 {ranges}")) {
+        check_ranges(&processed);
+    }
+}
+
+/// A message outside all ranges must not be skipped, even if the ranges are out of order.
+fn check_ranges(processed: &ProcessedRanges) {
+    let ranges = &processed.ranges;
+    let bounds = ranges.iter().flat_map(|&(after, through)| [after, through]);
+    for id in bounds.flat_map(|id| [id, id.next()]) {
+        let is_listed = ranges
+            .iter()
+            .any(|&(after, through)| after < id && id <= through);
+        assert!(is_listed || !processed.contains(id), "{id}");
+    }
+}

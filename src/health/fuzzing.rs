@@ -1,0 +1,34 @@
+//! Fuzz checks of the reports of lanes, and of the replies to the sampler.
+
+use std::time::UNIX_EPOCH;
+
+use super::{
+    group_lag::{parse_group, parse_pending},
+    lane_report::{LaneReport, encode_report, parse_report},
+};
+use crate::{topic::Member, wire::fuzzing::round_trip};
+
+pub(crate) fn value(data: &[u8]) {
+    round_trip(data, parse_without_times, |lanes| encode_report(lanes, 0));
+}
+
+/// Encoding converts the times to the server's clock, so they do not round-trip.
+fn parse_without_times(data: &[u8]) -> Option<Vec<(u32, LaneReport)>> {
+    let (_, mut lanes) = parse_report(&Member::default(), data)?;
+    for (_, lane) in &mut lanes {
+        let problems = lane.problems.iter_mut().map(|problem| &mut problem.since);
+        let error = lane.last_error.iter_mut().map(|(time, _)| time);
+        problems.chain(error).for_each(|time| *time = UNIX_EPOCH);
+    }
+    Some(lanes)
+}
+
+pub(crate) fn reply(reply: &[u8]) {
+    parse_group(reply, b"billing");
+
+    let pending = parse_pending(reply);
+    assert_eq!(
+        pending.oldest_idle.is_some(),
+        pending.max_deliveries.is_some()
+    );
+}
