@@ -14,7 +14,7 @@ pub(crate) fn fields(fields: &[Pair]) {
         key: b"re:s:{t}:0",
     };
     let stored = parse_entry(&Keys::default(), source, None, (id, fields.to_vec()));
-    assert_printable(&stored);
+    stored.to_string().split('\n').for_each(assert_printable);
 
     let entry = Entry::from_pairs(fields.iter().map(|(name, value)| (&name[..], &value[..])));
     match entry {

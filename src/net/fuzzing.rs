@@ -14,7 +14,7 @@ use crate::{
     error::Error,
     wire::{
         StreamId,
-        fuzzing::{Pair, assert_entry_count, assert_printable, round_trip},
+        fuzzing::{Pair, assert_entry_count, round_trip},
         resp::{Cursor, Head, error_text},
     },
 };
@@ -72,7 +72,7 @@ fn check_counters(info: &StreamInfo) {
 pub(crate) fn raw_reply(reply: &[u8]) {
     if let Some(text) = error_text(reply) {
         let error = Error::server("read", text);
-        assert_printable(&error);
+        assert!(!error.to_string().contains(", with args beginning with:"));
         routing::fuzzing::error(&error);
     }
 

@@ -45,6 +45,11 @@ pub(crate) fn parse(text: &[u8]) -> Option<u64> {
     rest.is_empty().then_some(n)
 }
 
+/// Parses a number of entries. Redis counts them in a signed integer, and adding to a larger number could overflow.
+pub(crate) fn parse_count(text: &[u8]) -> Option<u64> {
+    parse(text).filter(|n| i64::try_from(*n).is_ok())
+}
+
 /// Powers of ten from 10^0 to 10^8.
 const POWERS: [u64; 9] = {
     let mut powers = [1; 9];

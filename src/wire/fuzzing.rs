@@ -19,7 +19,9 @@ pub(crate) fn pairs(data: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     })
 }
 
-pub(crate) fn to_fields<N: Into<Vec<u8>>>(pairs: impl IntoIterator<Item = (N, String)>) -> Vec<Pair> {
+pub(crate) fn to_fields<N: Into<Vec<u8>>>(
+    pairs: impl IntoIterator<Item = (N, String)>,
+) -> Vec<Pair> {
     let to_field = |(name, value): (N, String)| (name.into(), value.into());
     pairs.into_iter().map(to_field).collect()
 }

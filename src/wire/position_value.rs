@@ -59,8 +59,7 @@ impl Ordinal {
         let (id, entries) = split_at_byte(value, b' ');
         Some(Self {
             id: StreamId::parse(id)?,
-            // Redis counts entries in a signed integer. Adding to a larger number could overflow.
-            entries: decimal::parse(entries?).filter(|n| i64::try_from(*n).is_ok())?,
+            entries: decimal::parse_count(entries?)?,
         })
     }
 

@@ -17,7 +17,7 @@ use crate::{
     net::{commands::history_id, scripts::DETECT_ERRORS},
     publisher::Encoder,
     state::{BatchResult, BatchTransaction, Command, Condition, Reply, TransactionScope},
-    wire::{StreamId, hash_of},
+    wire::{StreamId, decimal, hash_of},
 };
 
 /// How often an idle lane checks that a failover has not rolled its mark back.
@@ -49,7 +49,9 @@ impl Mark {
             replay,
             reset: words.next()?.parse().ok()?,
             owner: words.next()?.parse().ok()?,
-            ordinal: words.next().and_then(|n| n.parse().ok()),
+            ordinal: words
+                .next()
+                .and_then(|n| decimal::parse_count(n.as_bytes())),
         })
     }
 
@@ -499,6 +501,12 @@ mod tests {
             assert_eq!((mark.reset, mark.owner), (7, 9));
             assert_eq!(mark.to_string(), text);
         }
+    }
+
+    #[test]
+    fn ordinal_that_could_overflow_is_unknown() {
+        let mark = Mark::parse(b"5-1 3-0 0-0 7 9 18446744073709551615").unwrap();
+        assert_eq!((mark.id, mark.ordinal), (StreamId::new(5, 1), None));
     }
 
     #[test]

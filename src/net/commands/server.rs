@@ -13,7 +13,11 @@ pub(crate) fn ping() -> Request<()> {
 
 /// Returns the server time in Unix milliseconds.
 pub(crate) fn time() -> Request<u64> {
-    request("TIME", NO_ARGS).map(|(seconds, micros): (u64, u64)| seconds * 1000 + micros / 1000)
+    request("TIME", NO_ARGS).try_map(|(seconds, micros): (u64, u32)| {
+        let ms = u128::from(seconds) * 1000 + u128::from(micros / 1000);
+        let ms = i64::try_from(ms).map_err(|_| "the time is out of range")?;
+        Ok(ms.cast_unsigned())
+    })
 }
 
 /// Returns the fields of the default `INFO` sections.

@@ -137,7 +137,9 @@ impl StreamInfo {
                 let head = at_value.head()?;
                 match (name, head) {
                     (b"length", Head::Scalar(n)) => length = decimal::parse(n.of(bytes)),
-                    (b"entries-added", Head::Scalar(n)) => added = decimal::parse(n.of(bytes)),
+                    (b"entries-added", Head::Scalar(n)) => {
+                        added = decimal::parse_count(n.of(bytes))
+                    }
                     (b"last-generated-id", Head::Text(id)) => last = StreamId::parse(id.of(bytes)),
                     (b"max-deleted-entry-id", Head::Text(id)) => {
                         deleted = StreamId::parse(id.of(bytes));
@@ -361,13 +363,15 @@ impl StreamInfo {
         let mut id = || StreamId::parse(words.next()?.as_bytes());
         let first = id()?;
         let last = id()?;
-        let mut n = || words.next()?.parse().ok();
+        let mut count = || decimal::parse_count(words.next()?.as_bytes());
+        let added = count()?;
+        let removed = count().filter(|removed| *removed <= added)?;
 
         Some(Self {
             first: (first > StreamId::MIN).then_some(first),
             last,
-            added: n()?,
-            removed: n()?,
+            added,
+            removed,
             ..Self::default()
         })
     }
@@ -496,7 +500,15 @@ mod tests {
         for info in [StreamInfo::default(), info(3, 9, 12, 3), info(0, 4, 4, 0)] {
             assert_eq!(StreamInfo::parse(info.to_string().as_bytes()), Some(info));
         }
-        for text in ["", "1-0 2-0", "1-0 2-0 3", "x 2-0 3 4", "1-0 2-0 3 -4"] {
+        for text in [
+            "",
+            "1-0 2-0",
+            "1-0 2-0 3",
+            "x 2-0 3 4",
+            "1-0 2-0 3 -4",
+            "1-0 2-0 3 4",
+            "1-0 2-0 9223372036854775808 4",
+        ] {
             assert_eq!(StreamInfo::parse(text.as_bytes()), None, "{text}");
         }
     }
@@ -515,6 +527,10 @@ mod tests {
             ),
             (
                 "*6\r\n+length\r\n:1\r\n+entries-added\r\n:1\r\n+last-generated-id\r\n+4-0\r\n",
+                ErrorKind::Protocol,
+            ),
+            (
+                "*6\r\n+length\r\n:0\r\n+entries-added\r\n:9223372036854775808\r\n+last-generated-id\r\n+4-0\r\n",
                 ErrorKind::Protocol,
             ),
             (
