@@ -98,12 +98,12 @@ pub(crate) fn raw_reply(reply: &[u8]) {
 /// Checks the typed commands. A parser must not omit an item of a list.
 pub(crate) fn reply(value: &Value) {
     let (min, max) = (StreamId::MIN, StreamId::MAX);
-    check_list(&commands::xinfo_groups("s"), value);
-    check_list(&commands::xinfo_consumers("s", "g"), value);
-    check_list(&commands::xrange("s", min, max, 1), value);
-    check_list(&commands::xread(&[], &[], 1, Duration::ZERO), value);
+    check_list(&commands::xinfo_groups("s"), value, 12);
+    check_list(&commands::xinfo_consumers("s", "g"), value, 6);
+    check_list(&commands::xrange("s", min, max, 1), value, 2);
+    check_list(&commands::xread(&[], &[], 1, Duration::ZERO), value, 2);
 
-    let pending = check_list(&commands::xpending("s", "g", min..=max, 1, None), value);
+    let pending = check_list(&commands::xpending("s", "g", min..=max, 1, None), value, 4);
     let first = commands::first_pending("s", "g", Duration::ZERO).parse(value.clone());
     if let Some(pending) = pending {
         assert_eq!(first, Some(pending.first().map(|entry| entry.id)));
@@ -121,13 +121,18 @@ pub(crate) fn reply(value: &Value) {
     routing::fuzzing::slots(value);
 }
 
+/// Parses a list, and checks its length if each item has the usual `width`.
 #[track_caller]
-fn check_list<T: 'static>(request: &Request<Vec<T>>, value: &Value) -> Option<Vec<T>> {
+fn check_list<T: 'static>(
+    request: &Request<Vec<T>>,
+    value: &Value,
+    width: usize,
+) -> Option<Vec<T>> {
     let items = request.parse(value.clone())?;
 
-    // The `redis` crate also builds tuples from a flat list.
+    let is_usual = |item: &Value| matches!(item, Value::Array(parts) if parts.len() == width);
     if let Value::Array(values) = value
-        && values.iter().all(|value| matches!(value, Value::Array(_)))
+        && values.iter().all(is_usual)
     {
         assert_eq!(items.len(), values.len());
     }

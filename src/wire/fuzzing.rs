@@ -5,7 +5,7 @@ use std::fmt::{Debug, Display};
 use super::{
     DeadLetterMetadata, InstanceId, Keys, LeaseHolder, MAX_ORDINAL_BYTES, MAX_POSITION_BYTES,
     MAX_REFERENCE_BYTES, Ordinal, ParsedDeadLetter, PayloadRef, PositionValue, ResetMarker,
-    Traceparent, check_consumer, check_topic, position_owner,
+    Traceparent, check_consumer, check_topic, indexed_payload_id, position_owner,
 };
 
 /// A field of a hash or entry: name and value.
@@ -82,6 +82,11 @@ pub(crate) fn value(data: &[u8]) {
     if let Ok(text) = str::from_utf8(data) {
         assert!(Traceparent::parse(text).is_none_or(|parent| parent.as_str() == text));
         key_name(text);
+
+        // A member of the index can name only a key that an entry could reference.
+        if let Some(id) = indexed_payload_id(text) {
+            assert!(PayloadRef::parse(format!("{id} 1").as_bytes()).is_some());
+        }
     }
 }
 
