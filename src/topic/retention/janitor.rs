@@ -374,8 +374,10 @@ impl TopicState {
             topic.note_payloads();
         }
         if !topic.has_payloads() {
+            // Only consumers check, so that the idle topics of a publisher cost no further request.
             let can_have_payloads = !topic.settings.has_existing_streams() && !topic.is_packed();
-            self.work.detects_payloads = check == Check::All && can_have_payloads;
+            self.work.detects_payloads =
+                check == Check::All && topic.has_consumer() && can_have_payloads;
             return self.work.detects_payloads;
         }
 

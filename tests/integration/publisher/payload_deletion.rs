@@ -119,14 +119,17 @@ fn each_payload_of_a_forward_belongs_to_its_own_entry() {
 }
 
 #[test]
-fn client_without_the_setting_finds_deletions_anywhere_in_a_long_stream() {
+fn consumer_without_the_setting_finds_deletions_anywhere_in_a_long_stream() {
     let server = server();
     let writer = open_eager(&server, "t", external());
     let ids = publish_large(&writer.publisher("t").unwrap(), 700);
     drop(writer);
 
     let streams = open_eager(&server, "t", TopicSettings::default());
-    let _publisher = streams.publisher("t").unwrap();
+    let consumer = streams.consumer("t").name("c");
+    let consumer = consumer.start_from(config::StartFrom::Now);
+    let _consumer = consumer.handler(|_| Ok(())).start().unwrap();
+
     let stream = "re:s:{t}:0";
     run_command(&server, &["XDEL", stream, &ids[699], &ids[400], &ids[1]]);
     wait_for_payloads_of_entries(&server, stream, 697);

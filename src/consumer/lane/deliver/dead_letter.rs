@@ -88,7 +88,7 @@ impl<'a> FailedMessage<'a> {
         let can_retry = !context.in_order && record.pairs as usize <= MAX_FIELDS;
         let retry_after = retry_after.filter(|_| can_retry);
         let copy = |(name, value): (&[u8], &[u8])| (name.to_vec(), value.to_vec());
-        let mut fields = message.fields().take(MAX_FIELDS).map(copy).collect();
+        let mut fields: Vec<_> = message.fields().take(MAX_FIELDS).map(copy).collect();
 
         let mut payload = None;
         if record.location == BodyLocation::InArena && !record.is_mapped {
@@ -201,7 +201,7 @@ impl PendingDeadLetter<'_> {
 
 /// Copies a fetched external payload into `fields`, because it is deleted with its entry. Returns its reference, also if an
 /// earlier retry has made the copy.
-fn inline_payload(message: &Message<'_>, fields: &mut Vec<Field>) -> Option<Vec<u8>> {
+fn inline_payload(message: &Message<'_>, fields: &mut [Field]) -> Option<Vec<u8>> {
     let reference = payload_reference(message)?;
     if PayloadRef::parse(reference)?.len() != message.body().len() {
         return None;
