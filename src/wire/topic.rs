@@ -6,7 +6,7 @@ use super::{decimal, partitioner::XXH3};
 use crate::error::Error;
 
 /// The highest version of the entry format. Each is an `EntryFormat`, and RedisEvents uses version 1.
-const MAX_VERSION: i64 = 3;
+const MAX_VERSION: i64 = 2;
 
 /// The version of a topic that consists of existing streams, whose entries have any format.
 const EXISTING_VERSION: i64 = 0;
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn other_versions_are_rejected_and_unparsable_ones_ignored() {
-        for version in ["4", "-1", " 7 "] {
+        for version in ["3", "-1", " 7 "] {
             let e = check_version("orders", &record(Some("2"), Some(version))).unwrap_err();
             assert_eq!(e.kind(), ErrorKind::Config);
             let named = format!("version {} ", version.trim());
