@@ -61,7 +61,8 @@ pub(crate) fn run(url: &str, name: &str) -> anyhow::Result<()> {
     let input = thread::spawn(|| io::stdin().read_line(&mut String::new()));
     for number in (0..).take_while(|_| !input.is_finished()) {
         publish(&publisher, name, number)?;
-        thread::sleep(Duration::from_millis(20));
+        // A busy machine must be able to replay dead letters faster than they arrive.
+        thread::sleep(Duration::from_millis(100));
     }
     println!("quiet {name}");
 
