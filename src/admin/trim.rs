@@ -188,7 +188,7 @@ impl fmt::Display for PartitionTrim {
 }
 
 pub(super) struct TrimBounds {
-    partition: u32,
+    pub(super) partition: u32,
     pub(super) stream: String,
     pub(super) info: StreamInfo,
     /// The lowest committed position of all consumers.
@@ -416,7 +416,11 @@ impl TrimTopic {
 }
 
 /// Deletes the external payloads of a partition's deleted entries, because no client of the topic may be running.
-fn delete_payloads(client: &mut TopicClient<'_>, partition: u32, stream: &str) -> Result<()> {
+pub(super) fn delete_payloads(
+    client: &mut TopicClient<'_>,
+    partition: u32,
+    stream: &str,
+) -> Result<()> {
     let location = PartitionStream {
         topic: client.topic,
         partition,

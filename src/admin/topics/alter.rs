@@ -7,7 +7,7 @@ use crate::{
         Admin,
         client::TopicClient,
         operation::{Effects, Operation},
-        trim::TrimTo,
+        trim::{TrimTo, delete_payloads},
     },
     base::{Deadline, log},
     config::{Settings, TopicSettings, Trim, WhenFull},
@@ -237,6 +237,7 @@ impl AlterTopic {
                 options,
                 &mut |_| true,
             )?;
+            delete_payloads(client, plan.partition, &plan.stream)?;
         }
 
         Ok(deleted)
