@@ -578,6 +578,10 @@ impl ReplayLane for PositionTracker {
 }
 
 impl Tracker for PositionTracker {
+    fn can_reread(&self) -> bool {
+        self.window.is_none()
+    }
+
     fn connect(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
         if control.connect(io)? {
             self.committer.on_reconnect();

@@ -200,6 +200,10 @@ impl Tracker for AckTracker {
         self.deliveries.plan_call(index)
     }
 
+    fn can_reread(&self) -> bool {
+        self.lane != LaneId::Retry
+    }
+
     #[inline]
     fn has_dropped_messages(&self) -> bool {
         let drops = self.in_flight.drops();

@@ -1,6 +1,12 @@
 //! External payloads are deleted after their entry and never before it, and count towards their topic.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
 
 use streamlane::{
     admin::trim::TrimTo,
@@ -163,6 +169,75 @@ fn trims_delete_payloads_before_a_short_lived_client_exits() {
     trim.discard().apply().unwrap();
     assert_eq!(payload_count(&server), 1);
     wait_for_payloads_of_entries(&server, "re:s:{t}:0", 1);
+}
+
+#[test]
+fn lower_max_len_deletes_payloads_while_no_client_runs() {
+    let server = server();
+    let streams = open_eager(&server, "t", external());
+    publish_large(&streams.publisher("t").unwrap(), 10);
+    let consumer = streams.consumer("t").name("c").handler(|_| Ok(()));
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    streams.stop().unwrap();
+    drop(streams);
+
+    let alter = connect_admin(&server).alter("t").max_len(2);
+    alter.apply().unwrap();
+    assert_eq!(payload_count(&server), 2);
+    wait_for_payloads_of_entries(&server, "re:s:{t}:0", 2);
+}
+
+#[test]
+fn message_trimmed_after_its_read_is_a_loss_and_no_dead_letter() {
+    const SLOW: usize = 3;
+
+    for mode in [
+        Mode::ORDERED,
+        Mode::BATCH,
+        Mode::LIVE,
+        Mode::LEASED_QUEUE,
+        Mode::BATCH_QUEUE,
+        Mode::POOL_BATCH,
+    ] {
+        let server = server();
+        let topic = unique_topic();
+        let stream = format!("re:s:{{{topic}}}:0");
+        let streams = open_eager(&server, &topic, external());
+        let publisher = streams.publisher(&topic).unwrap();
+        for n in 0..12 {
+            publisher.publish(n.to_string(), "T", [b'x'; 3000]).unwrap();
+        }
+
+        // Each fetch has room for one payload.
+        let consumer = mode.builder(&streams, &topic).batch_bytes(4096);
+        let seen = Seen::default();
+        let is_trimmed = Arc::new(AtomicBool::new(false));
+        let (to, may_continue) = (seen.clone(), Arc::clone(&is_trimmed));
+        let consumer = mode.set_handler(consumer, move |m| {
+            let n: usize = m.key().to_string().parse()?;
+            to.push(n);
+            wait_until("the trim", || n < SLOW || may_continue.load(Relaxed));
+            Ok(())
+        });
+        let consumer = consumer.start().unwrap();
+
+        wait_until("the slow call", || seen.all().iter().any(|n| *n >= SLOW));
+        run_command(&server, &["XTRIM", &stream, "MAXLEN", "2"]);
+        wait_for_payloads_of_entries(&server, &stream, 2);
+        is_trimmed.store(true, Relaxed);
+        wait_until("the remaining messages", || {
+            [10, 11].iter().all(|n| seen.all().contains(n))
+        });
+
+        if !mode.is_queue() {
+            let gap = ["event=gap_detected", &format!("topic={topic} ")];
+            wait_until("the report", || !logged(&gap).is_empty());
+        }
+        for status in consumer.partitions() {
+            assert_eq!(status.since_payload_missing, None, "{mode:?}");
+        }
+        assert!(read_dead_letters(&streams, &topic).is_empty(), "{mode:?}");
+    }
 }
 
 #[test]

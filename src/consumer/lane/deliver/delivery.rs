@@ -12,7 +12,7 @@ use crate::{
         control::{Control, Interruption, Step},
         read::{batch::FetchedBatch, io::LaneIo, payloads::FirstMessage},
     },
-    message::IndexEntry,
+    message::{BodyLocation, IndexEntry},
     net::commands::{self, Request},
     topic::MessageRef,
 };
@@ -133,6 +133,9 @@ fn message_ref(
 }
 
 /// Fetches external payloads starting at message `start`. Retries until it succeeds or is interrupted.
+///
+/// If that message was trimmed since the read, the batch is dropped, and the next read reports the loss like any other.
+/// Otherwise a consumer that lags behind a `drop_oldest` topic would fill its dead letters with empty messages.
 #[cold]
 pub(crate) fn fetch_payloads(
     tracker: &mut impl Tracker,
@@ -154,6 +157,18 @@ pub(crate) fn fetch_payloads(
     })?;
     if control.has_outage() {
         control.mark_recovered();
+    }
+
+    // A packed message has no entry under its own ID.
+    let is_missing = batch.records()[start].location == BodyLocation::Missing;
+    if is_missing && tracker.can_reread() && !batch.index().has_packed() {
+        let find = commands::xrange(control.key(), message.id, message.id, 1);
+        let entries = retry(tracker, io, control, |_, io| {
+            find.run(io.connection("fetch")?, control.env().timeout)
+        })?;
+        if entries.is_empty() {
+            return Err(Interruption::Dropped);
+        }
     }
     Ok(())
 }

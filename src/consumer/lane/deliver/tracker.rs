@@ -71,6 +71,13 @@ pub(crate) trait Tracker {
         false
     }
 
+    /// Returns `true` if the messages are read from their partition again after [`Interruption::Dropped`].
+    ///
+    /// [`Interruption::Dropped`]: crate::consumer::lane::Interruption::Dropped
+    fn can_reread(&self) -> bool {
+        false
+    }
+
     /// Records that a running batch handler has marked all messages up to `record` as done.
     fn mark_done(&mut self, record: &IndexEntry);
 
