@@ -152,6 +152,12 @@ impl Drop for Subscription {
 }
 
 impl Subscriber {
+    /// Records that the stream is no longer read, so an entry may have been missed.
+    fn fall_back_to_polling(&self) {
+        self.is_heard.store(false, Relaxed);
+        self.has_news.store(true, Relaxed);
+    }
+
     fn on_entry(&self, (_, fields): &StreamEntry) {
         self.has_news.store(true, Relaxed);
 
@@ -194,8 +200,7 @@ impl Task for Listener {
         // The next server may have lower IDs.
         self.cursors.clear();
         for subscriber in self.subscribers.drain(..) {
-            subscriber.is_heard.store(false, Relaxed);
-            subscriber.has_news.store(true, Relaxed);
+            subscriber.fall_back_to_polling();
         }
 
         let delay = if e.is_retryable() {
@@ -221,6 +226,13 @@ impl Listener {
         if let Some(target) = selected.first().map(|s| Arc::clone(&s.env.target)) {
             selected.retain(|s| !target.is_cross_slot(s.env.keys.wakeups.as_bytes()));
             self.connection.set_target(target);
+        }
+
+        // The slot changes when the oldest subscriber leaves.
+        for previous in &self.subscribers {
+            if !selected.iter().any(|other| Arc::ptr_eq(other, previous)) {
+                previous.fall_back_to_polling();
+            }
         }
 
         let cursor_of = |subscriber: &Arc<Subscriber>| {
