@@ -84,16 +84,17 @@ impl DelayCall {
             id: &self.marker_id,
             ttl: self.marker_ttl,
         };
+        let has_wait = settings.is_durable();
         let mut wait = FirstWait::default();
         let reply = with_eval_fallback(|mode| {
             let encode = |out: &mut Vec<u8>| {
                 encode(out, marker, mode);
-                if settings.is_durable() {
+                if has_wait {
                     encode_first_wait(out, settings, deadline);
                 }
             };
             let by = reply_deadline(bytes, deadline);
-            let reply = pipeline.run_one(connection, by, encode, |reply| {
+            let reply = pipeline.run_one(connection, by, has_wait, encode, |reply| {
                 let reply = ScriptReply::parse(encoder, reply)?;
                 Ok((parse(reply)?, reply.is_repeated))
             });

@@ -560,12 +560,14 @@ impl Pipeline {
         }));
     }
 
-    /// Runs one command, without the bookkeeping of a chunk. Does not wait for durability.
+    /// Runs one command, without the bookkeeping of a chunk. If `has_wait`, `encode` also writes the first wait, whose
+    /// reply is left to read.
     #[inline(always)]
     pub(super) fn run_one<T>(
         &mut self,
         connection: &mut TopicConnection,
         deadline: Deadline,
+        has_wait: bool,
         encode: impl FnOnce(&mut Vec<u8>),
         parse: impl FnOnce(Reply<'_>) -> Result<T>,
     ) -> Result<T> {
@@ -573,6 +575,8 @@ impl Pipeline {
         encode(&mut self.out);
         let reply = match connection.send(&self.out, deadline) {
             Ok(()) => connection.read_reply(deadline).map_err(unanswered),
+            // The failure may have cut off only the wait.
+            Err(e) if has_wait => Err(e),
             Err(e) => Err(cut_off(e)),
         };
         release_if_large(&mut self.out);

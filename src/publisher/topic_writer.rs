@@ -120,6 +120,7 @@ impl TopicWriter {
             let id = pipeline.run_one(
                 connection,
                 deadline.for_attempt(),
+                false,
                 |out| encoder.append_inline(out, &entry, partition, token, EvalMode::EvalSha),
                 |reply| parse_xadd_reply(reply.head(), reply.contents()),
             );
