@@ -312,7 +312,7 @@ impl DeadLetters {
         // Only the entries of a partition can own a payload.
         let payload = match to {
             ReplayTo::ThisConsumer => None,
-            ReplayTo::AllConsumers => externalize_body(client, !is_spread, letter, &mut fields),
+            ReplayTo::AllConsumers => externalize_body(client, !is_spread, letter, &mut fields)?,
         };
 
         let (letters, records) = self.keys();
@@ -405,19 +405,27 @@ struct ReplayPayload<'a> {
 
 /// Replaces the body with a reference if it was external before or exceeds the inline limit.
 fn externalize_body<'a>(
-    client: &TopicClient<'_>,
+    client: &mut TopicClient<'_>,
     is_co_located: bool,
     letter: &DeadLetter,
     fields: &mut Vec<Field<'a>>,
-) -> Option<ReplayPayload<'a>> {
+) -> Result<Option<ReplayPayload<'a>>> {
     if letter.existing.is_some() {
-        return None;
+        return Ok(None);
     }
 
     let topic = client.context.settings.topic(client.topic);
-    let (_, body) = fields.iter_mut().rfind(|(name, _)| *name == b"b")?;
+    let Some((_, body)) = fields.iter_mut().rfind(|(name, _)| *name == b"b") else {
+        return Ok(None);
+    };
     if body.is_empty() || !letter.had_external_payload && body.len() <= topic.max_inline() {
-        return None;
+        return Ok(None);
+    }
+
+    // As in a publish, the body must not expire before its message does.
+    let mut ttl = topic.claim_check_ttl;
+    if ttl.is_some() {
+        ttl = ttl.max(client.retention()?.limits().retention);
     }
 
     let reference = PayloadRef::generate(body.len());
@@ -429,12 +437,12 @@ fn externalize_body<'a>(
             [keys.prefix.as_bytes(), reference.id()].concat(),
             keys.index,
         ),
-        ttl_ms: topic.claim_check_ttl.map_or(0, clock::ceil_ms),
+        ttl_ms: ttl.map_or(0, clock::ceil_ms),
         body: std::mem::take(body),
     };
     let reference = reference.encode(&mut [0; MAX_REFERENCE_BYTES]).to_vec();
     fields.push((REFERENCE, reference.into()));
-    Some(payload)
+    Ok(Some(payload))
 }
 
 /// Name and value.
