@@ -1,7 +1,7 @@
 //! Application state in Redis that changes together with the messages that are published or consumed.
 //!
-//! - A consumer's [`HandlerTransaction`] updates [`KeyedState`] and publishes
-//!   [state](crate::guide::state). A [`StateReader`] reads that state from any client.
+//! - A consumer's [`HandlerTransaction`] updates [`KeyedState`] and publishes exactly once; see the
+//!   [guide](crate::guide::state). A [`StateReader`] reads that state from any client.
 //! - An [`Outbox`] creates a [`Transaction`] of [`Command`]s and messages, which runs only if its
 //!   [`Condition`]s hold. See [outbox and idempotency](crate::guide::outbox).
 //! - An [`EventStore`] appends events to one stream per entity, with optimistic concurrency, and
