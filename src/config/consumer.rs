@@ -103,7 +103,7 @@ section! {
         on_error: Option<OnError> = None, Opt(OnError::CODEC),
             set(policy: OnError) Some(policy);
         /// Number of retries before a message is dead-lettered. The `streamlane-max-attempts` header can lower the
-        /// limit. Unset: 5, or 0 for an ordered consumer that does not set `on_error`.
+        /// limit. Unset: 5 under `retry`, and 0 under `dead_letter`.
         retries: Option<u32> = None, Opt(integer(0, 1_000_000)),
             set(retries: u32) Some(retries);
         /// The delay before the first retry. It doubles with each retry, and up to 25% of jitter is added. Unset: 1 s under
@@ -218,7 +218,7 @@ impl ConsumerSettings {
         };
         let on_error = self.on_error.unwrap_or(default_policy);
 
-        let default_retries = if self.on_error.is_some() || on_error == OnError::Retry {
+        let default_retries = if on_error == OnError::Retry {
             DEFAULT_RETRIES
         } else {
             0
@@ -507,8 +507,8 @@ choices! {
         StopPartition = "stop_partition",
         /// All consumers of the client stop with the error, or only this one if it has an `on_fail` hook.
         Fail = "fail",
-        /// The message is retried with backoff up to `retries` times while the partition
-        /// waits. It is then dead-lettered and the partition continues.
+        /// The message is dead-lettered and the partition continues. If `retries` is set, the message is first
+        /// retried with backoff while the partition waits.
         DeadLetter = "dead_letter",
         /// Queue modes only. The message is retried with backoff up to `retries` times while
         /// other messages continue. It is then dead-lettered.

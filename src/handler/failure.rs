@@ -36,7 +36,8 @@ pub enum Action {
     DeadLetter,
     /// Stop this partition and leave its position before the message.
     Stop,
-    /// Apply the `classify` hook and the policy, but [`Block`](Self::Block) under `discard` and if no policy is set.
+    /// [`Block`](Self::Block), unless the `classify` hook chooses another action or the policy is `stop_partition` or
+    /// `fail`, which also keep the position before the message.
     NeverSkip,
 }
 

@@ -27,8 +27,6 @@ pub(crate) enum FailureCause {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FailedCall {
     pub(crate) policy: OnError,
-    /// Whether `on_error` is unset.
-    pub(crate) has_default_policy: bool,
     /// Whether the consumer is a live reader.
     pub(crate) is_live: bool,
     pub(crate) cause: FailureCause,
@@ -63,7 +61,7 @@ impl FailedCall {
             // Stopping also keeps the message, but does not call the handler again.
             (Some(Action::Block), Applied) => Action::Stop,
             (Some(Action::NeverSkip), _)
-                if self.has_default_policy || self.policy == OnError::Discard =>
+                if !matches!(self.policy, OnError::StopPartition | OnError::Fail) =>
             {
                 Action::Block
             }
@@ -213,7 +211,6 @@ mod tests {
 
     const CALL: FailedCall = FailedCall {
         policy: OnError::DeadLetter,
-        has_default_policy: false,
         is_live: false,
         cause: FailureCause::Handler,
         action: None,
@@ -238,8 +235,8 @@ mod tests {
         use FailureCause::{Applied, Crashes, Environment, Handler, InvalidEntry, Outage};
         use NextAction::{Block, Continue, DeadLetter as Letters, RetryWithBackoff as Again};
 
-        let unset = FailedCall {
-            has_default_policy: true,
+        let stopping = FailedCall {
+            policy: OnError::StopPartition,
             ..CALL
         };
         let skip = FailedCall {
@@ -264,9 +261,9 @@ mod tests {
             (CALL,  Applied,      None,              Letters(1)),
             (CALL,  Applied,      Some(Action::RetryAfter(DELAY)), Letters(1)),
             (CALL,  Applied,      Some(Action::Block), NextAction::StopPartition),
-            // NeverSkip follows only an explicit policy that keeps the message.
-            (CALL,  Handler,      Some(NeverSkip),   Again),
-            (unset, Handler,      Some(NeverSkip),   Block),
+            // NeverSkip blocks under every policy that would continue without the message.
+            (CALL,  Handler,      Some(NeverSkip),   Block),
+            (stopping, Handler,   Some(NeverSkip),   NextAction::StopPartition),
             (skip,  InvalidEntry, Some(NeverSkip),   Block),
             // A live reader has no dead letters and no operator.
             (live,  Handler,      Some(Dead),        Continue),

@@ -32,8 +32,6 @@ pub(crate) struct ConsumerEnv {
     /// This process's name in client names and, for a queue, in the consumer group.
     pub(crate) member: String,
     pub(crate) settings: ResolvedSettings,
-    /// Whether `on_error` was left unset.
-    pub(crate) has_default_policy: bool,
     /// Whether an outage or a fault of the setup blocks a message.
     pub(crate) detects_outages: bool,
     pub(crate) topic_settings: TopicSettings,
@@ -64,7 +62,6 @@ impl ConsumerEnv {
         trims: Arc<TrimCounters>,
     ) -> Self {
         let is_queue = settings.delivery.is_queue();
-        let has_default_policy = settings.on_error.is_none();
         let mut settings = settings.resolved(client.has_redis_events_defaults);
         settings.max_deliveries = match settings.max_deliveries {
             // Redis counts the first read even if the handler never saw the entry.
@@ -91,7 +88,6 @@ impl ConsumerEnv {
             },
             filter: Filter::new(&settings.filter).with_fields(topic, fields),
             settings,
-            has_default_policy,
             detects_outages: !client.has_redis_events_defaults,
             topic_settings,
             timeout: client.effective_connect_timeout(),

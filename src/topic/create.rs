@@ -541,6 +541,32 @@ mod tests {
         }
     }
 
+    /// `max_len` is the exception, which the next test covers.
+    #[test]
+    fn writing_a_default_changes_nothing_for_a_new_topic() {
+        let keys = Keys::default();
+        let effective = |settings: &TopicSettings| {
+            let topic = TopicRef::new(&keys, "t", settings);
+            let stored = TopicRecord::default();
+            let plan = plan_metadata(topic, ClientRole::Publisher, &stored, false);
+            let partitions = resolve_partitions(topic, &stored).unwrap();
+            (plan.limits.limits(), partitions, topic.format)
+        };
+
+        let unset = TopicSettings::default;
+        for explicit in [
+            unset().partitions(2),
+            unset().format(EntryFormat::Plain),
+            unset().when_full(Reject),
+            unset().max_backlog(1_000_000),
+            unset().max_backlog_bytes(256 << 20),
+            unset().trim(crate::config::Trim::Approx),
+            unset().clamp_release_threshold(0.8),
+        ] {
+            assert_eq!(effective(&explicit), effective(&unset()), "{explicit:?}");
+        }
+    }
+
     #[test]
     fn only_a_new_topic_without_max_len_gets_a_size_limit() {
         // Columns: the setting, the stored partition count, whether streams exist; the size limit.

@@ -176,8 +176,8 @@ impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NoBody => "the entry has no body (field `b`)",
-            Self::NoBodyField => "the entry lacks the field that body_field names; correct body_field, or set on_error to DeadLetter",
-            Self::NoTypeField => "the entry lacks the field that type_field names; correct type_field, or set on_error to DeadLetter",
+            Self::NoBodyField => "the entry lacks the field that body_field names; correct body_field, or dead-letter such entries with a classify hook",
+            Self::NoTypeField => "the entry lacks the field that type_field names; correct type_field, or dead-letter such entries with a classify hook",
             Self::Packed => "the packed entry is corrupt",
             Self::NoType => "the entry has no message type (field `t`)",
             Self::OddFields => "the entry ends with a field name that has no value",

@@ -97,7 +97,7 @@ pub fn default_policy_blocks_a_message_that_must_not_be_skipped(mode: Mode) {
     for policy in retrying_policies(mode) {
         let case = Case::new(mode, 1);
         case.publish(0, &["fail"]);
-        case.expect(|b| never_skip(retrying(policy, 0)(b)), &[DeadLettered]);
+        case.expect(|b| never_skip(retrying(policy, 0)(b)), &[Blocked]);
     }
 }
 

@@ -158,6 +158,56 @@ fn entry_with_another_spelling_is_an_error_when_its_topic_is_used() {
     }
 }
 
+/// The defaults that the reference gives for settings that are unset by default.
+#[test]
+fn writing_a_default_changes_nothing() {
+    let both = [
+        ("start_from", "beginning"),
+        ("max_deliveries", "5"),
+        ("name", "x"),
+    ];
+    let in_place = [
+        ("on_error", "dead_letter"),
+        ("retries", "0"),
+        ("retry_backoff", "100ms"),
+        ("retry_backoff_max", "10s"),
+        ("takeover_timeout", "6s"),
+    ];
+    let scheduled = [
+        ("on_error", "retry"),
+        ("retries", "5"),
+        ("retry_backoff", "1s"),
+        ("retry_backoff_max", "1m"),
+    ];
+
+    for (delivery, documented) in [
+        ("ordered", &in_place[..]),
+        ("work_queue", &scheduled),
+        ("leased_queue", &scheduled),
+    ] {
+        let effective = |entry: &Value| {
+            let settings = Settings::deserialize(json!({ "consumers": { "x": entry } })).unwrap();
+            assert_eq!(error_lines(&settings), [""; 0], "{entry}");
+            let consumer = &settings.consumers[0];
+            let named = consumer.clone().name(settings.name_of(consumer));
+            format!("{:?}", named.resolved(false))
+        };
+        let unset = json!({ "topic": "t", "delivery": delivery });
+
+        let declared = ConsumerSettings::KEYS.iter().filter_map(|key| {
+            let value = (key.get)(&ConsumerSettings::default()).pop()?;
+            unset.get(key.name).is_none().then_some((key.name, value))
+        });
+        let documented = both.iter().chain(documented);
+        let documented = documented.map(|&(name, value)| (name, value.to_owned()));
+        for (name, value) in declared.chain(documented) {
+            let mut explicit = unset.clone();
+            explicit[name] = value.into();
+            assert_eq!(effective(&explicit), effective(&unset), "{explicit}");
+        }
+    }
+}
+
 #[test]
 fn defaults_follow_from_other_settings() {
     let c = || ConsumerSettings::new("t");
@@ -169,7 +219,7 @@ fn defaults_follow_from_other_settings() {
         (
             c().on_error(OnError::DeadLetter),
             OnError::DeadLetter,
-            5,
+            0,
             100,
             10_000,
         ),

@@ -144,8 +144,8 @@ impl ConsumerBuilder {
         /// consumer dead-letters the message without retrying, and a queue uses [`OnError::Retry`].
         pub fn on_error(policy: OnError);
 
-        /// Sets how often a failed message is retried before it is dead-lettered. Default: 5, or 0 for an ordered
-        /// consumer without [`on_error`](Self::on_error).
+        /// Sets how often a failed message is retried before it is dead-lettered. Default: 5 under
+        /// [`OnError::Retry`], and 0 under [`OnError::DeadLetter`].
         ///
         /// See `Admin::dead_letters` to inspect and replay dead letters.
         pub fn retries(retries: u32);

@@ -62,6 +62,10 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
         OnError::Retry
     };
     let retrying = builder()
+        .classify(|failure| {
+            let kind = failure.downcast_ref::<Error>()?.kind();
+            (kind == ErrorKind::Malformed).then_some(handler::Action::ApplyPolicy)
+        })
         .on_error(on_error)
         .retries(1)
         .retry_backoff(SHORT)

@@ -164,6 +164,7 @@ fn undecodable_body_is_in_neither_the_log_nor_the_dead_letter_error(mode: Mode) 
     let builder = streams.consumer(topic).name("c").delivery(mode.delivery);
     let builder = builder
         .on_error(OnError::DeadLetter)
+        .retries(5)
         .retry_backoff_with(|_| Duration::ZERO);
     let _consumer = builder.json_handler(|_: Colour, _| Ok(())).start().unwrap();
     let error = wait_for_dead_letters(&streams, topic, 1).remove(0).error;

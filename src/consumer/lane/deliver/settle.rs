@@ -233,7 +233,6 @@ impl RetryState {
 
         FailedCall {
             policy,
-            has_default_policy: env.has_default_policy,
             is_live: env.is_live(),
             action: failure.classify(|failure| classify(control, failure)),
             cause,
