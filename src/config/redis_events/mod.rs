@@ -31,8 +31,9 @@ impl Settings {
     ///   `STREAMS_INSTANCE_INDEX`. A topic name in a variable matches a topic of the file regardless of case.
     ///   `STREAMS_HASH_TAG=false` is an error.
     /// - `Trim` may be `None` only if `ASPNETCORE_ENVIRONMENT`, or else `DOTNET_ENVIRONMENT`, is `Development`.
-    /// - Keys without an effect, such as `ReaderThreads`, are warnings of [`check`](Self::check). `ResetOnStart` is
-    ///   an error, and `Buffered` is ignored.
+    /// - Keys without an effect, such as `ReaderThreads` and `Buffered`, are warnings of [`check`](Self::check), as is the
+    ///   obsolete `UseConsumerGroup`.
+    /// - `ResetOnStart` is an error. So is `Persist: None`, unless `StartFrom` says where to start.
     ///
     /// # Errors
     ///
@@ -262,13 +263,7 @@ impl Import {
             let consumer = ConsumerSettings::default();
             let at = format!("Streams:Consumers:{i}:");
             converter.require_topic(&at, entry);
-            if entry.ignores_stored_position() {
-                converter.warnings.push(format!(
-                    "{at}StartFrom applies only if no position is stored, whereas RedisEvents applies it at every \
-                     start; use StartFromWhenMissing, or set Persist to None"
-                ));
-            }
-
+            converter.check_consumer(&at, entry);
             settings
                 .consumers
                 .push(converter.convert(consumer, &at, entry, names::CONSUMERS));
@@ -304,6 +299,28 @@ impl Converter<'_> {
                 .conflict(at, &["Topic"], "is missing or blank; name the topic");
             ""
         })
+    }
+
+    /// Reports keys that convert without an error, but are obsolete or do not mean what they say.
+    fn check_consumer(&mut self, at: &str, entry: &Entry) {
+        if entry.ignores_stored_position() {
+            self.warnings.push(format!(
+                "{at}StartFrom applies only if no position is stored, whereas RedisEvents applies it at every \
+                 start; use StartFromWhenMissing, or set Persist to None"
+            ));
+        }
+
+        if entry.resumes_without_position() {
+            let text = "is Stored, the default, but Persist is None and stores no position; set StartFrom to \
+                        Beginning, Now or Date, or change Persist";
+            self.problems.reject(format!("{at}StartFrom"), text);
+        }
+
+        if entry.get("UseConsumerGroup").is_some() {
+            self.warnings.push(format!(
+                "{at}UseConsumerGroup is obsolete; set Delivery to WorkQueue or Ordered instead"
+            ));
+        }
     }
 
     /// Applies the values of `entry`, whose keys have the path prefix `at`. Blank values count as unset.

@@ -23,6 +23,12 @@ impl Entry {
         stores && self.get("StartFrom").is_some() && !self.is("StartFrom", "Stored")
     }
 
+    /// Returns whether the entry resumes from a position that it never stores. `Stored` is the default.
+    pub(super) fn resumes_without_position(&self) -> bool {
+        let resumes = self.get("StartFrom").is_none() || self.is("StartFrom", "Stored");
+        resumes && self.is("Persist", "None") && !self.is_work_queue()
+    }
+
     fn is_work_queue(&self) -> bool {
         match self.get("Delivery") {
             Some(_) => self.is("Delivery", "WorkQueue"),
@@ -123,8 +129,7 @@ pub(super) const CONSUMERS: &[Row] = &[
 
 pub(super) const PRODUCERS: &[Row] = &[
     ("Topic", "", PART),
-    // The application chooses between `Streams::publisher` and `Streams::buffered`.
-    ("Buffered", "", PART),
+    ("Buffered", "", With(buffered)),
     ("MaxWaitMs", "linger", Unit("ms")),
     ("MaxBatch", "batch_size", Same),
     ("MaxQueue", "buffer_size", Same),
@@ -182,6 +187,16 @@ fn use_consumer_group(entry: &Entry, on: &str) -> Converted {
         "true" if !entry.is("Delivery", "Ordered") => Value("work_queue".into()),
         "false" if !entry.is("Delivery", "WorkQueue") => Nothing,
         _ => Rejected("must be true or false, and agree with Delivery"),
+    }
+}
+
+fn buffered(_: &Entry, on: &str) -> Converted {
+    match &*on.to_ascii_lowercase() {
+        "true" => {
+            Ignored("call `Streams::buffered`, because `Streams::publisher` always waits for Redis")
+        }
+        "false" => Nothing,
+        _ => Rejected("must be true or false"),
     }
 }
 

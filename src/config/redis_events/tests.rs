@@ -42,9 +42,9 @@ fn file_is_converted() {
             "ReadMode": "POLL", "MaxIdleDelayMs": 10, "OnError": "Fail", "UnhealthyBlockSeconds": 12,
             "UnhealthyBehindSeconds": 16, "UnhealthyLagMs": 17,
             "DegradedSilenceSeconds": 18, "UnhealthyStalledSeconds": 19, "ShutdownTimeoutSeconds": 14,
-            "ResetOnStart": false, "UseConsumerGroup": false,
+            "ResetOnStart": false,
             "Instances": { "Mode": "Static", "Count": 3, "Index": 1, "LeaseTtlSeconds": 6, "LeaseRenewSeconds": 1 } }],
-        "Producers": [{ "Topic": "p", "Buffered": true, "MaxWaitMs": 1, "MaxBatch": 2, "MaxQueue": 3,
+        "Producers": [{ "Topic": "p", "Buffered": false, "MaxWaitMs": 1, "MaxBatch": 2, "MaxQueue": 3,
             "DropOldest": true }], } }"#;
     fs::write(&file, format!("\u{feff}{json}")).unwrap();
     let s = Settings::import_redis_events(&file).unwrap();
@@ -134,11 +134,40 @@ fn keys_without_effect_are_warnings() {
     let s = import(json, &[]).unwrap();
     assert_eq!(s.consumers[0].delivery, Delivery::WorkQueue);
     let warnings = s.check().unwrap();
-    assert_eq!(warnings.len(), 7, "{warnings:#?}");
+    assert_eq!(warnings.len(), 8, "{warnings:#?}");
     assert_eq!(
         warnings[0],
         "Streams:Consumers:0:Persist has no effect: this is a work queue"
     );
+}
+
+#[test]
+fn obsolete_and_contradictory_keys_are_never_ignored() {
+    // Columns: the section and its keys; the warning, or the error.
+    #[rustfmt::skip]
+    let rows = [
+        ("Producers", r#""Buffered": true"#, Ok(Some("Buffered has no effect: call `Streams::buffered`"))),
+        ("Producers", r#""Buffered": "False""#, Ok(None)),
+        ("Producers", r#""Buffered": "yes""#, Err("Buffered: must be true or false")),
+        ("Consumers", r#""UseConsumerGroup": true"#, Ok(Some("UseConsumerGroup is obsolete"))),
+        ("Consumers", r#""UseConsumerGroup": false"#, Ok(Some("UseConsumerGroup is obsolete"))),
+        ("Consumers", r#""StartFrom": "Stored", "Persist": "None""#, Err("StartFrom: is Stored")),
+        ("Consumers", r#""Persist": "None""#, Err("StartFrom: is Stored")),
+        ("Consumers", r#""StartFrom": "Stored""#, Ok(None)),
+        ("Consumers", r#""StartFrom": "Beginning", "Persist": "None""#, Ok(None)),
+    ];
+    for (section, keys, expected) in rows {
+        let json = format!(r#"{{"{section}": [{{"Topic": "t", {keys}}}]}}"#);
+        let starts = |text: &str, start| text.starts_with(&format!("Streams:{section}:0:{start}"));
+        let found = import(&json, &[]).map(|s| s.check().unwrap());
+        let is_expected = match (found.as_deref(), expected) {
+            (Ok([]), Ok(None)) => true,
+            (Ok([warning]), Ok(Some(start))) => starts(warning, start),
+            (Err(e), Err(start)) => starts(e.message(), start),
+            _ => false,
+        };
+        assert!(is_expected, "{keys}: {found:?}");
+    }
 }
 
 #[test]
