@@ -311,8 +311,8 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     ),
     Metric::new(
         Gauge.named("streams.partitions.unowned", PARTITIONS),
-        "Unassigned partitions; absent if there are none.",
-        Consumer(|c| (c.unowned > 0).then_some(c.unowned as u64)),
+        "Unassigned partitions.",
+        Consumer(|c| Some(c.unowned as u64)),
     ),
     Metric::new(
         Counter.named("streams.trimmed", MESSAGES),

@@ -242,7 +242,6 @@ fn unknown_values_and_released_lanes_are_omitted() {
         "streams.lag.entries",
         "streams.lag.ms",
         "streams.partitions.leased.max",
-        "streams.partitions.unowned",
         "streams.pending",
         "streams.pending.max_deliveries",
         "streams.pending.oldest_idle_ms",
