@@ -75,6 +75,8 @@ fn doctor_passes_a_well_configured_server() {
         "{text}"
     );
 
+    assert!(text.ends_with(" status`.\n"), "{text}");
+
     // The command must not create keys.
     assert_eq!(query(&server, "INFO keyspace").text(), before);
 }

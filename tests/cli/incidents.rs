@@ -1592,6 +1592,49 @@ fn memory_warning_mentions_deletion_only_if_a_topic_trims() {
     }
 }
 
+#[test]
+fn trim_for_memory_is_a_warning_for_an_hour() {
+    let server = server();
+    topic(&server, "orders", 1);
+    let now = UNIX_EPOCH.elapsed().unwrap();
+    for (at, is_shown) in [
+        (now, true),
+        (now.saturating_sub(2 * HOUR), false),
+        (now + 9 * HOUR, false),
+    ] {
+        let ms = at.as_millis();
+        query(
+            &server,
+            &format!("HSET re:m:{{orders}} memoryTrimmedMs {ms}"),
+        );
+        let text = run(&server, &["status"]).stdout(0);
+        let warning = "warning: orders: full: processed messages were deleted ";
+        assert_eq!(text.contains(warning), is_shown, "{text}");
+    }
+}
+
+#[test]
+fn unused_group_of_another_client_is_offered_for_deletion() {
+    // The group fills the backlog with new messages, or lacks the partition that has them.
+    for (partition, backlog) in [(0, "2"), (1, "1000")] {
+        let server = server();
+        topic(&server, "orders", 2);
+        let alter = ["topics", "alter", "orders", "--max-backlog", backlog, "-y"];
+        run(&server, &alter).stdout(0);
+        query(&server, &format!("XGROUP CREATE {STREAM} python 0"));
+        for _ in 0..2 {
+            query(
+                &server,
+                &format!("XADD re:s:{{orders}}:{partition} * b x t T"),
+            );
+        }
+
+        let text = run(&server, &["status"]).stdout(1);
+        let offer = " consumers delete orders python --dry-run";
+        assert!(text.contains(offer), "{text}");
+    }
+}
+
 /// The evicted keys could be dedupe IDs or state.
 #[test]
 fn memory_of_a_server_that_evicts_is_a_problem() {

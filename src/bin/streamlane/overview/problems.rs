@@ -22,6 +22,7 @@ use streamlane::{
 
 use super::{Overview, TopicStatus, blocked_lanes, oldest_age};
 use crate::{
+    clock::now,
     exit::CliError,
     output::format::{counted, format_bytes, format_duration},
     suggestion::command_line,
@@ -29,6 +30,8 @@ use crate::{
 
 /// A consumer that was active more recently is probably being deployed or repaired.
 const MIN_ABANDONED: Duration = Duration::from_hours(1);
+/// How long a trim for memory is shown.
+const MEMORY_TRIM_WINDOW: Duration = Duration::from_hours(1);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(crate) enum Severity {
@@ -341,7 +344,27 @@ fn topic_problems(topic: &TopicStatus) -> Vec<Problem> {
         add(problem.suggest("delayed list {T}"), &is_cause);
     }
 
+    problems.extend(memory_trim(topic));
     problems
+}
+
+/// Reports a recent trim for memory, which the server's memory may no longer show.
+fn memory_trim(topic: &TopicStatus) -> Option<Problem> {
+    let at = topic.description.as_ref()?.memory_trimmed?;
+
+    // Another host has written the time, so it can be in the future.
+    let age = now().duration_since(at).unwrap_or_default();
+    if age > MEMORY_TRIM_WINDOW || at > now() + MEMORY_TRIM_WINDOW {
+        return None;
+    }
+
+    let summary = format!(
+        "processed messages were deleted {} ago to free memory, so a reset or a new consumer finds less history; \
+         raise maxmemory",
+        format_duration(age)
+    );
+    let problem = Problem::new(&topic.name, None, Cause::Full, summary);
+    Some(problem.warning_if(true).suggest("topics describe {T}"))
 }
 
 fn backlog_problem(topic: &TopicStatus, b: &Backlog) -> Problem {
@@ -369,8 +392,16 @@ fn backlog_problem(topic: &TopicStatus, b: &Backlog) -> Problem {
         .iter()
         .filter(|b| b.percent >= Backlog::HIGH_PERCENT);
 
+    // Until its backlog is a minute old, an abandoned group has no problem of its own.
+    let is_at_fault = |c: &&ConsumerProgress| {
+        b.slowest.contains(&c.consumer) && is_foreign_group(c) && is_abandoned(c)
+    };
+    let abandoned = topic.consumers.iter().find(is_at_fault);
+    let template = "consumers delete {T} {C} --dry-run";
+
     Problem {
         partitions: high.map(|b| b.partition).collect(),
+        preview: abandoned.map(|c| command_line(template, &c.topic, &c.consumer)),
         ..Problem::new(&topic.name, None, Cause::Full, summary)
     }
     .warning_if(!b.is_full())
@@ -471,10 +502,15 @@ fn with_dead_letter_commands(problem: Problem) -> Problem {
 }
 
 fn unassigned(progress: &ConsumerProgress, p: &PartitionProgress) -> Problem {
-    if progress.kind == ConsumerKind::Group && !progress.registered && p.position.is_none() {
+    if is_foreign_group(progress) && p.position.is_none() {
         let summary =
             "the group does not exist on this partition; make its client read all partitions";
-        return Problem::of(progress, Cause::Unassigned, summary).suggest("topics describe {T}");
+        let problem =
+            Problem::of(progress, Cause::Unassigned, summary).suggest("topics describe {T}");
+        if is_abandoned(progress) {
+            return problem.preview("consumers delete {T} {C}");
+        }
+        return problem;
     }
 
     if let Some((lane, found)) = worst(&p.lanes, Cause::Unassigned) {
@@ -507,15 +543,24 @@ fn unassigned(progress: &ConsumerProgress, p: &PartitionProgress) -> Problem {
     }
 
     let problem = Problem::of(progress, Cause::Unassigned, summary).suggest("consumers list {T}");
-    let last_active = progress.last_seen.max(silent.map(|(_, at)| *at));
-    let exists = progress.registered || progress.kind == ConsumerKind::Group;
-    if exists
-        && progress.members.is_empty()
-        && last_active.is_none_or(|at| at + MIN_ABANDONED < progress.at)
-    {
+
+    // A foreign group is often left by an experiment, and is unassigned only once it has stopped reading.
+    let is_dead_group = is_foreign_group(progress) && progress.members.is_empty();
+    if is_dead_group || progress.registered && is_abandoned(progress) {
         return problem.preview("consumers delete {T} {C}");
     }
     problem
+}
+
+fn is_foreign_group(progress: &ConsumerProgress) -> bool {
+    progress.kind == ConsumerKind::Group && !progress.registered
+}
+
+/// Returns whether a consumer has no instance, and has never been active or not for a long time.
+fn is_abandoned(progress: &ConsumerProgress) -> bool {
+    let last_report = progress.silent.iter().map(|(_, at)| *at).max();
+    let last_active = progress.last_seen.max(last_report);
+    progress.members.is_empty() && last_active.is_none_or(|at| at + MIN_ABANDONED < progress.at)
 }
 
 fn paused(progress: &ConsumerProgress, partitions: &[&PartitionProgress]) -> Problem {

@@ -22,6 +22,7 @@ use crate::{
     exit::{Exit, Result},
     output::{Output, progress},
     overview::topic_names,
+    suggestion::command_line,
 };
 
 /// Check the server's configuration and suggest fixes
@@ -32,7 +33,7 @@ use crate::{
 ///
 /// Checks the version, persistence, required replicas, memory, eviction policy,
 /// ACL permissions, transactions, clock skew, latency, and TTLs on topic keys.
-/// It is read-only and takes a few seconds.
+/// It is read-only and takes a few seconds. To diagnose an incident, use `status`.
 ///
 /// Exits with status 1 if any check reports an error.
 ///
@@ -104,6 +105,12 @@ impl Doctor {
             0 => "No errors found".to_owned(),
             n => format!("{n} error(s) found"),
         })?;
+
+        // A well-configured server says nothing about a blocked consumer or a full topic.
+        let status = command_line("status", "", "");
+        out.line(format!(
+            "This checks only the server. For consumers, backlogs and incidents, run `{status}`."
+        ))?;
         Ok(Exit::success_if(errors == 0))
     }
 }
