@@ -143,7 +143,7 @@ pub mod __private {
             status::{StatusReader, TopicReader},
             write_rejection::WriteRejection,
         },
-        health::lane_report::{LaneReport, ReportedProblem},
+        health::lane_report::LaneReport,
     };
     pub use crate::{
         base::{

@@ -5,9 +5,7 @@
 use std::{fmt, time::Duration};
 
 use super::{Admin, Page, client::TopicClient, operation::Operation};
-use crate::{base::Escaped, error::Result, health::PartitionStatus, net::commands, wire::StreamId};
-
-const RETRIES: u32 = PartitionStatus::RETRIES;
+use crate::{base::Escaped, error::Result, metrics::LaneId, net::commands, wire::StreamId};
 
 /// Entries per `XPENDING`.
 const XPENDING_COUNT: usize = 500;
@@ -56,7 +54,7 @@ impl Admin {
 #[must_use = "this query does nothing until `page` or `count` is called"]
 pub struct PendingMessages {
     operation: Operation,
-    partition: Option<u32>,
+    partition: Option<LaneId>,
     member: Option<String>,
     min_idle: Duration,
 }
@@ -65,8 +63,8 @@ pub struct PendingMessages {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct PendingMessage {
-    /// The partition, or [`RETRIES`](crate::health::PartitionStatus::RETRIES) for the retry stream.
-    pub partition: u32,
+    /// The partition, or [`LaneId::Retry`] for the retry stream.
+    pub partition: LaneId,
     /// The ID in that stream.
     pub id: StreamId,
     /// The member that owns the message: an instance name, `#` and a suffix that is unique to each start.
@@ -79,7 +77,7 @@ pub struct PendingMessage {
 }
 
 impl PendingMessage {
-    fn new(partition: u32, entry: commands::PendingEntry) -> Self {
+    fn new(partition: LaneId, entry: commands::PendingEntry) -> Self {
         Self {
             partition,
             id: entry.id,
@@ -93,8 +91,8 @@ impl PendingMessage {
 impl fmt::Display for PendingMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.partition {
-            RETRIES => f.write_str("retry")?,
-            p => write!(f, "p{p}")?,
+            LaneId::Retry => f.write_str("retry")?,
+            LaneId::Partition(p) => write!(f, "p{p}")?,
         }
         let id = self.id;
         let member = Escaped(&self.member);
@@ -105,9 +103,9 @@ impl fmt::Display for PendingMessage {
 }
 
 impl PendingMessages {
-    /// Filters by partition. [`RETRIES`](crate::health::PartitionStatus::RETRIES) selects the retry stream.
-    pub fn partition(mut self, partition: u32) -> Self {
-        self.partition = Some(partition);
+    /// Filters by partition. [`LaneId::Retry`] selects the retry stream.
+    pub fn partition(mut self, partition: impl Into<LaneId>) -> Self {
+        self.partition = Some(partition.into());
         self
     }
 
@@ -135,9 +133,9 @@ impl PendingMessages {
     /// or returns an error.
     pub fn page(
         &self,
-        from: Option<(u32, StreamId)>,
+        from: Option<(LaneId, StreamId)>,
         limit: usize,
-    ) -> Result<Page<PendingMessage, (u32, StreamId)>> {
+    ) -> Result<Page<PendingMessage, (LaneId, StreamId)>> {
         self.operation.run("list pending messages", |client| {
             self.read(client, from, limit.clamp(1, MAX_PAGE_LEN))
         })
@@ -161,16 +159,16 @@ impl PendingMessages {
     fn read(
         &self,
         client: &mut TopicClient<'_>,
-        from: Option<(u32, StreamId)>,
+        from: Option<(LaneId, StreamId)>,
         limit: usize,
-    ) -> Result<Page<PendingMessage, (u32, StreamId)>> {
+    ) -> Result<Page<PendingMessage, (LaneId, StreamId)>> {
         let consumer = self.operation.consumer();
         let member = self.member.as_deref();
-        let (numbers, streams) = group_streams(client, consumer, self.partition)?;
-        let (first_partition, mut at) = from.unwrap_or((0, StreamId::MIN));
+        let (lanes, streams) = group_streams(client, consumer, self.partition)?;
+        let (first_partition, mut at) = from.unwrap_or((LaneId::Partition(0), StreamId::MIN));
         let mut messages = Vec::new();
         let mut requests = 0;
-        for (&partition, stream) in numbers.iter().zip(&streams) {
+        for (&partition, stream) in lanes.iter().zip(&streams) {
             if partition < first_partition {
                 continue;
             }
@@ -222,16 +220,19 @@ impl PendingMessages {
     }
 }
 
-/// Returns the numbers and keys of the partitions followed by the retry stream, or of only one.
+/// Returns the lanes and keys of the partitions followed by the retry stream, or of only one.
 fn group_streams(
     client: &mut TopicClient<'_>,
     consumer: &str,
-    only: Option<u32>,
-) -> Result<(Vec<u32>, Vec<String>)> {
+    only: Option<LaneId>,
+) -> Result<(Vec<LaneId>, Vec<String>)> {
     let layout = client.layout()?;
-    client.select(layout.partitions, only.filter(|p| *p != RETRIES))?;
-    let retries = (RETRIES, client.keys.retries(client.topic, consumer));
-    let all = (0..).zip(layout.streams).chain([retries]);
+    client.select(layout.partitions, only.and_then(LaneId::partition))?;
+    let retries = (LaneId::Retry, client.keys.retries(client.topic, consumer));
+    let all = (0..)
+        .map(LaneId::Partition)
+        .zip(layout.streams)
+        .chain([retries]);
     Ok(all
         .filter(|(p, _)| only.is_none_or(|only| only == *p))
         .unzip())

@@ -45,11 +45,11 @@ pub struct Consumer {
 pub struct ShutdownReport {
     /// The ID of the last processed message, indexed by partition. Queues have no positions and report `0-0`.
     pub positions: Vec<StreamId>,
-    /// Partitions whose position or acknowledgements could not be committed, and [`PartitionStatus::RETRIES`] for
+    /// Partitions whose position or acknowledgements could not be committed, and [`LaneId::Retry`] for
     /// retries. Their latest messages will be redelivered.
-    pub uncommitted: Vec<u32>,
-    /// Partitions whose handler did not return in time, and [`PartitionStatus::RETRIES`] if a retry did not.
-    pub still_running: Vec<u32>,
+    pub uncommitted: Vec<LaneId>,
+    /// Partitions whose handler did not return in time, and [`LaneId::Retry`] if a retry did not.
+    pub still_running: Vec<LaneId>,
     /// Partitions whose lease was not released, because of an error or a running call. After an error, they move to
     /// another instance as after a crash. Otherwise they move when the call returns, or after `lease_ttl`.
     pub unreleased: Vec<u32>,
@@ -130,7 +130,7 @@ impl Consumer {
         ShutdownReport {
             positions: (0..table.len()).map(|p| table.load(p).id).collect(),
             uncommitted: self.supervisor.uncommitted(),
-            still_running: still_running.map(|lane| lane.spec.id.number()).collect(),
+            still_running: still_running.map(|lane| lane.spec.id).collect(),
             unreleased: Vec::from_iter(lease.mailbox().unreleased().partitions),
             error: self.supervisor.shutdown_error(),
         }
@@ -179,9 +179,9 @@ impl Consumer {
 
     /// Pauses one partition. Returns `false` if this instance has no lane for it.
     ///
-    /// In a `work_queue`, the partition's retries continue. Pass [`PartitionStatus::RETRIES`] to pause all retries.
-    pub fn pause_partition(&self, partition: u32) -> bool {
-        let Some(lane) = self.state().lanes.get(LaneId::from_number(partition)) else {
+    /// In a `work_queue`, the partition's retries continue. Pass [`LaneId::Retry`] to pause all retries.
+    pub fn pause_partition(&self, partition: impl Into<LaneId>) -> bool {
+        let Some(lane) = self.state().lanes.get(partition.into()) else {
             return false;
         };
         lane.spec.interrupt.set(LOCAL_PAUSE);
@@ -189,8 +189,8 @@ impl Consumer {
     }
 
     /// Resumes one partition. Returns `false` if this instance has no lane for it.
-    pub fn resume_partition(&self, partition: u32) -> bool {
-        let Some(lane) = self.state().lanes.get(LaneId::from_number(partition)) else {
+    pub fn resume_partition(&self, partition: impl Into<LaneId>) -> bool {
+        let Some(lane) = self.state().lanes.get(partition.into()) else {
             return false;
         };
         lane.spec.interrupt.clear(LOCAL_PAUSE);
@@ -210,7 +210,7 @@ impl Consumer {
     ///
     /// The committed position normally follows within `commit_interval`.
     pub fn position(&self, partition: u32) -> Option<Position> {
-        let lane = self.state().lanes.get(LaneId::from_number(partition))?;
+        let lane = self.state().lanes.get(partition.into())?;
         Some(self.state().position(lane.spec.id))
     }
 

@@ -40,12 +40,12 @@ pub use self::{
     polling::{PolledBatch, PollingConsumer},
 };
 pub(crate) use self::{
-    lane::{LaneId, RetryMetadata},
+    lane::RetryMetadata,
     ordered::ProcessedRanges,
     queue::{GroupCheckpoint, GroupStart, checkpoint_fields, create_group, is_streamlane_member},
 };
 pub use crate::{
-    metrics::lane_stats::LaneState,
+    metrics::{lane_id::LaneId, lane_stats::LaneState},
     topic::{LeaseState, Member, Ownership},
     wire::Position,
 };

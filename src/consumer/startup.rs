@@ -233,7 +233,7 @@ fn load_topic(env: &ConsumerEnv, c: &mut Connection, partitions: &Topic) -> Resu
     let limits = limits.map_err(|e| e.with_operation("read retention limits"))?;
     partitions
         .limits
-        .apply(c, streams.len() as u32, limits, deadline())?;
+        .apply(c, streams.len() as u32, &limits, deadline())?;
 
     match source_id.remove(0) {
         // Only a forwarder needs the ID. The topic watcher retries, and logs the error.

@@ -59,7 +59,7 @@ impl ConsumerState {
     }
 
     pub(super) fn status(&self, lane: &LaneHandle) -> PartitionStatus {
-        use LaneState::{Blocked, Paused, Refused, Running, Starting};
+        use LaneState::{Blocked, Paused, Refused, Running, Starting, Stopped};
 
         let spec = &lane.spec;
         let stats = &spec.stats;
@@ -73,9 +73,10 @@ impl ConsumerState {
         let suspended_for = self.lease.fence().suspended_for();
         let mut in_state = Duration::from_millis(reported.in_state_ms());
         let (state, mut fault) = match reported.state() {
-            Starting | Running | Paused | Blocked if signals & STORED_PAUSE != 0 => {
-                (Paused, described("paused by an operator"))
-            }
+            Starting | Running | Paused | Blocked if signals & STORED_PAUSE != 0 => (
+                Paused,
+                Fault::new(Cause::Paused, None, "paused by an operator"),
+            ),
             Running if signals & PAUSE != 0 => (Paused, Fault::default()),
             Starting | Running if suspended_for.is_some() => {
                 in_state = suspended_for.unwrap_or_default();
@@ -98,8 +99,9 @@ impl ConsumerState {
         }
 
         let mut status = PartitionStatus {
-            partition: spec.id.number(),
+            partition: spec.id,
             state,
+            is_state_requested: matches!(state, Paused | Stopped) && fault.cause == Cause::Healthy,
             reason: fault.reason,
             reported_cause: fault.cause,
             message_id: fault.message_id,
@@ -193,7 +195,7 @@ impl ConsumerStatus for ConsumerState {
     }
 
     fn is_started(&self) -> bool {
-        let failed = |lane: &Arc<LaneHandle>| !lane.spec.stats.reason().is_empty();
+        let failed = |lane: &Arc<LaneHandle>| lane.spec.stats.fault().cause != Cause::Healthy;
         self.lanes.resources().is_some() || self.lanes.all().iter().any(failed)
     }
 
@@ -304,7 +306,7 @@ impl ConsumerStatus for ConsumerState {
                 dead_letters: dead_letter_key.take(),
                 topic: Arc::clone(&self.env.topic),
                 consumer: Arc::clone(&self.env.name),
-                partition: id.number(),
+                partition: id,
                 key: spec.key.clone(),
                 node: self.env.target.for_key(&spec.key),
                 on_pending: group.map(|g| Box::new(move |n| g.set_pending(id, n)) as _),

@@ -103,13 +103,13 @@ impl Supervisor {
     }
 
     /// Returns the partitions whose processed messages the stop has not committed.
-    pub(super) fn uncommitted(&self) -> Vec<u32> {
+    pub(super) fn uncommitted(&self) -> Vec<LaneId> {
         let mut uncommitted = BTreeSet::new();
         if self.has_stopped.load(Ordering::Relaxed) {
             uncommitted = self.pending_commits();
         }
         uncommitted.extend(&*self.state.env.counters.uncommitted.lock());
-        uncommitted.into_iter().collect()
+        uncommitted.into_iter().map(LaneId::from_number).collect()
     }
 
     /// Returns whether the flusher has to commit a partition's position.
@@ -360,12 +360,12 @@ impl Supervisor {
         match end {
             LaneExit::Stopped => spec.stats.set_state(LaneState::Stopped, ""),
             LaneExit::ByPolicy(cause) => {
-                spec.stats.set_state(LaneState::Stopped, &cause);
+                spec.stats.stop_after_failure(&cause);
                 log::warn!("partition stopped: {cause} (event=partition_stopped {spec})");
             }
             LaneExit::Failed(e) => {
                 let cause = unwind::safe_to_string(&e);
-                spec.stats.set_state(LaneState::Stopped, &cause);
+                spec.stats.stop_after_failure(&cause);
 
                 // The process may exit before the next regular report.
                 resources.consumers.report_now();
@@ -863,8 +863,8 @@ impl RunningConsumer for Supervisor {
     }
 }
 
-fn list_lanes(numbers: impl IntoIterator<Item = u32>) -> String {
-    let lanes = numbers.into_iter().map(LaneId::from_number);
+fn list_lanes(lanes: impl IntoIterator<Item = impl Into<LaneId>>) -> String {
+    let lanes = lanes.into_iter().map(Into::into);
     let names: Vec<_> = lanes.map(|lane| lane.to_string()).collect();
     names.join(", ")
 }

@@ -1,59 +1,24 @@
 //! Decides the problems of a partition. Health and the metrics show them, and `lane_report` stores them for operators.
 
-use std::{cmp::Reverse, fmt, time::Duration};
+use std::{cmp::Reverse, time::Duration};
 
 use super::{
     PartitionStatus,
-    report::Status::{self, Degraded, Unhealthy},
+    report::{
+        Problem,
+        Status::{Degraded, Unhealthy},
+        seconds,
+    },
 };
 use crate::{
     config::FormattedDuration,
     metrics::{Cause, LaneState},
-    wire::StreamId,
 };
 
 /// How long a loss or a failed start degrades health.
 pub(super) const EVENT_WINDOW: Duration = Duration::from_mins(10);
 /// One message that takes this long explains a lag. This changes only the description.
 const LONG_WAIT: Duration = Duration::from_secs(5);
-
-/// A problem that [`diagnose`] has found. Displays as its reason and duration.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct Problem {
-    /// Whether the problem makes the process degraded or unhealthy.
-    pub status: Status,
-    /// The cause.
-    pub cause: Cause,
-    /// A description, only for display.
-    pub reason: String,
-    /// The affected message, if known.
-    pub message_id: Option<StreamId>,
-    /// How long the problem has lasted, if the lane's state shows it.
-    pub duration: Option<Duration>,
-}
-
-impl Problem {
-    pub(super) fn new(status: Status, cause: Cause, reason: String) -> Self {
-        Self {
-            status,
-            cause,
-            reason,
-            message_id: None,
-            duration: None,
-        }
-    }
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.reason)?;
-        if self.duration.is_some() {
-            write!(f, " ({} for {})", self.cause, seconds(self.duration))?;
-        }
-        Ok(())
-    }
-}
 
 /// Returns the problems of a partition, by descending status and then by cause. Performs no I/O.
 ///
@@ -88,6 +53,9 @@ pub fn diagnose(partition: &PartitionStatus) -> Vec<Problem> {
     check_losses(partition, &mut degrade);
     check_dead_letters(partition, &mut degrade);
 
+    for problem in &mut found {
+        problem.subject = partition.to_string();
+    }
     found.sort_by_key(|problem| (Reverse(problem.status), problem.cause));
     found
 }
@@ -310,8 +278,4 @@ fn last_error(p: &PartitionStatus) -> String {
         "" => String::new(),
         error => format!("; last error: {error}"),
     }
-}
-
-fn seconds(time: Option<Duration>) -> String {
-    format!("{:.1} s", time.unwrap_or_default().as_secs_f64())
 }

@@ -5,6 +5,7 @@
 //! Times are in Unix milliseconds. Unknown fields are ignored.
 
 use std::{
+    collections::BTreeMap,
     iter, mem,
     time::{Duration, SystemTime},
 };
@@ -13,8 +14,8 @@ use serde_json::{Value, json};
 
 use super::{
     PartitionStatus,
-    diagnosis::{Problem, diagnose},
-    report::Status,
+    diagnosis::diagnose,
+    report::{Problem, Status},
 };
 use crate::{base::clock, metrics::Cause, topic::Member, wire::StreamId};
 
@@ -35,8 +36,12 @@ pub struct LaneReport {
     pub member: Member,
     /// Whether the instance has left or stopped reporting, so that this is only its last known state.
     pub is_stale: bool,
-    /// The problems that the instance has found with [`diagnose`], worst first.
-    pub problems: Vec<ReportedProblem>,
+    /// The problems that the instance has found with [`diagnose`], worst first. They have no subject or duration; see
+    /// [`since`](Self::since). A cause that only a newer release knows is [`Failing`](Cause::Failing), and its reason
+    /// starts with its name.
+    pub problems: Vec<Problem>,
+    /// When each cause began. A duration would change the report, and cause a write, every second.
+    pub(crate) began: BTreeMap<Cause, SystemTime>,
     /// Whether the lane was paused by [`Consumer::pause`](crate::Consumer::pause), which is not a problem.
     pub is_paused_by_application: bool,
     /// The time and text of the last handler error.
@@ -51,22 +56,6 @@ pub struct LaneReport {
     pub lost: u64,
 }
 
-/// A [`Problem`] in a [`LaneReport`].
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct ReportedProblem {
-    /// Whether the problem makes the instance degraded or unhealthy.
-    pub status: Status,
-    /// The cause. One that only a newer release knows is [`Failing`](Cause::Failing), and the reason starts with its name.
-    pub cause: Cause,
-    /// When the problem began.
-    pub since: SystemTime,
-    /// A description, only for display. It is updated every 5 s.
-    pub reason: String,
-    /// The affected message, if known.
-    pub message_id: Option<StreamId>,
-}
-
 impl LaneReport {
     /// Returns a report with nothing to report.
     pub(crate) fn new(member: Member) -> Self {
@@ -74,6 +63,7 @@ impl LaneReport {
             member,
             is_stale: false,
             problems: Vec::new(),
+            began: BTreeMap::new(),
             is_paused_by_application: false,
             last_error: None,
             failures: 0,
@@ -88,6 +78,12 @@ impl LaneReport {
         self.problems.first().map_or(Cause::Healthy, |p| p.cause)
     }
 
+    /// Returns when one of the [`problems`](Self::problems) began.
+    pub fn since(&self, problem: &Problem) -> SystemTime {
+        let began = self.began.get(&problem.cause);
+        began.copied().unwrap_or(SystemTime::UNIX_EPOCH)
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         *self == Self::new(self.member.clone())
     }
@@ -96,11 +92,17 @@ impl LaneReport {
     /// a time in the text would otherwise cause a write every second.
     pub(crate) fn update(&mut self, status: &PartitionStatus, is_refresh: bool) {
         let mut previous = mem::take(&mut self.problems);
+        let began = mem::take(&mut self.began);
         for problem in diagnose(status) {
-            let mut new = ReportedProblem::new(&problem);
-            if let Some(index) = previous.iter().position(|old| old.cause == new.cause) {
+            let cause = problem.cause;
+            let start = || clock::wall() - problem.duration.unwrap_or_default();
+            let since = began.get(&cause).copied().unwrap_or_else(start);
+            self.began.entry(cause).or_insert(since);
+
+            let mut new = Problem::new(problem.status, cause, truncate(&problem.reason));
+            new.message_id = problem.message_id;
+            if let Some(index) = previous.iter().position(|old| old.cause == cause) {
                 let old = previous.remove(index);
-                new.since = old.since;
                 if !is_refresh && old.status == new.status && old.message_id == new.message_id {
                     new.reason = old.reason;
                 }
@@ -122,18 +124,6 @@ impl LaneReport {
     }
 }
 
-impl ReportedProblem {
-    fn new(problem: &Problem) -> Self {
-        Self {
-            status: problem.status,
-            cause: problem.cause,
-            since: clock::wall() - problem.duration.unwrap_or_default(),
-            reason: truncate(&problem.reason),
-            message_id: problem.message_id,
-        }
-    }
-}
-
 fn truncate(text: &str) -> String {
     text.chars().take(MAX_TEXT_CHARS).collect()
 }
@@ -142,11 +132,11 @@ fn truncate(text: &str) -> String {
 pub(crate) fn encode_report(lanes: &[(u32, LaneReport)], server_ms: u64) -> String {
     let local_ms = clock::unix_ms(clock::wall());
     let ms = |time| (clock::unix_ms(time) + server_ms).saturating_sub(local_ms);
-    let encode_problem = |problem: &ReportedProblem| {
+    let encode_problem = |problem: &Problem, since| {
         json!({
             "cause": problem.cause,
             "unhealthy": problem.status == Status::Unhealthy,
-            "since": ms(problem.since),
+            "since": ms(since),
             "reason": problem.reason,
             "message_id": problem.message_id.map(|id| id.to_string()),
         })
@@ -154,7 +144,10 @@ pub(crate) fn encode_report(lanes: &[(u32, LaneReport)], server_ms: u64) -> Stri
     let no_problem = || json!({ "cause": Cause::Healthy, "since": server_ms });
 
     let lanes = lanes.iter().map(|(partition, lane)| {
-        let mut problems = lane.problems.iter().map(encode_problem);
+        let mut problems = lane
+            .problems
+            .iter()
+            .map(|p| encode_problem(p, lane.since(p)));
         let mut fields = problems.next().unwrap_or_else(no_problem);
         fields["others"] = problems.collect();
         fields["partition"] = json!(partition);
@@ -178,12 +171,16 @@ pub(crate) fn parse_report(
     let lanes = report["lanes"].as_array()?.iter().filter_map(|lane| {
         let count = |name: &str| lane[name].as_u64().unwrap_or(0);
         let others = lane["others"].as_array().into_iter().flatten();
-        let problems = iter::once(lane).chain(others);
+        let found: Vec<_> = iter::once(lane)
+            .chain(others)
+            .filter_map(parse_problem)
+            .collect();
         let error = &lane["error"];
         let report = LaneReport {
             member: member.clone(),
             is_stale: false,
-            problems: problems.filter_map(parse_problem).collect(),
+            began: found.iter().map(|(p, since)| (p.cause, *since)).collect(),
+            problems: found.into_iter().map(|(problem, _)| problem).collect(),
             is_paused_by_application: lane["paused"] == true,
             last_error: parse_time(&error[0]).zip(error[1].as_str().map(String::from)),
             failures: count("failures"),
@@ -196,7 +193,8 @@ pub(crate) fn parse_report(
     Some((parse_time(&report["at"])?, lanes.collect()))
 }
 
-fn parse_problem(fields: &Value) -> Option<ReportedProblem> {
+/// Returns a problem and when it began.
+fn parse_problem(fields: &Value) -> Option<(Problem, SystemTime)> {
     let name = fields["cause"].as_str()?;
     let reason = fields["reason"].as_str().unwrap_or_default();
     let (cause, reason) = match Cause::ALL.iter().find(|cause| cause.name() == name) {
@@ -205,16 +203,13 @@ fn parse_problem(fields: &Value) -> Option<ReportedProblem> {
         None => (Cause::Failing, format!("{name}: {reason}")),
     };
 
-    Some(ReportedProblem {
-        status: match fields["unhealthy"].as_bool() {
-            Some(false) => Status::Degraded,
-            Some(true) | None => Status::Unhealthy,
-        },
-        cause,
-        since: parse_time(&fields["since"])?,
-        reason,
-        message_id: fields["message_id"].as_str().and_then(|id| id.parse().ok()),
-    })
+    let status = match fields["unhealthy"].as_bool() {
+        Some(false) => Status::Degraded,
+        Some(true) | None => Status::Unhealthy,
+    };
+    let mut problem = Problem::new(status, cause, reason);
+    problem.message_id = fields["message_id"].as_str().and_then(|id| id.parse().ok());
+    Some((problem, parse_time(&fields["since"])?))
 }
 
 fn parse_time(ms: &Value) -> Option<SystemTime> {

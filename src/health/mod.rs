@@ -32,8 +32,8 @@ pub(crate) use self::http::HttpResponse;
 pub use self::http::HttpServer;
 
 pub use self::{
-    diagnosis::{Problem, diagnose},
-    report::{Health, HealthContext, Reason, Status},
+    diagnosis::diagnose,
+    report::{FailedStart, Health, HealthContext, Problem, Status},
     rules::evaluate,
 };
 pub(crate) use self::{

@@ -2,11 +2,13 @@
 
 use std::{fmt, time::Duration};
 
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
 use crate::{
+    base::clock,
     metrics::{Backlog, Cause},
     topic::Ownership,
+    wire::StreamId,
 };
 
 /// The health of a process or a partition.
@@ -34,22 +36,33 @@ pub struct HealthContext {
     pub sentinel_error: Option<String>,
     /// The error, if the server of a consumer rejects `PING` because it rejects all writes (`MISCONF`).
     pub write_rejection: Option<String>,
-    /// The topics to which publishing fails, each with the cause and the text of its latest error.
-    pub publish_failures: Vec<(String, Cause, String)>,
-    /// The backlogs of the topics in use, each with whether it is full and has rejected a publish by this process.
-    pub backlogs: Vec<(Backlog, bool)>,
-    /// The topics that recently lost messages in a failover, each with a description.
-    pub lost_tails: Vec<(String, String)>,
+    /// Problems to report as they are, such as failing publishes and messages lost in a failover. An application can
+    /// add its own.
+    pub problems: Vec<Problem>,
+    /// The backlogs of the topics in use.
+    pub backlogs: Vec<Backlog>,
     /// The consumers (`topic/consumer`) whose start is in progress.
     pub starting: Vec<String>,
-    /// The consumers whose last start failed, each with the error and the time since then.
-    pub failed_starts: Vec<(String, String, Duration)>,
+    /// The consumers whose last start failed.
+    pub failed_starts: Vec<FailedStart>,
     /// The number of consumers.
     pub consumers: usize,
     /// The number of consumers that were not stopped on request.
     pub consumers_started: usize,
     /// Descriptions of thread failures that require a process restart.
     pub liveness_failures: Vec<String>,
+}
+
+/// The failed start of a consumer, in a [`HealthContext`].
+#[derive(Clone, Default, Debug)]
+#[non_exhaustive]
+pub struct FailedStart {
+    /// The consumer, as `topic/consumer`.
+    pub subject: String,
+    /// The text of the error.
+    pub error: String,
+    /// The time since the failure.
+    pub age: Duration,
 }
 
 /// The health of all consumers and publishers in a process. Displays as one line, and implements `Serialize`.
@@ -75,16 +88,16 @@ pub struct Health {
     pub description: String,
     /// All detected problems, by descending status and then by cause. If the worst is a full topic, the cause that
     /// delays its slowest consumer comes first.
-    pub reasons: Vec<Reason>,
+    pub problems: Vec<Problem>,
     /// Descriptions of failures that require a process restart. See [`is_live`](Self::is_live).
     pub liveness_failures: Vec<String>,
     pub(super) is_ready: bool,
 }
 
-/// One detected health problem.
+/// A problem of a process, a topic, a consumer or a partition. Displays as its reason and duration.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[non_exhaustive]
-pub struct Reason {
+pub struct Problem {
     /// Whether the problem makes the process degraded or unhealthy.
     pub status: Status,
     /// The cause.
@@ -92,8 +105,51 @@ pub struct Reason {
     /// The affected partition (`topic[partition]/consumer`), consumer (`topic/consumer`) or topic. Empty
     /// if the whole process is affected.
     pub subject: String,
-    /// A human-readable description.
-    pub message: String,
+    /// A description, only for display.
+    pub reason: String,
+    /// The affected message, if known.
+    pub message_id: Option<StreamId>,
+    /// How long the problem has lasted, if the lane's state shows it. Serialized as `duration_ms`.
+    #[serde(rename = "duration_ms", serialize_with = "serialize_ms")]
+    pub duration: Option<Duration>,
+}
+
+impl Problem {
+    /// Creates a problem of the whole process.
+    pub fn new(status: Status, cause: Cause, reason: impl Into<String>) -> Self {
+        Self {
+            status,
+            cause,
+            subject: String::new(),
+            reason: reason.into(),
+            message_id: None,
+            duration: None,
+        }
+    }
+
+    pub(crate) fn with_subject(mut self, subject: impl Into<String>) -> Self {
+        self.subject = subject.into();
+        self
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.reason)?;
+        if self.duration.is_some() {
+            write!(f, " ({} for {})", self.cause, seconds(self.duration))?;
+        }
+        Ok(())
+    }
+}
+
+#[expect(clippy::ref_option, reason = "serde passes a reference")]
+fn serialize_ms<S: Serializer>(time: &Option<Duration>, to: S) -> Result<S::Ok, S::Error> {
+    time.map(clock::ceil_ms).serialize(to)
+}
+
+pub(super) fn seconds(time: Option<Duration>) -> String {
+    format!("{:.1} s", time.unwrap_or_default().as_secs_f64())
 }
 
 impl Health {

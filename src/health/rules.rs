@@ -4,15 +4,15 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use super::{
     PartitionStatus,
-    diagnosis::{EVENT_WINDOW, Problem, describe_stall, diagnose, exceeds, overrun},
+    diagnosis::{EVENT_WINDOW, describe_stall, diagnose, exceeds, overrun},
     report::{
-        Health, HealthContext, Reason,
+        Health, HealthContext, Problem,
         Status::{self, Degraded, Unhealthy},
     },
 };
 use crate::{
     base::Escaped,
-    metrics::{Cause, LaneState},
+    metrics::{Cause, LaneId, LaneState},
     topic::{LeaseState, Ownership},
 };
 
@@ -33,7 +33,7 @@ pub(crate) fn liveness_failure(p: &PartitionStatus, has_exited: bool) -> Option<
 fn find_idle(partitions: &[PartitionStatus]) -> Vec<&PartitionStatus> {
     let mut consumers = BTreeMap::<_, Vec<_>>::new();
     for p in partitions {
-        if !p.was_stopped_on_request() && p.partition != PartitionStatus::RETRIES {
+        if !p.was_stopped_on_request() && p.partition != LaneId::Retry {
             consumers
                 .entry((&p.topic, &p.consumer))
                 .or_default()
@@ -58,13 +58,13 @@ fn find_idle(partitions: &[PartitionStatus]) -> Vec<&PartitionStatus> {
 /// The status is that of the worst problem, so it is never better than any that [`diagnose`] finds in a partition.
 /// Partitions that were stopped on request are ignored.
 pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Health {
-    let mut reasons = find_reasons(partitions, context);
-    reasons.sort_by_key(|r| (Reverse(r.status), r.cause));
-    let status = reasons.first().map_or(Status::Healthy, |r| r.status);
-    if reasons.first().is_some_and(|r| r.cause == Cause::Full)
+    let mut problems = find_problems(partitions, context);
+    problems.sort_by_key(|p| (Reverse(p.status), p.cause));
+    let status = problems.first().map_or(Status::Healthy, |p| p.status);
+    if problems.first().is_some_and(|p| p.cause == Cause::Full)
         && let Some(cause) = cause_of_rejections(partitions, context)
     {
-        reasons.sort_by_key(|r| r.cause != cause);
+        problems.sort_by_key(|p| p.cause != cause);
     }
 
     let mut liveness_failures: Vec<_> = context
@@ -73,29 +73,29 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
         .map(|f| Escaped(f).to_string())
         .collect();
     let unhealthy = |cause| {
-        reasons
+        problems
             .iter()
-            .filter(move |r| (r.status, r.cause) == (Unhealthy, cause))
+            .filter(move |p| (p.status, p.cause) == (Unhealthy, cause))
     };
     // A restart does not fix a stall while Redis is unreachable or rejects all writes.
     if unhealthy(Cause::Unreachable).next().is_none() && context.write_rejection.is_none() {
-        liveness_failures.extend(unhealthy(Cause::Stalled).map(|r| r.message.clone()));
+        liveness_failures.extend(unhealthy(Cause::Stalled).map(Problem::to_string));
     }
 
     Health {
         status,
-        cause: reasons.first().map_or(Cause::Healthy, |r| r.cause),
-        description: describe(&reasons),
-        is_ready: can_use_redis(partitions, context) && has_started(&reasons, context),
+        cause: problems.first().map_or(Cause::Healthy, |p| p.cause),
+        description: describe(&problems),
+        is_ready: can_use_redis(partitions, context) && has_started(&problems, context),
         liveness_failures,
-        reasons,
+        problems,
     }
 }
 
 /// Returns the first cause that delays the slowest consumer of a backlog that has reached its limit.
 fn cause_of_rejections(partitions: &[PartitionStatus], context: &HealthContext) -> Option<Cause> {
     let is_slowest = |p: &&PartitionStatus| {
-        context.backlogs.iter().any(|(backlog, _)| {
+        context.backlogs.iter().any(|backlog| {
             backlog.is_at_limit()
                 && *backlog.topic == *p.topic
                 && backlog.slowest.iter().any(|name| **name == *p.consumer)
@@ -124,25 +124,24 @@ fn can_use_redis(partitions: &[PartitionStatus], context: &HealthContext) -> boo
 }
 
 /// Returns whether no start is in progress, and a process that has consumers has started one.
-fn has_started(reasons: &[Reason], context: &HealthContext) -> bool {
+fn has_started(problems: &[Problem], context: &HealthContext) -> bool {
     let has_consumers = context.consumers > 0 || !context.failed_starts.is_empty();
-    let is_starting = reasons.iter().any(|r| r.cause == Cause::Starting);
+    let is_starting = problems.iter().any(|p| p.cause == Cause::Starting);
     !is_starting && (context.consumers_started > 0 || !has_consumers)
 }
 
 /// Applies every rule. The result is not sorted.
-fn find_reasons(partitions: &[PartitionStatus], context: &HealthContext) -> Vec<Reason> {
+fn find_problems(partitions: &[PartitionStatus], context: &HealthContext) -> Vec<Problem> {
     let active: Vec<_> = partitions
         .iter()
         .filter(|p| !p.was_stopped_on_request())
         .collect();
-    let mut reasons = Vec::new();
+    let mut problems = Vec::new();
     let mut add = |subject: &str, problem: Problem| {
-        reasons.push(Reason {
-            status: problem.status,
-            cause: problem.cause,
+        problems.push(Problem {
             subject: subject.into(),
-            message: Escaped(problem.reason).to_string(),
+            reason: Escaped(&problem.reason).to_string(),
+            ..problem
         });
     };
     for problem in process_problems(&active, context) {
@@ -151,7 +150,7 @@ fn find_reasons(partitions: &[PartitionStatus], context: &HealthContext) -> Vec<
 
     for p in &active {
         for problem in diagnose(p) {
-            let reason = format!("{p}: {problem}");
+            let reason = format!("{p}: {}", problem.reason);
             add(&p.to_string(), Problem { reason, ..problem });
         }
     }
@@ -173,38 +172,33 @@ fn find_reasons(partitions: &[PartitionStatus], context: &HealthContext) -> Vec<
         );
     }
 
-    for (name, error, age) in &context.failed_starts {
-        let message = format!("{name} failed to start: {error}");
+    for start in &context.failed_starts {
+        let name = &start.subject;
+        let message = format!("{name} failed to start: {}", start.error);
         if context.consumers_started == 0 {
             add(name, Problem::new(Unhealthy, Cause::Stopped, message));
-        } else if *age <= EVENT_WINDOW {
+        } else if start.age <= EVENT_WINDOW {
             add(name, Problem::new(Degraded, Cause::Stopped, message));
         }
     }
 
-    for (topic, cause, error) in &context.publish_failures {
-        let message = format!("publishing to {topic} is failing: {error}");
-        add(topic, Problem::new(Degraded, *cause, message));
+    for problem in &context.problems {
+        add(&problem.subject, problem.clone());
     }
 
-    for (b, has_rejected) in context.backlogs.iter().filter(|(b, _)| b.is_high()) {
-        let status = if *has_rejected { Unhealthy } else { Degraded };
+    for b in context.backlogs.iter().filter(|b| b.is_high()) {
+        let status = if b.has_rejected { Unhealthy } else { Degraded };
         let subject = format!("{}[{}]", b.topic, b.partition);
         add(&subject, Problem::new(status, Cause::Full, b.to_string()));
     }
 
-    let backlogs = || context.backlogs.iter().map(|(backlog, _)| backlog);
-    let servers = backlogs().filter_map(|b| b.server_memory);
+    let servers = context.backlogs.iter().filter_map(|b| b.server_memory);
     if let Some(memory) = servers.filter(|m| m.is_high()).max_by_key(|m| m.percent()) {
-        let trims = backlogs().any(|b| !b.keeps_processed);
+        let trims = context.backlogs.iter().any(|b| !b.keeps_processed);
         add(
             "",
             Problem::new(Degraded, Cause::Full, memory.describe(trims)),
         );
-    }
-
-    for (topic, loss) in &context.lost_tails {
-        add(topic, Problem::new(Degraded, Cause::Lost, loss.clone()));
     }
 
     for p in find_idle(partitions) {
@@ -215,15 +209,15 @@ fn find_reasons(partitions: &[PartitionStatus], context: &HealthContext) -> Vec<
         add(&subject, Problem::new(Degraded, Cause::Idle, message));
     }
 
-    reasons
+    problems
 }
 
-/// Summarizes the reasons with one clause per status and cause.
-fn describe(reasons: &[Reason]) -> String {
-    let groups = reasons.chunk_by(|a, b| (a.status, a.cause) == (b.status, b.cause));
+/// Summarizes the problems with one clause per status and cause.
+fn describe(problems: &[Problem]) -> String {
+    let groups = problems.chunk_by(|a, b| (a.status, a.cause) == (b.status, b.cause));
     let sentences = groups.map(|group| match group.len() - 1 {
-        0 => group[0].message.clone(),
-        others => format!("{} (and {others} more)", group[0].message),
+        0 => group[0].to_string(),
+        others => format!("{} (and {others} more)", group[0]),
     });
     sentences.collect::<Vec<_>>().join("; ")
 }
@@ -252,11 +246,7 @@ fn process_problems(active: &[&PartitionStatus], context: &HealthContext) -> Vec
     }
 
     // Every instance has a retry lane, so it does not count as a running partition.
-    let partitions = || {
-        active
-            .iter()
-            .filter(|p| p.partition != PartitionStatus::RETRIES)
-    };
+    let partitions = || active.iter().filter(|p| p.partition != LaneId::Retry);
     if partitions().count() > 0 && partitions().all(|p| p.state == LaneState::Stopped) {
         let message = "all partitions are stopped".to_owned();
         found.push(Problem::new(Unhealthy, Cause::Stopped, message));

@@ -4,7 +4,6 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
-    PartitionStatus,
     group_lag::{decode, parse_group, parse_pending},
     lag_tracker::{LagTracker, ServerSample},
 };
@@ -12,7 +11,7 @@ use crate::{
     background::{Round, Service},
     base::{LogThrottle, OutageLog, clock, log},
     error::{Error, ErrorKind, Result},
-    metrics::{LaneStats, Loss, report_loss},
+    metrics::{LaneId, LaneStats, Loss, report_loss},
     net::{
         Connection, Target,
         commands::{StreamInfo, is_group_missing},
@@ -39,7 +38,7 @@ const PENDING_COUNT: &[u8] = b"100";
 pub(crate) struct SampleTarget {
     pub(crate) topic: Arc<str>,
     pub(crate) consumer: Arc<str>,
-    pub(crate) partition: u32,
+    pub(crate) partition: LaneId,
     pub(crate) key: Box<[u8]>,
     /// The server that holds the stream.
     pub(crate) node: Arc<Target>,
@@ -56,10 +55,7 @@ impl fmt::Display for SampleTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let topic = &self.topic;
         let consumer = &self.consumer;
-        let partition: &dyn fmt::Display = match self.partition {
-            PartitionStatus::RETRIES => &"retry",
-            _ => &self.partition,
-        };
+        let partition = self.partition;
         write!(f, "topic={topic} partition={partition} consumer={consumer}")
     }
 }

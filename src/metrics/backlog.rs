@@ -70,6 +70,8 @@ pub struct Backlog {
     pub exceeds_reserve: bool,
     /// Whether the topic has `trim = "none"`, so that processing its messages frees no memory.
     pub keeps_processed: bool,
+    /// Whether the partition is full and has rejected a publish by this process.
+    pub has_rejected: bool,
 }
 
 impl Backlog {

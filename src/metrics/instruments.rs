@@ -4,7 +4,6 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{
     lane_stats::LaneState,
-    partition_status::PartitionStatus,
     reader::{
         BY_CONSUMER, BY_LANE, BY_PARTITION, Emitter, MS, Metric,
         Reader::{Consumer, ConsumerHistogram, Custom, DeadLetters, Lane, QueueLane, Topic, Trims},
@@ -401,10 +400,10 @@ fn stream_lengths(snapshot: &MetricsSnapshot, out: &mut Emitter<'_>) {
     let mut lengths = BTreeMap::new();
     for p in lanes.map(|lane| &lane.status) {
         if let Some(length) = p.stream_length
-            && p.partition != PartitionStatus::RETRIES
+            && let Some(partition) = p.partition.partition()
         {
             let sample = (p.sample_age.unwrap_or(Duration::MAX), length);
-            let newest = lengths.entry((&*p.topic, p.partition)).or_insert(sample);
+            let newest = lengths.entry((&*p.topic, partition)).or_insert(sample);
             *newest = sample.min(*newest);
         }
     }

@@ -5,7 +5,7 @@
 //! [guide](crate::guide::metrics) lists all metrics and covers Prometheus.
 
 // Recording: `lane_stats`, `publish_stats` and `trim_stats` hold the counters. `loss` counts and logs
-// missing messages, and `gap` describes them for the user. `cause` names the problems.
+// missing messages, and `gap` describes them for the user. `cause` names the problems, and `lane_id` the lanes.
 // `backlog` describes how full a partition and its server are.
 // Reading: `snapshot` and `partition_status` hold copies of them, `instruments` defines each metric,
 // `reader` turns a snapshot into the types in `sample`, and `prometheus` encodes those.
@@ -14,6 +14,7 @@ mod backlog;
 pub(crate) mod cause;
 pub(crate) mod gap;
 mod instruments;
+pub(crate) mod lane_id;
 pub(crate) mod lane_stats;
 mod loss;
 pub(crate) mod partition_status;
@@ -36,6 +37,7 @@ pub use self::{
 };
 pub(crate) use self::{
     cause::{Cause, Fault},
+    lane_id::LaneId,
     lane_stats::{
         ConsumerCounters, DURATION_BOUNDS, DeadLetterCounts, DeadLetterStats, ErrorAction,
         HistogramSnapshot, LaneCounter, LaneState, LaneStats, SIZE_BOUNDS,

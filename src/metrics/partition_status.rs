@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use super::{Cause, LaneState};
+use super::{Cause, LaneId, LaneState};
 use crate::{
     config::{ConsumerSettings, Delivery},
     wire::{Position, StreamId},
@@ -15,6 +15,7 @@ use crate::{
 /// permission, plus `XPENDING` in the queue modes, and logs a warning if it is denied. Counters
 /// start at 0 each time the partition is assigned to this instance.
 ///
+/// [`diagnose`](crate::health::diagnose) returns its problems, and the [metrics](crate::guide::metrics) have more counters.
 /// The `Default` value has no sample and the default thresholds, for use in tests.
 #[derive(Clone, Default, Debug)]
 #[non_exhaustive]
@@ -24,26 +25,23 @@ pub struct PartitionStatus {
     pub topic: Arc<str>,
     /// The consumer's name.
     pub consumer: Arc<str>,
-    /// The partition, or [`RETRIES`](Self::RETRIES).
-    pub partition: u32,
-    /// Identifies this start of the process in leases. See [`Member::epoch`](crate::consumer::Member::epoch).
-    pub epoch: Arc<str>,
+    /// The partition, or the retry lane of a queue.
+    pub partition: LaneId,
     /// The state of the lane.
     pub state: LaneState,
-    /// A description of the lane's problem. Empty if it has none, and after the application paused or stopped it.
+    /// Whether the lane is paused or stopped because the application asked for it, which is not a problem.
+    pub is_state_requested: bool,
+    /// A description of the lane's problem, only for display. Empty if it has none.
     pub reason: String,
-    /// The cause that a blocked or running lane has reported with the [`reason`](Self::reason), or else
-    /// [`Healthy`](Cause::Healthy). [`diagnose`](crate::health::diagnose) gives the full diagnosis.
-    pub reported_cause: Cause,
     /// The message that the reason refers to. `None` for a failed batch in which no single message is known to fail.
     pub message_id: Option<StreamId>,
     /// The partition of that message, if it holds up the lane. A retry lane has messages of all partitions.
-    pub message_partition: Option<u32>,
+    pub(crate) message_partition: Option<u32>,
     /// The error of a recent failed handler call, or empty. It is updated at most ten times per second.
     pub last_error: String,
     /// Whether 10 of the last 50 attempts have failed, the latest within 15 s. After 10 failures in a row with no success
     /// in any partition, that time is 10 minutes. Attempts that block do not count.
-    pub is_failing: bool,
+    pub(crate) is_failing: bool,
     /// The time spent in the current state.
     pub in_state: Duration,
     /// The position up to which messages are processed. Always the default value for a
@@ -75,9 +73,6 @@ pub struct PartitionStatus {
     /// Leased queues: the age of the second oldest pending message, as of the last sample. The oldest may be a long job.
     /// Work queues and retry lanes: the duration of a pause in which the lane holds jobs.
     pub(crate) pending_lag: Option<Duration>,
-    /// Whether the stream exists. Publishers and consumers create it, so `false` means it was
-    /// deleted.
-    pub stream_exists: Option<bool>,
     /// The stream length, including messages that were already read.
     pub stream_length: Option<u64>,
     /// The ID of the newest entry, or `0-0` if the stream is empty.
@@ -97,32 +92,18 @@ pub struct PartitionStatus {
     /// Messages dead-lettered since start. See `Admin::dead_letters`.
     pub dead_lettered: u64,
     /// Messages dead-lettered in about the last 10 minutes.
-    pub recent_dead_letters: u64,
+    pub(crate) recent_dead_letters: u64,
     /// The consumer's stored dead letters, as of the last sample. Set on only one of its partitions.
     pub dead_letters: Option<u64>,
-    /// Old dead letters that were permanently deleted under `dead_letters_evict`.
-    pub dead_letters_trimmed: u64,
     /// Queue modes: messages scheduled for retry since start.
     pub retried: u64,
-    /// Queue modes: messages completed after another member claimed them, and therefore handled
-    /// twice.
-    pub late: u64,
     /// Queue modes: messages not yet delivered to any member, as of the last sample.
     pub unread: Option<u64>,
     /// Queue modes: messages delivered to any member but not acknowledged, as of the last sample.
     /// They are not counted in [`unread`](Self::unread).
     pub pending: Option<u64>,
-    /// Queue modes: the longest idle time among the first 100 pending messages. The idle time is
-    /// reset periodically while a handler runs.
-    pub oldest_idle: Option<Duration>,
-    /// Queue modes: the highest delivery count among the first 100 pending messages.
-    pub max_deliveries: Option<u64>,
     /// Failed handler calls since start, including each retry of a blocked message.
     pub failures: u64,
-    /// Entries rejected by the consumer's filter since start.
-    pub filtered: u64,
-    /// Connections opened since start. An idle lane also reconnects after a pause, or to do other work.
-    pub connects: u64,
     /// Gaps detected since start. A gap occurs when messages are removed before they are read.
     pub gaps: u64,
     /// Messages known to be lost in gaps.
@@ -130,14 +111,10 @@ pub struct PartitionStatus {
     /// Unread messages that were already trimmed at the last sample, or 0 if unknown. They move to
     /// `lost` when the lane reaches the gap, or immediately in the queue modes.
     pub missing: u64,
-    /// Possible gaps for which the number of lost messages is unknown. Not included in `lost`.
-    pub unknown_gaps: u64,
-    /// The time since the last gap was detected.
-    pub since_gap: Option<Duration>,
     /// The time since a message's external payload (`claim_check_above`) was last found to be missing.
-    pub since_payload_missing: Option<Duration>,
+    pub(crate) since_payload_missing: Option<Duration>,
     /// The time since a message was last [skipped](Self::skipped).
-    pub since_skip: Option<Duration>,
+    pub(crate) since_skip: Option<Duration>,
     /// The duration of the current handler call, if any.
     pub handler_elapsed: Option<Duration>,
     /// The current or latest local attempt at the in-flight message, starting at 1. It is 0 if no
@@ -145,32 +122,62 @@ pub struct PartitionStatus {
     pub attempt: u32,
     /// The limits that the health rules apply.
     pub thresholds: Thresholds,
+
+    // Inputs of the health rules and the metrics, which the tests of this crate also read.
+    /// Identifies this start of the process in leases. See [`Member::epoch`](crate::consumer::Member::epoch).
+    #[doc(hidden)]
+    pub epoch: Arc<str>,
+    /// The cause that a blocked or running lane has reported with the [`reason`](Self::reason), or else
+    /// [`Healthy`](Cause::Healthy). [`diagnose`](crate::health::diagnose) gives the full diagnosis.
+    #[doc(hidden)]
+    pub reported_cause: Cause,
+    /// Whether the stream exists. Publishers and consumers create it, so `false` means it was
+    /// deleted.
+    #[doc(hidden)]
+    pub stream_exists: Option<bool>,
+    /// Old dead letters that were permanently deleted under `dead_letters_evict`.
+    #[doc(hidden)]
+    pub dead_letters_trimmed: u64,
+    /// Queue modes: messages completed after another member claimed them, and therefore handled
+    /// twice.
+    #[doc(hidden)]
+    pub late: u64,
+    /// Queue modes: the longest idle time among the first 100 pending messages. The idle time is
+    /// reset periodically while a handler runs.
+    #[doc(hidden)]
+    pub oldest_idle: Option<Duration>,
+    /// Queue modes: the highest delivery count among the first 100 pending messages.
+    #[doc(hidden)]
+    pub max_deliveries: Option<u64>,
+    /// Entries rejected by the consumer's filter since start.
+    #[doc(hidden)]
+    pub filtered: u64,
+    /// Connections opened since start. An idle lane also reconnects after a pause, or to do other work.
+    #[doc(hidden)]
+    pub connects: u64,
+    /// Possible gaps for which the number of lost messages is unknown. Not included in `lost`.
+    #[doc(hidden)]
+    pub unknown_gaps: u64,
+    /// The time since the last gap was detected.
+    #[doc(hidden)]
+    pub since_gap: Option<Duration>,
 }
 
 impl PartitionStatus {
-    /// The partition number of a [queue's](crate::config::Delivery) retry lane, which redelivers messages
-    /// from all partitions.
-    pub const RETRIES: u32 = u32::MAX;
-
     /// Returns whether the lane was paused by the application rather than by an operator.
     pub(crate) fn is_paused_by_application(&self) -> bool {
-        self.state == LaneState::Paused && self.reason.is_empty()
+        self.state == LaneState::Paused && self.is_state_requested
     }
 
     /// Returns whether the lane was stopped on request rather than by a failure.
     pub(crate) fn was_stopped_on_request(&self) -> bool {
-        self.state == LaneState::Stopped && self.reason.is_empty()
+        self.state == LaneState::Stopped && self.is_state_requested
     }
 }
 
 impl fmt::Display for PartitionStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let topic = &self.topic;
-        let consumer = &self.consumer;
-        match self.partition {
-            Self::RETRIES => write!(f, "{topic}[retry]/{consumer}"),
-            partition => write!(f, "{topic}[{partition}]/{consumer}"),
-        }
+        write!(f, "{}[{}]/{}", self.topic, self.partition, self.consumer)
     }
 }
 

@@ -4,7 +4,6 @@ use smallvec::SmallVec;
 
 use super::{
     lane_stats::{DURATION_BOUNDS, DeadLetterCounts, HistogramSnapshot, SIZE_BOUNDS},
-    partition_status::PartitionStatus,
     sample::{Instrument, InstrumentKind, Sample, Value},
     snapshot::{ConsumerSnapshot, LaneSnapshot, MetricsSnapshot, TopicSnapshot},
     trim_stats::{TrimReason, TrimStats},
@@ -107,10 +106,7 @@ impl Metric {
                 let all = matches!(self.reader, Reader::Lane(_));
                 for c in snapshot.consumers.iter().filter(|c| all || c.is_queue) {
                     for lane in c.live() {
-                        let partition = match lane.status.partition {
-                            PartitionStatus::RETRIES => "retry".to_owned(),
-                            partition => partition.to_string(),
-                        };
+                        let partition = lane.status.partition.to_string();
                         out.number(&[&c.topic, &partition, &c.name], read(lane));
                     }
                 }

@@ -8,6 +8,7 @@ use std::{
 };
 
 use super::{
+    lane_id::LaneId,
     lane_stats::{
         DURATION_BOUNDS, DeadLetterCounts, ErrorCount, Histogram, LaneState, SIZE_BOUNDS,
     },
@@ -23,7 +24,7 @@ mod prometheus;
 const SPECIAL_CHARS: &str = "a:b\"c\\d\ne";
 
 /// A partition status with nonzero metric values.
-fn status(topic: &str, consumer: &str, partition: u32) -> PartitionStatus {
+fn status(topic: &str, consumer: &str, partition: LaneId) -> PartitionStatus {
     PartitionStatus {
         topic: topic.into(),
         consumer: consumer.into(),
@@ -116,7 +117,7 @@ fn full() -> MetricsSnapshot {
             topic,
             name: "c".into(),
             is_queue: true,
-            lanes: vec![lane(0), lane(PartitionStatus::RETRIES)],
+            lanes: vec![lane(0.into()), lane(LaneId::Retry)],
             owned: 1,
             unowned: 1,
             eligible: 2,
@@ -255,7 +256,7 @@ fn unknown_values_and_released_lanes_are_omitted() {
     // A lane that was stopped on request exports no series.
     let status = &mut snapshot.consumers[0].lanes[0].status;
     status.state = LaneState::Stopped;
-    status.reason = String::new();
+    status.is_state_requested = true;
     let left = series(&snapshot);
     let partitions = left.iter().filter(|(name, _)| *name == "streams.consumed");
     assert_eq!(partitions.count(), 0);

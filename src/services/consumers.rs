@@ -12,7 +12,7 @@ use crate::{
     background::WAKE,
     base::{clock, fork::Condvar, log, unwind},
     error::{Error, Result},
-    health::{HealthContext, PartitionStatus, SampleTarget},
+    health::{FailedStart, HealthContext, PartitionStatus, SampleTarget},
     metrics::ConsumerSnapshot,
     net::{Connection, Interrupt, Target},
     services::ConsumerEnv,
@@ -147,11 +147,11 @@ impl ConsumerSet {
         for (name, start) in &*self.starts.lock() {
             match start {
                 Start::InProgress => context.starting.push(name.clone()),
-                Start::Failed(error, at) => {
-                    context
-                        .failed_starts
-                        .push((name.clone(), error.clone(), at.elapsed()));
-                }
+                Start::Failed(error, at) => context.failed_starts.push(FailedStart {
+                    subject: name.clone(),
+                    error: error.clone(),
+                    age: at.elapsed(),
+                }),
             }
         }
 

@@ -226,16 +226,17 @@ impl Participant {
         let mut previous = mem::take(&mut report.lanes);
         let mut lanes = Vec::new();
         for p in status.partitions() {
-            let lane = previous.remove(&p.partition);
+            let number = p.partition.number();
+            let lane = previous.remove(&number);
             let mut lane = lane.unwrap_or_else(|| LaneReport::new(me.clone()));
             lane.update(&p, is_refresh);
 
             // Operators need the partition of a blocked retry to inspect or skip it.
-            let partition = p.message_partition.unwrap_or(p.partition);
+            let partition = p.message_partition.unwrap_or(number);
             if !lane.is_empty() {
                 lanes.push((partition, lane.clone()));
             }
-            report.lanes.insert(p.partition, lane);
+            report.lanes.insert(number, lane);
         }
 
         if !is_refresh && report.stored.as_ref() == Some(&lanes) {

@@ -161,7 +161,7 @@ impl TopicWatcher {
                 let partitions = owned.entry(env.topic.to_string()).or_default();
                 if !env.cleanup.is_delegated() {
                     let lanes = consumer.status().partitions();
-                    partitions.extend(lanes.iter().map(|lane| lane.partition));
+                    partitions.extend(lanes.iter().filter_map(|lane| lane.partition.partition()));
                 }
             }
         }
@@ -289,7 +289,7 @@ fn refresh_limits(
             state.is_count_confirmed = reply.partitions == Some(count);
             let applied = topic
                 .limits
-                .apply(connection, count, reply, Deadline::after(timeout));
+                .apply(connection, count, &reply, Deadline::after(timeout));
             errors.check(applied)?;
 
             let is_id_current =

@@ -126,11 +126,10 @@ fn ms(time: Option<Duration>) -> Value {
 
 /// Unknown values are `null`.
 fn partition(p: &PartitionStatus) -> Value {
-    let is_partition = p.partition != PartitionStatus::RETRIES;
     json!({
         "topic": &*p.topic,
         "consumer": &*p.consumer,
-        "partition": if is_partition { json!(p.partition) } else { json!("retry") },
+        "partition": p.partition.partition().map_or(json!("retry"), Value::from),
         "lane_state": format!("{:?}", p.state),
         "cause": diagnose(p).first().map_or(Cause::Healthy, |problem| problem.cause),
         "reason": p.reason,

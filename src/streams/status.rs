@@ -7,7 +7,7 @@ use std::{
 
 use super::Streams;
 use crate::{
-    health::{Cause, Health, HealthContext, PartitionStatus, evaluate},
+    health::{Cause, Health, HealthContext, PartitionStatus, Problem, Status, evaluate},
     metrics::{Metrics, MetricsSnapshot, PublishStats, TopicSnapshot, TrimStats},
     net::TopologyProblem,
     services::ConsumerStatus,
@@ -59,7 +59,7 @@ impl Streams {
 
         // In a cluster, only nodes that store topics in use affect health.
         let mut targets: Vec<_> = statuses().flat_map(ConsumerStatus::servers).collect();
-        let mut publish_failures = Vec::new();
+        let mut problems = Vec::new();
         let refusals = self.context.setups.refusals();
         for (topic, counts) in &*self.context.counters.published.lock() {
             targets.push(self.context.topics.server(topic));
@@ -72,7 +72,16 @@ impl Streams {
                 Some((Cause::of_publish(e), e.to_string()))
             };
             if let Some((cause, error)) = counts.failure().or_else(setup_failure) {
-                publish_failures.push((topic.clone(), cause, error));
+                let reason = format!("publishing to {topic} is failing: {error}");
+                problems.push(Problem::new(Status::Degraded, cause, reason).with_subject(topic));
+            }
+        }
+
+        let topics = &self.context.topics;
+        for topic in topics.all().iter().chain(&topics.read_only()) {
+            if let Some(loss) = topic.tails.recent_loss() {
+                let problem = Problem::new(Status::Degraded, Cause::Lost, loss);
+                problems.push(problem.with_subject(&topic.name));
             }
         }
 
@@ -108,19 +117,8 @@ impl Streams {
             ownership: statuses().map(ConsumerStatus::ownership).collect(),
             connection_error: outage.or_else(commit_timeout),
             write_rejection,
-            publish_failures,
-            backlogs: self
-                .backlogs()
-                .map(|m| (m.backlog, m.has_rejected))
-                .collect(),
-            lost_tails: self
-                .context
-                .topics
-                .all()
-                .iter()
-                .chain(&self.context.topics.read_only())
-                .filter_map(|topic| Some((topic.name.clone(), topic.tails.recent_loss()?)))
-                .collect(),
+            problems,
+            backlogs: self.backlogs().map(|m| m.backlog).collect(),
             consumers: consumers.len(),
             consumers_started: statuses().filter(|c| c.is_started()).count(),
             liveness_failures: threads.collect(),
@@ -159,8 +157,13 @@ impl Streams {
             consumers.insert((snapshot.topic.clone(), snapshot.name.clone()), snapshot);
         }
 
-        let reasons = self.health().reasons;
-        let count = |cause: &Cause| (*cause, reasons.iter().filter(|r| r.cause == *cause).count());
+        let problems = self.health().problems;
+        let count = |cause: &Cause| {
+            (
+                *cause,
+                problems.iter().filter(|r| r.cause == *cause).count(),
+            )
+        };
         let causes = Cause::ALL.iter().filter(|cause| **cause != Cause::Healthy);
         MetricsSnapshot {
             problems: causes.map(count).collect(),

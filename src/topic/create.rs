@@ -578,8 +578,10 @@ mod tests {
         ];
         let keys = Keys::default();
         for (row, (max_len, partitions, has_partitions, expected)) in rows.into_iter().enumerate() {
-            let mut settings = TopicSettings::default();
-            settings.max_len = max_len;
+            let settings = TopicSettings {
+                max_len,
+                ..TopicSettings::default()
+            };
             let topic = TopicRef::new(&keys, "t", &settings);
             let stored = TopicRecord {
                 partitions,

@@ -139,8 +139,6 @@ pub(crate) struct Measurement {
     pub(crate) is_delay_queue_full: bool,
     /// On the coarse clock.
     pub(crate) at_ms: u64,
-    /// Whether a publish was rejected since the partition became full.
-    pub(crate) has_rejected: bool,
 }
 
 impl PartitionCredit {
@@ -208,9 +206,13 @@ impl PartitionCredit {
             self.messages.renew(debited.messages, amount.messages);
             self.bytes.renew(debited.bytes, amount.bytes);
             renewals.debited = debited;
+            let previous = renewals.latest.as_ref();
+            let has_rejected = is_full && previous.is_some_and(|m| m.backlog.has_rejected);
             renewals.latest = Some(Measurement {
-                has_rejected: is_full && renewals.latest.as_ref().is_some_and(|m| m.has_rejected),
-                backlog,
+                backlog: Backlog {
+                    has_rejected,
+                    ..backlog
+                },
                 is_delay_queue_full,
                 at_ms: clock::coarse_ms(),
             });
@@ -266,7 +268,7 @@ impl PartitionCredit {
 
     pub(crate) fn note_rejection(&self) {
         if let Some(latest) = &mut self.renewals.lock().latest {
-            latest.has_rejected = true;
+            latest.backlog.has_rejected = true;
         }
     }
 }

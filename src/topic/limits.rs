@@ -535,7 +535,7 @@ impl LimitsCache {
     pub(crate) fn refresh(&self, c: &mut Connection, partitions: u32, by: Deadline) -> Result<()> {
         let reply = self.request().run(c, by);
         let reply = reply.map_err(|e| e.with_operation("read retention limits"))?;
-        self.apply(c, partitions, reply, by)
+        self.apply(c, partitions, &reply, by)
     }
 
     /// The first half of [`refresh`](Self::refresh), for reading many topics in one round trip.
@@ -559,10 +559,10 @@ impl LimitsCache {
         &self,
         c: &mut Connection,
         partitions: u32,
-        reply: LimitsReply,
+        reply: &LimitsReply,
         by: Deadline,
     ) -> Result<()> {
-        let LimitsReply { stored, known, .. } = reply;
+        let LimitsReply { stored, known, .. } = *reply;
         self.set_layout(reply.format, reply.partitions);
 
         let mut configured = self.configured;
@@ -581,7 +581,7 @@ impl LimitsCache {
         let mut state = self.state.lock();
         let previous = state.record;
         let before = state.current();
-        let record = state.merge(&reply, configured);
+        let record = state.merge(reply, configured);
         let limits = record.limits();
         let too_long = longest.filter(|n| checks_length && limits.is_far_exceeded_by(*n));
         if longest.is_some() || !checks_length {

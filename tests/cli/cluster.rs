@@ -98,7 +98,7 @@ fn migrating_slot_is_named_as_the_cause() {
     assert!(e.to_string().contains("slot is migrating"), "{e}");
 
     let is_named = || {
-        let reasons = streams.health().reasons;
+        let reasons = streams.health().problems;
         queue.partitions()[0].state == LaneState::Refused
             && ordered.partitions()[0].state == LaneState::LeaseExpired
             && reasons.iter().any(|r| r.subject == "orders")

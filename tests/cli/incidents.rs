@@ -19,7 +19,7 @@ use streamlane::{
     Consumer, HandlerResult, Message, OrAction, Record, Settings, Streams,
     config::{AckDelete, ConsumerSettings, Delivery, OnError, TopicSettings},
     consumer::{ConsumerBuilder, LaneState},
-    health::{Cause, Reason, Status},
+    health::{Cause, Problem, Status},
     metrics::Value,
     state::{self, HandlerTransaction},
     testing::{PrivateServer, Relay, eventually},
@@ -1175,8 +1175,8 @@ fn check_rejection(rejection: &Rejection, delivery: Option<Delivery>) {
             return result.is_err();
         }
 
-        let has_expired = |r: &Reason| r.cause == Cause::Unassigned;
-        streams.health().reasons.iter().any(has_expired)
+        let has_expired = |r: &Problem| r.cause == Cause::Unassigned;
+        streams.health().problems.iter().any(has_expired)
     });
     scene.wait("the cause", |s| s.has_first_cause(rejection.cause));
 
@@ -1490,7 +1490,7 @@ fn hung_handler_of_a_lost_partition_is_stalled_and_not_lagging() {
 
     // The lag would need a sample and `degraded_lag` to appear.
     thread::sleep(Duration::from_secs(3));
-    let causes: Vec<_> = first.health().reasons.iter().map(|r| r.cause).collect();
+    let causes: Vec<_> = first.health().problems.iter().map(|r| r.cause).collect();
     assert!(!causes.contains(&Cause::Lagging), "{causes:?}");
 
     drop(release);

@@ -28,10 +28,10 @@ fn publish_with_own_keys(case: &Case, count: usize) {
 #[track_caller]
 fn wait_for_reason(case: &Case, instance: &Instance, cause: Cause, text: &str) {
     wait_until(&format!("{cause} with {text:?}"), || {
-        let reasons = instance.streams.health().reasons;
+        let reasons = instance.streams.health().problems;
         reasons
             .iter()
-            .any(|r| r.cause == cause && r.message.contains(text))
+            .any(|r| r.cause == cause && r.reason.contains(text))
     });
     wait_until("the lane report", || {
         let progress = case.streams.admin().progress(&case.topic, "c").unwrap();

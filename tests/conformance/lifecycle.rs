@@ -10,7 +10,7 @@ use std::{
 use streamlane::{
     config::OnError,
     consumer::{ConsumerBuilder, LaneState},
-    health::{Cause, PartitionStatus},
+    health::Cause,
     *,
 };
 
@@ -199,14 +199,14 @@ pub fn stop_reports_a_stuck_handler_after_the_shutdown_timeout(mode: Mode) {
     // A polling loop that holds a batch cannot call `stop`.
     if !mode.is_polled {
         let lane = if mode.is_retry {
-            PartitionStatus::RETRIES
+            consumer::LaneId::Retry
         } else {
-            1
+            1.into()
         };
 
         // The owner of a partition also waits for its retry.
         let waiting =
-            (mode.is_retry && mode.delivery == config::Delivery::LeasedQueue).then_some(1);
+            (mode.is_retry && mode.delivery == config::Delivery::LeasedQueue).then_some(1.into());
         assert_eq!(
             instance.stop().still_running,
             waiting.into_iter().chain([lane]).collect::<Vec<_>>()

@@ -31,7 +31,10 @@ impl Member {
     /// Returns the partitions for which this instance runs a lane.
     pub fn lanes(&self) -> Vec<u32> {
         let lanes = self.consumer.partitions();
-        lanes.iter().map(|p| p.partition).collect()
+        lanes
+            .iter()
+            .filter_map(|p| p.partition.partition())
+            .collect()
     }
 
     pub fn connects(&self, partition: u32) -> Option<u64> {

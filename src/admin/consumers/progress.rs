@@ -20,9 +20,10 @@ use crate::{
     },
     error::Result,
     health::{
-        Cause, PartitionStatus, Thresholds,
+        Cause, Thresholds,
         lane_report::{LaneReport, MAX_REPORT_AGE, parse_report},
     },
+    metrics::LaneId,
     net::commands::{self, StreamInfo},
     topic::{CommitMode, Member, Pauses, Registry},
     wire::{LeaseHolder, StreamId},
@@ -411,7 +412,7 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
                     p.lanes.push(lane);
                 }
                 Some(p) => p.lanes.extend(stalls_of(lane)),
-                None if partition == PartitionStatus::RETRIES => progress.retry_lanes.push(lane),
+                None if partition == LaneId::Retry.number() => progress.retry_lanes.push(lane),
                 None => {}
             }
         }
@@ -437,6 +438,7 @@ fn stalls_of(mut lane: LaneReport) -> Option<LaneReport> {
 
     Some(LaneReport {
         problems: lane.problems,
+        began: lane.began,
         ..LaneReport::new(lane.member)
     })
 }

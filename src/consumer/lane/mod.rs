@@ -61,10 +61,11 @@ pub(crate) use self::{
         BY_OPERATOR, CHECK_INTERVAL, INTERRUPTS, LOCAL_PAUSE, LOST, PAUSE, RESET, STORED_PAUSE,
         WAKE,
     },
-    spec::{LaneId, LaneSpec},
+    spec::LaneSpec,
     workers::{
         pool::{PoolSender, PooledLane, Task, WorkerPool, wait_until},
         worker::run_worker,
     },
 };
+pub(crate) use crate::metrics::LaneId;
 pub use crate::metrics::gap::{Gap, GapCause};

@@ -7,51 +7,12 @@ use std::{
 
 use super::read::history::{ReadHistories, ReadHistory};
 use crate::{
-    health::{FailureRate, PartitionStatus},
-    metrics::LaneStats,
+    health::FailureRate,
+    metrics::{LaneId, LaneStats},
     net::Interrupt,
     services::ConsumerEnv,
     wire::client_name,
 };
-
-/// Identifies a lane by the stream that it reads. The retry lane sorts last.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum LaneId {
-    Partition(u32),
-    /// The retry stream of a queue consumer, with messages of all partitions.
-    Retry,
-}
-
-impl LaneId {
-    /// Converts a partition number of the public API.
-    pub(crate) fn from_number(number: u32) -> Self {
-        match number {
-            PartitionStatus::RETRIES => Self::Retry,
-            partition => Self::Partition(partition),
-        }
-    }
-
-    /// Returns the partition number that the public API reports.
-    pub(crate) fn number(self) -> u32 {
-        self.partition().unwrap_or(PartitionStatus::RETRIES)
-    }
-
-    pub(crate) fn partition(self) -> Option<u32> {
-        match self {
-            Self::Partition(partition) => Some(partition),
-            Self::Retry => None,
-        }
-    }
-}
-
-impl fmt::Display for LaneId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Partition(partition) => partition.fmt(f),
-            Self::Retry => f.write_str("retry"),
-        }
-    }
-}
 
 /// The identity and shared handles of one lane.
 #[derive(Clone, Debug)]

@@ -150,7 +150,7 @@ fn priority_cases() -> Vec<Row> {
             Cause::Stalled,
         ),
         (
-            vec![with(Paused, |p| p.reason = "paused by an operator".into())],
+            vec![with(Paused, |p| p.is_state_requested = false)],
             one(),
             Degraded,
             Cause::Paused,
@@ -175,7 +175,7 @@ fn highest_priority_rule_determines_status() {
         let shown = format!("{states:?} {context:?}: {h}");
         assert_eq!((h.status, h.cause), (status, cause), "{shown}");
         assert_eq!(h.description.is_empty(), cause == Cause::Healthy, "{shown}");
-        assert_eq!(h.reasons.is_empty(), cause == Cause::Healthy, "{shown}");
+        assert_eq!(h.problems.is_empty(), cause == Cause::Healthy, "{shown}");
         covered.insert(cause);
     }
 
@@ -279,7 +279,7 @@ fn consumer_is_idle_only_if_all_partitions_are_caught_up() {
 
     // The retry lane is ignored.
     let retries = PartitionStatus {
-        partition: PartitionStatus::RETRIES,
+        partition: LaneId::Retry,
         ..idle_partition(0, 1)
     };
     assert_eq!(silent(&[retries, quiet()]), expected);
@@ -337,7 +337,7 @@ fn description_includes_partition_duration_and_reason() {
     );
 
     let causes: Vec<_> = evaluate(&all, &one)
-        .reasons
+        .problems
         .iter()
         .map(|r| r.cause)
         .collect();
@@ -472,8 +472,8 @@ fn maybe_time() -> impl Strategy<Value = Option<Duration>> {
 
 prop_compose! {
     fn any_partition()(
-        (state, reason, partition, in_state) in
-            (any_state(), any::<bool>(), prop::sample::select(vec![0, 1, PartitionStatus::RETRIES]), any_time()),
+        (state, is_state_requested, partition, in_state) in
+            (any_state(), any::<bool>(), prop::sample::select(vec![0.into(), 1.into(), LaneId::Retry]), any_time()),
         (entries, lag, behind_for, handler_elapsed) in
             (prop::option::of(0..3u64), maybe_time(), maybe_time(), maybe_time()),
         (unchanged, since_gap, fresh, tail, caught_up) in
@@ -499,7 +499,7 @@ prop_compose! {
             oldest_idle: idle,
             max_deliveries: deliveries,
             recent_dead_letters: letters,
-            reason: if reason { "why".into() } else { String::new() },
+            is_state_requested,
             consumer: if consumer == 0 { "a".into() } else { "b".into() },
             ..PartitionStatus::default()
         };
@@ -550,7 +550,7 @@ proptest! {
         let h = evaluate(&partitions, &context);
         prop_assert_eq!(&h, &evaluate(&partitions, &context));
         prop_assert_eq!(h.status == Healthy, h.description.is_empty());
-        prop_assert!(h.reasons.windows(2).all(|w| w[0].status >= w[1].status));
+        prop_assert!(h.problems.windows(2).all(|w| w[0].status >= w[1].status));
         for p in &partitions {
             prop_assert!(h.status >= first_problem(p).0, "{:?}", p);
         }

@@ -289,6 +289,11 @@ impl LaneStats {
         self.enter(state, Fault::new(Cause::Healthy, None, reason));
     }
 
+    /// Sets the state to [`Stopped`](LaneState::Stopped), with a cause. A stop on request has none.
+    pub(crate) fn stop_after_failure(&self, reason: &str) {
+        self.enter(LaneState::Stopped, Fault::new(Cause::Stopped, None, reason));
+    }
+
     /// Sets the state to [`Blocked`](LaneState::Blocked). Only [`Cause::Blocked`] blames the message.
     pub(crate) fn block(&self, fault: Fault) {
         self.enter(LaneState::Blocked, fault);
@@ -530,10 +535,6 @@ impl LaneStats {
         latest.text
     }
 
-    pub(crate) fn reason(&self) -> String {
-        self.fault().reason
-    }
-
     pub(crate) fn fault(&self) -> Fault {
         self.fault.lock().clone()
     }
@@ -561,14 +562,14 @@ mod tests {
         let since = m.since_ms.load(Relaxed);
         m.set_state(LaneState::Stopped, "another reason");
         assert_eq!(
-            (m.reason().as_str(), m.since_ms.load(Relaxed)),
+            (m.fault().reason.as_str(), m.since_ms.load(Relaxed)),
             ("another reason", since)
         );
 
         m.set_state(LaneState::Stopped, "");
-        assert_eq!(m.reason(), "another reason");
+        assert_eq!(m.fault().reason, "another reason");
         m.set_state(LaneState::Running, "");
-        assert_eq!(m.reason(), "");
+        assert_eq!(m.fault().reason, "");
     }
 
     #[test]

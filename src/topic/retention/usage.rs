@@ -170,6 +170,7 @@ impl Usage {
                 .memory
                 .is_some_and(|m| self.stored.bytes >= m.reserve()),
             keeps_processed: limits.trim == Trim::None,
+            has_rejected: false,
         }
     }
 }

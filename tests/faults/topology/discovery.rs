@@ -198,10 +198,10 @@ fn sentinels_that_disagree_at_one_epoch_are_a_conflict() {
     let url = format!("{hosts},serviceName={SERVICE},abortConnect=false");
     let streams = open(&url, TOPIC, 1);
     let has_conflict = || {
-        let reasons = streams.health().reasons;
+        let reasons = streams.health().problems;
         reasons
             .iter()
-            .any(|r| r.cause == Cause::Unreachable && r.message.contains("different primaries"))
+            .any(|r| r.cause == Cause::Unreachable && r.reason.contains("different primaries"))
     };
     wait_until("the conflict", has_conflict);
 

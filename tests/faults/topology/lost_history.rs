@@ -145,7 +145,7 @@ impl Deployment {
 fn reports_loss(streams: &Streams) -> bool {
     streams
         .health()
-        .reasons
+        .problems
         .iter()
         .any(|r| r.cause == Cause::Lost)
 }

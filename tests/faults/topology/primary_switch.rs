@@ -69,9 +69,9 @@ impl Application {
     fn reports_unreachable(&self, words: &str) -> bool {
         self.streams
             .health()
-            .reasons
+            .problems
             .iter()
-            .any(|r| r.cause == Cause::Unreachable && r.message.contains(words))
+            .any(|r| r.cause == Cause::Unreachable && r.reason.contains(words))
     }
 
     #[track_caller]

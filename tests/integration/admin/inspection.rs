@@ -13,7 +13,7 @@ use std::{
 use streamlane::{
     admin::entries::StoredEntry,
     config::{Delivery, OnError},
-    health::PartitionStatus,
+    consumer::LaneId,
     testing::PrivateServer,
     *,
 };
@@ -234,8 +234,10 @@ fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
         }
     }
 
-    let first = (0..1200).map(|n| (0, id(n)));
-    let expected: Vec<_> = first.chain((0..100).map(|n| (1, id(n)))).collect();
+    let first = (0..1200).map(|n| (LaneId::Partition(0), id(n)));
+    let expected: Vec<_> = first
+        .chain((0..100).map(|n| (LaneId::Partition(1), id(n))))
+        .collect();
     assert_eq!(seen, expected);
     assert_eq!(all.count().unwrap(), 1300);
 
@@ -322,13 +324,11 @@ fn group_inspection_includes_retries() {
     });
     let page = admin.pending("retrying", "c").page(None, 10).unwrap();
     let partitions: BTreeSet<_> = page.items.iter().map(|m| m.partition).collect();
-    assert!(partitions.contains(&PartitionStatus::RETRIES), "{page:?}");
+    assert!(partitions.contains(&LaneId::Retry), "{page:?}");
     assert!(page.items.iter().all(|m| m.member.starts_with("svc-0#")));
 
     let progress = admin.progress("retrying", "c").unwrap();
-    let retries = admin
-        .pending("retrying", "c")
-        .partition(PartitionStatus::RETRIES);
+    let retries = admin.pending("retrying", "c").partition(LaneId::Retry);
     assert_eq!(retries.count().unwrap(), 1);
     assert_eq!((progress.scheduled_retries, progress.dead_letters), (1, 0));
 

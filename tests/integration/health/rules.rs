@@ -560,7 +560,7 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
     server.command(&take).unwrap();
 
     let health = poller.wait_for(Cause::Stalled);
-    let causes: Vec<_> = health.reasons.iter().map(|r| r.cause).collect();
+    let causes: Vec<_> = health.problems.iter().map(|r| r.cause).collect();
     assert_eq!(causes, [Cause::Stalled, Cause::Failing], "{health}");
     assert!(
         health.description.contains("delivered 12 times"),
@@ -622,7 +622,7 @@ fn closing_idle_connections_does_not_affect_health() {
     seen.wait_for(1);
     let reports = poller.since(began);
     assert!(
-        reports.iter().all(|health| health.reasons.is_empty()),
+        reports.iter().all(|health| health.problems.is_empty()),
         "{reports:?}"
     );
 }
@@ -644,7 +644,7 @@ fn silence_is_reported_until_next_message() {
         health.description.contains("degraded_silence is 3s"),
         "{health}"
     );
-    assert_eq!(health.reasons[0].subject, "silence/c");
+    assert_eq!(health.problems[0].subject, "silence/c");
 
     publish_to(&streams, "silence", 1, &["x"]);
     seen.wait_for(1);
@@ -681,10 +681,10 @@ fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
         status().missing > 0
     });
 
-    let reasons = streams.health().reasons;
+    let reasons = streams.health().problems;
     let gap = reasons.iter().find(|r| r.cause == Cause::Lost).unwrap();
     assert_eq!(status().missing, 400);
-    assert!(gap.message.contains("400 unread messages"), "{gap:?}");
+    assert!(gap.reason.contains("400 unread messages"), "{gap:?}");
     assert_eq!(
         wait_for_log(&[
             "ERROR",
@@ -741,7 +741,7 @@ fn blocked_or_failed_start_is_reported() {
             let starting = scope.spawn(|| start(name));
             wait_until("the start to be reported", || {
                 let health = streams.health();
-                !health.is_ready() && health.reasons.iter().any(|r| r.cause == Cause::Starting)
+                !health.is_ready() && health.problems.iter().any(|r| r.cause == Cause::Starting)
             });
             run_command(&server, &["CLIENT", "UNPAUSE"]);
             running.push(starting.join().unwrap().unwrap());

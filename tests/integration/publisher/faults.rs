@@ -39,7 +39,7 @@ fn run(server: &PrivateServer, command: &str) {
 fn is_failing(streams: &Streams) -> bool {
     streams
         .health()
-        .reasons
+        .problems
         .iter()
         .any(|r| r.cause == Cause::Failing)
 }

@@ -985,7 +985,7 @@ fn failover_is_reported_only_if_it_loses_an_entry() {
         let has_loss = |streams: &Streams| {
             streams
                 .health()
-                .reasons
+                .problems
                 .iter()
                 .any(|reason| reason.cause == Cause::Lost)
         };

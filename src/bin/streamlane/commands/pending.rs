@@ -3,13 +3,7 @@
 use std::{cmp::Reverse, time::Duration};
 
 use serde_json::json;
-use streamlane::{
-    admin::{
-        consumers::ConsumerKind,
-        groups::{PendingMessage, PendingMessages},
-    },
-    health::PartitionStatus,
-};
+use streamlane::admin::{consumers::ConsumerKind, groups::PendingMessages};
 
 use crate::{
     args::{BuilderExt, GlobalArgs, time::parse_duration},
@@ -112,7 +106,7 @@ impl Pending {
 
         for m in &page.items {
             out.object(&json!({
-                "partition": if m.partition == PartitionStatus::RETRIES { json!("retry") } else { json!(m.partition) },
+                "partition": m.partition.partition().map_or(json!("retry"), |n| json!(n)),
                 "id": m.id.to_string(),
                 "member": m.member,
                 "idle_ms": json::millis(m.idle),
@@ -121,7 +115,7 @@ impl Pending {
         }
 
         let table = Table::new(&page.items)
-            .right("partition", partition_name)
+            .right("partition", |m| m.partition)
             .left("id", |m| m.id)
             .left("member", |m| &m.member)
             .right("idle", |m| format_duration(m.idle))
@@ -134,12 +128,5 @@ impl Pending {
         let retries = group.scheduled_retries;
         out.line(format_args!("{total} pending, {retries} scheduled retries"))?;
         Ok(Exit::Success)
-    }
-}
-
-fn partition_name(message: &PendingMessage) -> String {
-    match message.partition {
-        PartitionStatus::RETRIES => "retry".into(),
-        partition => partition.to_string(),
     }
 }

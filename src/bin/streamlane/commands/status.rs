@@ -263,7 +263,8 @@ fn to_json(
             "commands": problem.commands(),
         })
     });
-    let reported = p.lanes.first().and_then(|lane| lane.problems.first());
+    let lane = p.lanes.first();
+    let reported = lane.and_then(|lane| lane.problems.first());
     let error = last_error(&p.lanes);
 
     json!({
@@ -271,7 +272,7 @@ fn to_json(
         "consumer": progress.consumer,
         "partition": p.partition,
         "state": p.cause(),
-        "since": reported.map(|problem| format_time(problem.since)),
+        "since": lane.zip(reported).map(|(lane, problem)| format_time(lane.since(problem))),
         "reason": reported.map(|problem| &problem.reason),
         "last_error": error.map(|(_, error)| error),
         "last_error_at": error.map(|(at, _)| format_time(*at)),

@@ -10,13 +10,13 @@ use std::{
 };
 
 use streamlane::{
-    __private::{LaneReport, ReportedProblem},
+    __private::LaneReport,
     admin::{
         consumers::{ConsumerKind, ConsumerProgress, PartitionProgress},
         topics::PartitionDescription,
     },
     config::WhenFull,
-    health::{Cause, Status},
+    health::{self, Cause, Status},
     metrics::Backlog,
 };
 
@@ -677,13 +677,13 @@ fn lane_problem(progress: &ConsumerProgress, p: &PartitionProgress, cause: Cause
 }
 
 /// Returns the problems in the current reports, each with its lane.
-fn reported(lanes: &[LaneReport]) -> impl Iterator<Item = (&LaneReport, &ReportedProblem)> {
+fn reported(lanes: &[LaneReport]) -> impl Iterator<Item = (&LaneReport, &health::Problem)> {
     let current = lanes.iter().filter(|lane| !lane.is_stale);
     current.flat_map(|lane| lane.problems.iter().map(move |found| (lane, found)))
 }
 
 /// Returns the worst problem with this cause in the current reports.
-fn worst(lanes: &[LaneReport], cause: Cause) -> Option<(&LaneReport, &ReportedProblem)> {
+fn worst(lanes: &[LaneReport], cause: Cause) -> Option<(&LaneReport, &health::Problem)> {
     let matching = reported(lanes).filter(|(_, found)| found.cause == cause);
     matching.min_by_key(|(_, found)| Reverse(found.status))
 }
@@ -691,14 +691,14 @@ fn worst(lanes: &[LaneReport], cause: Cause) -> Option<(&LaneReport, &ReportedPr
 fn reported_problem(
     progress: &ConsumerProgress,
     lane: &LaneReport,
-    found: &ReportedProblem,
+    found: &health::Problem,
 ) -> Problem {
     let is_processing = match found.cause {
         Cause::Lagging | Cause::Lost => true,
         Cause::DeadLetters => found.status == Status::Degraded,
         _ => false,
     };
-    let since = age(progress, found.since);
+    let since = age(progress, lane.since(found));
     let summary = format!("{} (for {since} on {})", found.reason, lane.member);
     Problem::of(progress, found.cause, summary).warning_if(is_processing)
 }

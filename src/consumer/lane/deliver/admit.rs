@@ -19,10 +19,9 @@ use crate::{
             semaphore::{Permit, Semaphore},
         },
         signals::{INTERRUPTS, PAUSE},
-        spec::LaneId,
     },
     message::BodyLocation,
-    metrics::DURATION_BOUNDS,
+    metrics::{DURATION_BOUNDS, LaneId},
     net::Interrupt,
 };
 

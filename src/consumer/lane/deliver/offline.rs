@@ -3,11 +3,14 @@
 use std::sync::Arc;
 
 use super::{dispatcher::Dispatcher, failure_log::SharedFailureLog, tracker::Tracker};
-use crate::consumer::lane::{
-    control::Control,
-    read::{batch::FetchedBatch, io::LaneIo},
-    resources::LaneResources,
-    spec::{LaneId, LaneSpec},
+use crate::{
+    consumer::lane::{
+        control::Control,
+        read::{batch::FetchedBatch, io::LaneIo},
+        resources::LaneResources,
+        spec::LaneSpec,
+    },
+    metrics::LaneId,
 };
 use crate::{message::IndexEntry, net::STOP, wire::StreamId};
 

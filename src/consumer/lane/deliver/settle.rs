@@ -25,12 +25,11 @@ use crate::{
         control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
         read::batch::FetchedBatch,
         signals::{BY_OPERATOR, LOST, RESET},
-        spec::LaneId,
     },
     error::{Error, ErrorKind, Outcome},
     handler::{Action, FailedCall, Failure, FailureCause, FailureDecision, NextAction, decide},
     message::{BodyLocation, IndexEntry, Message, MessageContext},
-    metrics::{Cause, ErrorAction, Fault, LaneCounter, LaneState},
+    metrics::{Cause, ErrorAction, Fault, LaneCounter, LaneId, LaneState},
     net::STOP,
     wire::{DeadLetterReason, MAX_FIELDS, StreamId},
 };

@@ -23,8 +23,9 @@ use crate::{
         deliver::{dispatcher::Dispatcher, failure_log::SharedFailureLog},
         read::{batch::FetchedBatch, io::LaneIo},
         signals::CHECK_INTERVAL,
-        spec::{LaneId, LaneSpec},
+        spec::LaneSpec,
     },
+    metrics::LaneId,
     net::{Interrupt, STOP},
 };
 

@@ -21,7 +21,8 @@ pub(super) fn in_state(state: LaneState, seconds: u64) -> PartitionStatus {
     PartitionStatus {
         topic: "orders".into(),
         consumer: "billing".into(),
-        partition: 3,
+        partition: 3.into(),
+        is_state_requested: state == Paused,
         state,
         reason: reason.into(),
         in_state: s(seconds),
@@ -44,7 +45,11 @@ fn payload_missing(ms_ago: u64) -> Vec<PartitionStatus> {
 
 fn failed_start(seconds_ago: u64, running: usize) -> HealthContext {
     HealthContext {
-        failed_starts: vec![("orders/audit".into(), "why".into(), s(seconds_ago))],
+        failed_starts: vec![crate::health::FailedStart {
+            subject: "orders/audit".into(),
+            error: "why".into(),
+            age: s(seconds_ago),
+        }],
         ..consumers(running, running)
     }
 }
@@ -68,7 +73,7 @@ pub(super) fn lags(state: LaneState, lag_ms: u64, entries: Option<u64>) -> Parti
 /// A caught-up, idle partition with a fresh sample and a 60 s threshold.
 pub(super) fn idle_partition(partition: u32, idle_ms: u64) -> PartitionStatus {
     with(Running, |p| {
-        p.partition = partition;
+        p.partition = partition.into();
         p.thresholds.degraded_silence = s(60);
         p.position_unchanged = Some(ms(idle_ms));
         p.sample_is_fresh = true;
@@ -90,7 +95,7 @@ pub(super) fn queue(
 
 pub(super) fn stopped_on_request() -> PartitionStatus {
     PartitionStatus {
-        reason: String::new(),
+        is_state_requested: true,
         ..in_state(Stopped, 99_999)
     }
 }
@@ -292,14 +297,14 @@ pub(super) fn lane_cases() -> Vec<Row> {
         (
             vec![
                 p(Stopped, 1),
-                with(Running, |p| p.partition = PartitionStatus::RETRIES),
+                with(Running, |p| p.partition = LaneId::Retry),
             ],
             one(),
             Unhealthy,
             Cause::Stopped,
         ),
         (
-            vec![with(Stopped, |p| p.partition = PartitionStatus::RETRIES)],
+            vec![with(Stopped, |p| p.partition = LaneId::Retry)],
             one(),
             Degraded,
             Cause::Stopped,
@@ -632,7 +637,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
         (
             vec![idle_partition(0, 60_001)],
             HealthContext {
-                publish_failures: vec![("t".into(), Cause::Failing, "why".into())],
+                problems: vec![Problem::new(Degraded, Cause::Failing, "why")],
                 ..one()
             },
             Degraded,
@@ -659,7 +664,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
         (
             vec![idle_partition(0, 60_001)],
             HealthContext {
-                lost_tails: vec![("t".into(), "failover".into())],
+                problems: vec![Problem::new(Degraded, Cause::Lost, "failover")],
                 ..one()
             },
             Degraded,
@@ -668,7 +673,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
         (
             vec![],
             HealthContext {
-                backlogs: vec![(backlog(79), false)],
+                backlogs: vec![backlog(79, false)],
                 ..one()
             },
             Healthy,
@@ -677,7 +682,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
         (
             vec![],
             HealthContext {
-                backlogs: vec![(backlog(100), false)],
+                backlogs: vec![backlog(100, false)],
                 ..one()
             },
             Degraded,
@@ -686,7 +691,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
         (
             vec![],
             HealthContext {
-                backlogs: vec![(backlog(100), true)],
+                backlogs: vec![backlog(100, true)],
                 ..one()
             },
             Unhealthy,
@@ -707,9 +712,10 @@ pub(super) fn progress_cases() -> Vec<Row> {
     ]
 }
 
-fn backlog(percent: u64) -> crate::metrics::Backlog {
+fn backlog(percent: u64, has_rejected: bool) -> crate::metrics::Backlog {
     crate::metrics::Backlog {
         percent,
+        has_rejected,
         ..Default::default()
     }
 }

@@ -561,7 +561,7 @@ impl Workload {
     /// Returns the time until both instances are healthy, apart from their reports of earlier losses.
     pub(super) fn wait_for_health(&self) -> Duration {
         self.wait_or_fail(|| {
-            let mut reasons = self.instances.iter().flat_map(|s| s.health().reasons);
+            let mut reasons = self.instances.iter().flat_map(|s| s.health().problems);
             let problem = reasons.find(|r| !matches!(r.cause, Cause::Lost));
             problem.map(|reason| format!("{} is not healthy: {reason:?}", self.gap_topic))
         })

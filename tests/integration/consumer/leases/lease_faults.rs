@@ -259,7 +259,9 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
         let all = [&a.consumer, &b.consumer]
             .into_iter()
             .flat_map(Consumer::partitions);
-        all.filter(|p| p.gaps > 0).map(|p| p.partition).collect()
+        all.filter(|p| p.gaps > 0)
+            .filter_map(|p| p.partition.partition())
+            .collect()
     };
     let unreported = || {
         let handled = handled();

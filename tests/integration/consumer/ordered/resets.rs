@@ -437,7 +437,7 @@ fn unapplied_reset_waits_for_next_start() {
     let stopped = consumer.stop();
     assert_eq!(
         (&stopped.uncommitted[..], &stopped.still_running[..]),
-        (&[][..], &[0][..])
+        (&[][..], &[0.into()][..])
     );
 
     end.send(Ok(())).unwrap();

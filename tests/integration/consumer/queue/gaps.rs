@@ -122,7 +122,7 @@ fn trim_under_blocked_members_is_counted_once() {
         }
 
         let health = pods.each_ref().map(Streams::health);
-        let mut reasons = health.iter().flat_map(|h| &h.reasons);
+        let mut reasons = health.iter().flat_map(|h| &h.problems);
         assert!(reasons.any(|r| r.cause == Cause::Lost), "{health:?}");
         assert!(!logged(&[topic, "event=gap_detected", " 400 messages"]).is_empty());
 

@@ -124,7 +124,7 @@ fn retry_cancelled_by_a_rebalance_is_not_a_failure() {
     let _second = recording(member(&pods[1]), &seen).start().unwrap();
     assert_eq!(seen.wait_for(1), ["job"]);
     let retries = first.partitions().into_iter();
-    let mut retries = retries.filter(|p| p.partition == health::PartitionStatus::RETRIES);
+    let mut retries = retries.filter(|p| p.partition == streamlane::consumer::LaneId::Retry);
     assert_eq!(retries.next().unwrap().failures, 0);
 }
 

@@ -312,7 +312,7 @@ fn lane_report(name: &str, lane: &LaneReport, now: SystemTime) -> Markup {
                 @for (n, name) in counts { @if n > 0 { small { (with_commas(n)) " " (name) } } }
             }
             @for problem in &lane.problems {
-                p { (state_badge(problem.cause)) " " small { "for " (age(problem.since)) } " " (escape(&problem.reason)) }
+                p { (state_badge(problem.cause)) " " small { "for " (age(lane.since(problem))) } " " (escape(&problem.reason)) }
             }
             @if let Some((at, error)) = &lane.last_error {
                 p { small { "Last error, " (age(*at)) " ago: " } (escape(error)) }
