@@ -138,7 +138,7 @@ impl StreamInfo {
                 match (name, head) {
                     (b"length", Head::Scalar(n)) => length = decimal::parse(n.of(bytes)),
                     (b"entries-added", Head::Scalar(n)) => {
-                        added = decimal::parse_count(n.of(bytes))
+                        added = decimal::parse_count(n.of(bytes));
                     }
                     (b"last-generated-id", Head::Text(id)) => last = StreamId::parse(id.of(bytes)),
                     (b"max-deleted-entry-id", Head::Text(id)) => {
