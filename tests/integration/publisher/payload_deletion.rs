@@ -219,7 +219,7 @@ fn message_trimmed_after_its_read_is_a_loss_and_no_dead_letter() {
             wait_until("the trim", || n < SLOW || may_continue.load(Relaxed));
             Ok(())
         });
-        let consumer = consumer.start().unwrap();
+        let _consumer = consumer.start().unwrap();
 
         wait_until("the slow call", || seen.all().iter().any(|n| *n >= SLOW));
         run_command(&server, &["XTRIM", &stream, "MAXLEN", "2"]);
@@ -233,9 +233,8 @@ fn message_trimmed_after_its_read_is_a_loss_and_no_dead_letter() {
             let gap = ["event=gap_detected", &format!("topic={topic} ")];
             wait_until("the report", || !logged(&gap).is_empty());
         }
-        for status in consumer.partitions() {
-            assert_eq!(status.since_payload_missing, None, "{mode:?}");
-        }
+        let missing = logged(&["external payload", "is missing", &format!("topic={topic} ")]);
+        assert_eq!(missing, [""; 0], "{mode:?}");
         assert!(read_dead_letters(&streams, &topic).is_empty(), "{mode:?}");
     }
 }
