@@ -50,7 +50,7 @@ for i, partition in ipairs(partitions) do
   local ordinal = ARGV[4 * i + 1]
   local processed = ARGV[4 * i + 2]
   local stored = current[2 * i - 1]
-  local reset = current[2 * i]
+  local reset = pending_reset(current[2 * i])
   if not owners[i] then
     results[i] = 'm'
   elseif owners[i] ~= token then

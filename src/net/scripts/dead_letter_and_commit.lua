@@ -26,7 +26,7 @@ local function set_mark()
 end
 
 local stored, reset = unpack(redis.call('HMGET', positions_key, partition, '__reset:' .. partition))
-if reset and value ~= '' then return 'r' end
+if pending_reset(reset) and value ~= '' then return 'r' end
 
 local record = redis.call('HGET', records_key, 'p' .. partition) or ''
 local last_id, dead_letter = string.match(record, '^(%d+%-%d+) (%d+%-%d+)$')

@@ -88,7 +88,7 @@ scripts! {
     // Ordered consumers
     COMMIT_POSITIONS = "commit_positions", "allow-oom", ["clock", "stream_id", "position"];
     COPY_POSITION = "copy_position", "allow-oom", [];
-    SET_POSITION = "set_position", "allow-oom", ["clock", "lease"];
+    SET_POSITION = "set_position", "allow-oom", ["clock", "lease", "position"];
     RESET_POSITIONS = "reset_positions", "allow-oom", ["stream_id", "position"];
     STORE_AS_OWNER = "store_as_owner", "allow-oom", ["clock", "lease"];
     DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", ["clock", "lease", "stream_id", "position", "memory", "dead_letter", "prune_records"];

@@ -12,7 +12,7 @@ local expected_marker = ARGV[5]
 local lease_error = check_lease(KEYS[2], KEYS[3], ARGV[1], ARGV[2], ARGV[3])
 if lease_error then return lease_error end
 
-local marker = redis.call('HGET', positions_key, '__reset:' .. partition)
+local marker = pending_reset(redis.call('HGET', positions_key, '__reset:' .. partition))
 if marker and marker ~= expected_marker then return 'r' end
 
 redis.call('HDEL', KEYS[4], partition .. ':processed')

@@ -4,3 +4,8 @@ local function is_valid_position(value)
   local ms, seq = string.match(value .. '|', '^0*(%d+)%-0*(%d+)|')
   return ms and fits_u64(ms) and fits_u64(seq)
 end
+
+-- Returns the reset marker `value` if it is valid. No lane applies an invalid one, so it must not hold up commits.
+local function pending_reset(value)
+  return value and is_valid_position(value) and value
+end
