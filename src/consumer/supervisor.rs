@@ -16,8 +16,8 @@ use parking_lot::Mutex;
 
 use super::{
     lane::{
-        LOST, Lane, LaneExit, LaneId, LaneResources, LaneSpec, PAUSE, STORED_PAUSE, WorkerPool,
-        is_call_thread, run_worker,
+        LOST, Lane, LaneExit, LaneId, LaneResources, LaneSpec, PAUSE, RESET, STORED_PAUSE,
+        WorkerPool, is_call_thread, run_worker,
     },
     lane_set::LaneHandle,
     name_guard::NameGuard,
@@ -902,6 +902,14 @@ impl RebalanceListener for Arc<Supervisor> {
         self.abandon_commit(partition);
         self.state.lanes.dismiss(partition, STOP | LOST);
         self.discard_uncommitted(partition);
+    }
+
+    fn on_taken_over(&self) {
+        // The successor also claims the retries that this lane has read. The next renewal can extend the fence before
+        // the lane has seen it expire.
+        if let Some(lane) = self.state.lanes.get(LaneId::Retry) {
+            lane.spec.interrupt.set(RESET);
+        }
     }
 
     fn stalled(&self) -> BTreeSet<u32> {

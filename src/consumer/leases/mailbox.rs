@@ -49,6 +49,8 @@ pub(crate) trait RebalanceListener: Send + Sync {
     fn on_revoked(&self, partition: u32) -> bool;
     /// Stops the lane of a lost partition without further deliveries or commits.
     fn on_lost(&self, partition: u32);
+    /// Reports that another instance has taken over, after `on_lost` for each partition.
+    fn on_taken_over(&self);
     /// Returns the partitions to release because their handler is stalled, or delays a rebalance past its timeout.
     fn stalled(&self) -> BTreeSet<u32>;
 

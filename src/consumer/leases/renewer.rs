@@ -620,6 +620,7 @@ impl Renewer {
     fn on_removed(&mut self) -> Duration {
         let lost = ranges(self.rebalancer.held());
         self.expire_all();
+        self.lanes.on_taken_over();
         log::error!(
             "another instance has taken over, because this one was silent for takeover_timeout \
              (event=taken_over {} partitions={lost}); check for pauses and network faults, or raise that setting",

@@ -57,6 +57,8 @@ impl RebalanceListener for FakeLanes {
         self.losses.fetch_add(1, Relaxed);
     }
 
+    fn on_taken_over(&self) {}
+
     fn stalled(&self) -> BTreeSet<u32> {
         if self.stalls.load(Relaxed) {
             BTreeSet::from([1])
