@@ -136,7 +136,7 @@ fn keys_without_effect_are_warnings() {
     let warnings = s.check().unwrap();
     assert_eq!(warnings.len(), 8, "{warnings:#?}");
     assert_eq!(
-        warnings[0],
+        warnings[1],
         "Streams:Consumers:0:Persist has no effect: this is a work queue"
     );
 }

@@ -178,9 +178,7 @@ fn replay_that_crashes_the_process_is_dead_lettered_again() {
     };
 
     let start = || {
-        let builder = consumer(&streams)
-            .max_deliveries(1)
-            .shutdown_timeout(SECOND);
+        let builder = consumer(&streams).max_deliveries(1);
         builder.handler(handler.clone()).start().unwrap()
     };
 
