@@ -1595,7 +1595,7 @@ fn memory_warning_mentions_deletion_only_if_a_topic_trims() {
 #[test]
 fn trim_for_memory_is_a_warning_for_an_hour() {
     let server = server();
-    admin_with_topic(&server, "orders", 1);
+    seed_topic(&server, "orders", 1, 0);
     let now = UNIX_EPOCH.elapsed().unwrap();
     for (at, is_shown) in [
         (now, true),
@@ -1618,7 +1618,7 @@ fn unused_group_of_another_client_is_offered_for_deletion() {
     // The group fills the backlog with new messages, or lacks the partition that has them.
     for (partition, backlog) in [(0, "2"), (1, "1000")] {
         let server = server();
-        admin_with_topic(&server, "orders", 2);
+        seed_topic(&server, "orders", 2, 0);
         let alter = ["topics", "alter", "orders", "--max-backlog", backlog, "-y"];
         run(&server, &alter).stdout(0);
         query(
