@@ -16,7 +16,7 @@ pub(crate) fn value(data: &[u8]) {
 fn parse_without_times(data: &[u8]) -> Option<Vec<(u32, LaneReport)>> {
     let (_, mut lanes) = parse_report(&Member::default(), data)?;
     for (_, lane) in &mut lanes {
-        let problems = lane.problems.iter_mut().map(|problem| &mut problem.since);
+        let problems = lane.began.values_mut();
         let error = lane.last_error.iter_mut().map(|(time, _)| time);
         problems.chain(error).for_each(|time| *time = UNIX_EPOCH);
     }
