@@ -314,7 +314,11 @@ fn restarted_service_and_listings_do_not_wait_for_a_scan() {
         1000,
         5000,
     );
-    run_command(&server, &["DEBUG", "POPULATE", "500000"]);
+
+    // On a busy machine, one command for all keys would outlast the client's timeout.
+    for prefix in numbers(0..10) {
+        run_command(&server, &["DEBUG", "POPULATE", "50000", &prefix]);
+    }
     set_used_share(&server, 90);
 
     // A scan takes 1000 calls.
