@@ -191,8 +191,9 @@ fn measure<T>(
 }
 
 fn join_and_stop_need_no_poll_and_few_round_trips(mode: Mode) {
-    /// The first round loads the scripts, and a poll can coincide with a handover.
-    const ROUNDS: usize = 6;
+    /// The first round loads the scripts. A member polls within 500 ms of any wake-up, so on a busy machine a poll
+    /// coincides with most handovers. One that depends on a poll has it in every round.
+    const ROUNDS: usize = 40;
 
     let expected = Handover {
         polls: 0,
