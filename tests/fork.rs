@@ -9,7 +9,7 @@ use std::{
 
 use streamlane::{
     health::{HttpServer, Status},
-    publisher::{BufferedPublisher, DedicatedPublisher},
+    publisher::BufferedPublisher,
     state::Outbox,
     testing::{PrivateServer, eventually},
     *,
@@ -42,7 +42,7 @@ fn in_child<T>(inherited: T, child: impl FnOnce(T)) -> T {
 struct Service {
     streams: Streams,
     shared: Publisher,
-    dedicated: DedicatedPublisher,
+    dedicated: Publisher,
     buffered: BufferedPublisher,
     outbox: Outbox,
     consumer: Consumer,
@@ -54,7 +54,7 @@ impl Service {
     fn start(url: &str, topic: &str) -> Self {
         let streams = Streams::connect(url).unwrap();
         let shared = streams.publisher(topic).unwrap();
-        let mut service = Self {
+        let service = Self {
             dedicated: shared.dedicated(),
             buffered: streams.buffered(topic).unwrap(),
             outbox: streams.outbox(topic).unwrap(),
@@ -73,7 +73,7 @@ impl Service {
         service
     }
 
-    fn call_everything(&mut self) -> [Result<()>; 6] {
+    fn call_everything(&self) -> [Result<()>; 6] {
         let message = || Record::new("T", "x");
         [
             self.shared.publish("k", "T", "x").map(drop),
@@ -89,7 +89,7 @@ impl Service {
         ]
     }
 
-    fn assert_works(&mut self) {
+    fn assert_works(&self) {
         self.call_everything().into_iter().for_each(Result::unwrap);
         self.buffered.flush(TIMEOUT).into_result().unwrap();
         let id = self
@@ -108,7 +108,7 @@ impl Service {
 fn inherited_handles_fail_and_a_new_streams_works() {
     let server = PrivateServer::builder().tcp().start().unwrap();
     let url = format!("redis://localhost:{}", server.port());
-    let mut parent = in_child(Service::start(&url, "parent"), |mut inherited| {
+    let parent = in_child(Service::start(&url, "parent"), |inherited| {
         for result in inherited.call_everything() {
             let e = result.unwrap_err();
             assert!(e.to_string().contains("event=used_after_fork"), "{e}");

@@ -20,9 +20,6 @@ use crate::{
 
 pub(crate) const TOPIC: &str = "paths";
 
-/// The spin duration. It exceeds a round trip when the server has its own core.
-const SPIN: Duration = Duration::from_micros(100);
-
 /// A small buffer capacity, so that messages left over after a round do not distort the result.
 pub(crate) const QUEUE: u32 = 2000;
 const BURST: usize = 100;
@@ -50,14 +47,9 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
             cases.push(bare(bench, format!("bare pipeline of {n}"), body, n)?);
         }
 
-        let mut dedicated = publisher.dedicated();
+        let dedicated = publisher.dedicated();
         cases.push(single(bench, "dedicated", move || {
             dedicated.publish(KEY, TYPE, body)
-        }));
-        let mut spinning = publisher.dedicated();
-        spinning.set_spin(SPIN);
-        cases.push(single(bench, "dedicated, spinning", move || {
-            spinning.publish(KEY, TYPE, body)
         }));
         cases.push(single(bench, "shared", || {
             publisher.publish(KEY, TYPE, body)
@@ -69,7 +61,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
             Ok(publisher.send(&Record::typed(&text)?.key(KEY))?.id)
         }));
 
-        let mut once = publisher.dedicated();
+        let once = publisher.dedicated();
         let mut ids = 0_u64..;
         cases.push(single(bench, "dedicated, dedupe id", move || {
             let id = ids.next().map(u64::to_be_bytes).unwrap_or_default();
@@ -122,7 +114,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
 
         for n in counts() {
             let messages = vec![Record::new(TYPE, body).key(KEY); n];
-            let mut dedicated = publisher.dedicated();
+            let dedicated = publisher.dedicated();
             let mut ids = Vec::with_capacity(n);
             cases.push(many(
                 bench,

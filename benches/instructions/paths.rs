@@ -62,10 +62,6 @@ pub(crate) const PATHS: [Path; 7] = [
         run: json,
     },
     Path {
-        name: "publish-dedicated",
-        run: dedicated,
-    },
-    Path {
         name: "publish-shared",
         run: shared,
     },
@@ -210,14 +206,6 @@ fn json(streams: &Streams, n: u64) -> BenchResult<()> {
     })
 }
 
-fn dedicated(streams: &Streams, n: u64) -> BenchResult<()> {
-    let mut publisher = streams.publisher("plain")?.dedicated();
-    for _ in 0..n {
-        publisher.publish(KEY, TYPE, PLAIN)?;
-    }
-    Ok(())
-}
-
 fn shared(streams: &Streams, n: u64) -> BenchResult<()> {
     let publisher = streams.publisher("plain")?;
     for _ in 0..n {
@@ -227,7 +215,7 @@ fn shared(streams: &Streams, n: u64) -> BenchResult<()> {
 }
 
 fn publish_batches(streams: &Streams, n: u64) -> BenchResult<()> {
-    let mut publisher = streams.publisher("plain")?.dedicated();
+    let publisher = streams.publisher("plain")?;
     let messages = vec![Record::new(TYPE, PLAIN).key(KEY); BATCH as usize];
     let mut ids = Vec::with_capacity(messages.len());
     for _ in 0..n / u64::from(BATCH) {

@@ -47,6 +47,16 @@ impl PublisherConnections {
         }
     }
 
+    /// Returns a set with the same pools, and its own multiplexed connections.
+    pub(super) fn dedicated(&self) -> Self {
+        Self {
+            client_name: self.client_name.clone(),
+            max_silence: self.max_silence,
+            nodes: Mutex::default(),
+            pools: self.pools.clone(),
+        }
+    }
+
     /// Returns the pool whose sockets support the topic's durability.
     pub(super) fn pool(&self, settings: &TopicSettings) -> &Arc<Pool> {
         &self.pools[usize::from(settings.is_durable()) + usize::from(settings.wait_for_fsync)]

@@ -3,17 +3,16 @@
 //! | Publisher | Use it to |
 //! |---|---|
 //! | [`Publisher`] | Publish from any thread and wait for the stream ID |
-//! | [`DedicatedPublisher`] | Give one thread its own connection |
 //! | [`BufferedPublisher`] | Queue messages in memory and send them in batches |
 //!
-//! The blocking publishers have the same methods: `publish` for simple messages, and `send`, `send_batch` and
+//! A `Publisher` has `publish` for simple messages, and `send`, `send_batch` and
 //! `schedule` for a [`Record`], which can hold a [typed value](Record::typed). A buffered publisher has `enqueue`,
 //! which returns before the message is stored. See [publishing](crate::guide::publishing).
 //!
 //! Code that takes a [`Publish`] or [`Enqueue`] implementation can be [tested without
 //! Redis](crate::guide::testing).
 
-// Publishers: `shared` (over the `multiplexer`), `dedicated` and `buffered`. All topics share
+// Publishers: `shared` (over the `multiplexer`) and `buffered`. All topics share
 // the `connections`. Blocking calls that are not multiplexed use a `topic_writer`. It and the buffered
 // sender run a `pipeline` on a `topic_connection`, and use `recovery` before they resend.
 // `recovery` runs a `search`. The callers of a multiplexer run one together, in `shared_search`.
@@ -31,7 +30,6 @@ mod call_slots;
 mod claim_check;
 mod connections;
 mod context;
-mod dedicated;
 mod dedupe;
 mod delay_calls;
 mod delay_changes;
@@ -56,7 +54,6 @@ mod traits;
 
 pub use self::{
     buffered::{BufferedPublisher, CloseReport, FlushReport, Receipt},
-    dedicated::DedicatedPublisher,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
     durability::Unconfirmed,

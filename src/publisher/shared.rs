@@ -16,7 +16,6 @@ use super::{
     call_slots::{CallSlots, MAX_CONCURRENT_CALLS, SlotGuard},
     connections::{PublisherConnections, TopicRoutes},
     context::{EncodeBuffers, PublishContext, clamp_timeout},
-    dedicated::DedicatedPublisher,
     dedupe::PublishAck,
     delay_calls,
     delayed::{DeliveryTime, ScheduledMessage},
@@ -317,11 +316,31 @@ impl Publisher {
         delay_calls::cancel_named(&mut writer, name, deadline)
     }
 
-    /// Creates a publisher with its own connection, for a latency-sensitive thread.
+    /// Creates a publisher with the same timeout, whose small, plain messages have their own connection to each server.
     ///
-    /// Blocks for up to `connect_timeout` to connect. If Redis is unreachable, the first call connects instead.
-    pub fn dedicated(&self) -> DedicatedPublisher {
-        DedicatedPublisher::new(Arc::clone(&self.shared.context), self.timeout)
+    /// They then never queue behind the messages of other publishers. That does not speed up an uncontended call. Calls
+    /// that borrow a connection, such as batches, still use the shared pool.
+    ///
+    /// Blocks for up to `connect_timeout` to connect. If Redis is unreachable, it connects in the background.
+    #[must_use]
+    pub fn dedicated(&self) -> Self {
+        let context = &self.shared.context;
+        let connections = Arc::new(self.shared.connections.dedicated());
+        let dedicated = Self::new(PublishContext::clone(context), connections);
+
+        let shared = &dedicated.shared;
+        let connect = |deadline| {
+            let Some(encoder) = Encoder::if_set_up(context) else {
+                // Queue a separate set-up, because dropping this publisher cancels its own.
+                context.setups.defer(shared);
+                return Ok(());
+            };
+            shared.connect(&encoder, deadline)
+        };
+        // The first call reports an error that persists.
+        let _ = context.setups.set_up_with(shared, connect);
+
+        dedicated.with_timeout(self.timeout)
     }
 }
 
@@ -337,6 +356,13 @@ impl SetUp for PublisherShared {
     fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
         let pool = self.connections.pool(&self.context.topic.settings);
         let encoder = TopicConnection::set_up_pooled(&self.context, pool, deadline)?;
+        self.connect(&encoder, deadline)
+    }
+}
+
+impl PublisherShared {
+    /// Opens the multiplexed connection to each reachable server of the topic.
+    fn connect(&self, encoder: &Encoder, deadline: Deadline) -> Result<()> {
         if self.context.topic.settings.is_durable() {
             return Ok(()); // No call is multiplexed.
         }
@@ -348,9 +374,7 @@ impl SetUp for PublisherShared {
         }
         Ok(())
     }
-}
 
-impl PublisherShared {
     /// Sends a message once on the multiplexed connection, and searches for it if the reply is lost.
     #[inline]
     fn attempt(&self, record: &Record<'_>, deadline: Deadline) -> RoutedResult {

@@ -70,8 +70,6 @@ pub(crate) struct TopicConnection {
     /// Whether a reply of the current call was lost. A connection survives the failure of one cluster node.
     has_lost_reply: bool,
     used_ms: u64,
-    /// How long to busy-poll for a reply.
-    spin: Duration,
     interrupt: Option<Arc<Interrupt>>,
 }
 
@@ -87,7 +85,6 @@ impl TopicConnection {
             borrowed: None,
             has_lost_reply: false,
             used_ms: 0,
-            spin: Duration::ZERO,
             interrupt: None,
         }
     }
@@ -167,13 +164,6 @@ impl TopicConnection {
         self.encoder
             .as_ref()
             .is_some_and(|encoder| encoder.is_spread())
-    }
-
-    pub(super) fn set_spin(&mut self, spin: Duration) {
-        self.spin = spin;
-        if let Some(connection) = &mut self.connection {
-            connection.set_spin(spin);
-        }
     }
 
     #[inline]
@@ -450,7 +440,6 @@ impl TopicConnection {
                     .check_supported(deadline)
                     .map_err(|e| self.context.add_context(e))?;
             }
-            connection.set_spin(self.spin);
             self.connection = Some(connection);
         }
         self.connection_mut()

@@ -11,7 +11,7 @@ use super::{
     call_slots::CallSlot,
     context::{EncodeBuffers, PublishContext},
     dedupe::PublishAck,
-    encoder::{Encoder, parse_xadd_reply},
+    encoder::Encoder,
     pipeline::{CHUNK_BYTES, Pipeline},
     record::Record,
     recovery::{RoutedResult, SendResult, resolve},
@@ -20,10 +20,7 @@ use super::{
 use crate::{
     base::Deadline,
     error::{Error, ErrorKind, Outcome, Result},
-    net::{
-        RedirectState, is_redirect,
-        scripts::{EvalMode, is_missing_script},
-    },
+    net::{RedirectState, is_redirect},
 };
 
 /// Publishes to one topic, for one caller at a time.
@@ -112,25 +109,6 @@ impl TopicWriter {
         let encoder = connection.ensure_ready(deadline)?;
         let partition = encoder.route(record, || encoder.next_partition())?;
         encoder.admit(partition, deadline)?;
-
-        if dedupe.is_none() && record.size() < encoder.context().min_writer_bytes {
-            encoder.debit(partition, record.size());
-            let stamp = encoder.tail(partition).stamp();
-            let token = Some(stamp.token);
-            let id = pipeline.run_one(
-                connection,
-                deadline.for_attempt(),
-                false,
-                |out| encoder.append_inline(out, &entry, partition, token, EvalMode::EvalSha),
-                |reply| parse_xadd_reply(reply.head(), reply.contents()),
-            );
-
-            // A chunk sends the source of a script that the server has lost.
-            if !id.as_ref().is_err_and(is_missing_script) {
-                let result = SendResult::of_write(&encoder, stamp, id);
-                return Ok(RoutedResult::new(partition, result));
-            }
-        }
 
         pipeline.begin(&encoder);
         pipeline.push(&encoder, partition, &entry, dedupe);

@@ -1,13 +1,9 @@
 //! Traits that let tests replace a publisher.
 
-use std::{
-    sync::{Arc, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use super::{
     buffered::{BufferedPublisher, FlushReport},
-    dedicated::DedicatedPublisher,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
     record::Record,
@@ -125,40 +121,6 @@ impl Publish for Publisher {
 
     fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
         self.send_batch(records)
-    }
-}
-
-/// For use by one thread: each call holds the lock until Redis replies.
-#[expect(clippy::disallowed_types, reason = "the user supplies the lock")]
-impl Publish for std::sync::Mutex<DedicatedPublisher> {
-    fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
-        let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
-        publisher.send(record)
-    }
-
-    fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
-        let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
-        publisher.schedule(record, when)
-    }
-
-    fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
-        let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
-        publisher.cancel(delayed)
-    }
-
-    fn schedule_named(&self, name: &str, record: &Record<'_>, when: DeliveryTime) -> Result<()> {
-        let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
-        publisher.schedule_named(name, record, when)
-    }
-
-    fn cancel_named(&self, name: &str) -> Result<bool> {
-        let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
-        publisher.cancel_named(name)
-    }
-
-    fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
-        let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
-        publisher.send_batch(records)
     }
 }
 

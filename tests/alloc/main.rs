@@ -30,14 +30,14 @@ use std::{
 use counting::AllocCount;
 use serde::{Deserialize, Serialize};
 use streamlane::{
-    Batch, Consumer, HandlerResult, Message, MessageType, Record, Result, Settings, StreamId,
-    Streams,
+    Batch, Consumer, HandlerResult, Message, MessageType, Publisher, Record, Result, Settings,
+    StreamId, Streams,
     config::{BufferedPublisherSettings, Commit, Delivery, EntryFormat, OnError, TopicSettings},
     consumer::ConsumerBuilder,
     handler::{BatchHandler, Codec, Schema, typed, typed_batch},
     message::Json,
     message::Scratch,
-    publisher::{BufferedPublisher, DedicatedPublisher, PublishAck},
+    publisher::{BufferedPublisher, PublishAck},
     testing::{PrivateServer, Reply},
 };
 use window::{Pacer, Window};
@@ -204,7 +204,7 @@ impl Fixture {
 
     /// Publishes enough copies of `message` for any consumer case.
     fn fill(&self, topic: &str, message: &Record<'static>) {
-        let mut publisher = self.streams.publisher(topic).unwrap().dedicated();
+        let publisher = self.streams.publisher(topic).unwrap().dedicated();
         // The measurement can start and end up to one batch late.
         let each = WARM_UP + *MESSAGES / PARTITIONS + 2 * BATCH;
         for p in 0..PARTITIONS as u32 {
@@ -285,7 +285,7 @@ fn on_publisher_threads_and(
     })
 }
 
-fn publish_one(publisher: &mut DedicatedPublisher, n: usize) {
+fn publish_one(publisher: &Publisher, n: usize) {
     if n.is_multiple_of(2) {
         let key = [b'k', n as u8];
         publisher.publish(key, "OrderPlaced", BODY).unwrap();
@@ -306,13 +306,13 @@ fn result_buffer(results: usize) -> Vec<Result<PublishAck>> {
 }
 
 fn dedicated_publish(fixture: &Fixture) -> Vec<AllocCount> {
-    let mut publisher = fixture.streams.publisher("published").unwrap().dedicated();
-    let call = move |n| publish_one(&mut publisher, n);
+    let publisher = fixture.streams.publisher("published").unwrap().dedicated();
+    let call = move |n| publish_one(&publisher, n);
     on_publisher_threads(vec![Box::new(call)], 1)
 }
 
 fn publish_deduplicated(fixture: &Fixture) -> Vec<AllocCount> {
-    let mut publisher = fixture.streams.publisher("published").unwrap().dedicated();
+    let publisher = fixture.streams.publisher("published").unwrap().dedicated();
     let call = move |n: usize| {
         let id = n.to_be_bytes();
         let draft = Record::new("OrderPlaced", BODY).key(&id);
@@ -323,7 +323,7 @@ fn publish_deduplicated(fixture: &Fixture) -> Vec<AllocCount> {
 }
 
 fn publish_external(fixture: &Fixture) -> Vec<AllocCount> {
-    let mut publisher = fixture.streams.publisher("passing").unwrap().dedicated();
+    let publisher = fixture.streams.publisher("passing").unwrap().dedicated();
     let call = move |_| {
         let id = publisher.publish("order-4711", "OrderPlaced", EXTERNAL_BODY);
         id.unwrap();
@@ -332,7 +332,7 @@ fn publish_external(fixture: &Fixture) -> Vec<AllocCount> {
 }
 
 fn dedicated_batches(fixture: &Fixture) -> Vec<AllocCount> {
-    let mut publisher = fixture.streams.publisher("published").unwrap().dedicated();
+    let publisher = fixture.streams.publisher("published").unwrap().dedicated();
     let batch = vec![order(); BATCH];
     let mut results = result_buffer(BATCH);
     let call = move |_| {
@@ -483,7 +483,7 @@ fn msgpack_publish(fixture: &Fixture) -> Vec<AllocCount> {
 }
 
 fn dedicated_json_batches(fixture: &Fixture) -> Vec<AllocCount> {
-    let mut publisher = fixture.streams.publisher("published").unwrap().dedicated();
+    let publisher = fixture.streams.publisher("published").unwrap().dedicated();
     let values = [PLACED; BATCH];
     let mut results = Vec::with_capacity(BATCH);
     let json = Json::default();
@@ -839,7 +839,7 @@ fn position_flush(fixture: &Fixture) -> Vec<AllocCount> {
     let consumer = reading_messages(builder.commit_interval(FLUSH_INTERVAL), Box::new(pacer))
         .start()
         .unwrap();
-    let mut publisher = fixture.streams.publisher("live").unwrap().dedicated();
+    let publisher = fixture.streams.publisher("live").unwrap().dedicated();
     let shared_handle = Arc::clone(&window);
 
     let publish = move || {

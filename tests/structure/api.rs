@@ -24,8 +24,7 @@ use streamlane::{
     idempotency::{Claim, ForwardResult, Forwarder, Idempotency, SourcePosition},
     message::{DecodeError, HeaderIter, Headers, Json, OwnedBatch, OwnedMessage, Scratch, Text},
     publisher::{
-        BufferedPublisher, CloseReport, DedicatedPublisher, FlushReport, Publish, PublishAck,
-        Receipt, ScheduledMessage,
+        BufferedPublisher, CloseReport, FlushReport, Publish, PublishAck, Receipt, ScheduledMessage,
     },
     state::{
         AppendResult, Command, CommitResult, Condition, EventStore, Outbox, PartialFailure, Reply,
@@ -99,7 +98,6 @@ fn public_types_implement_expected_traits() {
     owned::<DecodeError>();
 
     send_and_sync::<Consumer>();
-    send_and_sync::<DedicatedPublisher>();
     send_and_sync::<Receipt>();
     send_and_sync::<FlushReport>();
     send_and_sync::<CloseReport>();

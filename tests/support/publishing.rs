@@ -113,7 +113,7 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
     let shared = publisher();
     let batch = publisher();
     let once = publisher();
-    let dedicated = RefCell::new(publisher().dedicated());
+    let dedicated = publisher().dedicated();
     let client = streams.clone();
     let name = topic.to_owned();
     let buffered = RefCell::new(streams.buffered(topic).unwrap());
@@ -135,11 +135,9 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
         assert_eq!(results.len(), 1);
         results.remove(0).map(StreamId::from)
     };
-    let dedicated =
-        move |m: TestMessage<'_>| only(dedicated.borrow_mut().send_batch(&[m.outgoing()]));
     let mut apis: Vec<(_, PublishFn)> = vec![
         ("shared", Box::new(move |m| draft(&shared, m, None))),
-        ("dedicated", Box::new(dedicated)),
+        ("dedicated", Box::new(move |m| draft(&dedicated, m, None))),
         (
             "batch",
             Box::new(move |m| only(batch.send_batch(&[m.outgoing()]))),

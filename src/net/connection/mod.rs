@@ -76,8 +76,6 @@ pub(crate) struct Connection {
     /// The commands of the last request.
     out: Vec<u8>,
     reader: ReplyReader,
-    /// How long to busy-poll for a reply before blocking.
-    spin: Duration,
     history_id: Option<HistoryId>,
     /// The permissions that the current user of this connection needs, for errors.
     acl: Option<Arc<AclRules>>,
@@ -91,7 +89,6 @@ impl Connection {
             channel: Channel { node, router: None },
             out: Vec::with_capacity(SEND_BUFFER_BYTES),
             reader,
-            spin: Duration::ZERO,
             history_id: None,
             acl: None,
         }
@@ -181,11 +178,6 @@ impl Connection {
         if let Some(router) = &mut self.channel.router {
             router.set_routing(routing);
         }
-    }
-
-    /// Busy-polls for up to `spin` before blocking for a reply, trading CPU time for latency.
-    pub(crate) fn set_spin(&mut self, spin: Duration) {
-        self.spin = spin;
     }
 
     /// Updates routing state from the text of an error reply. Only a caller that parses the bytes of
@@ -408,7 +400,6 @@ impl Connection {
     #[inline(always)]
     pub(crate) fn read_reply(&mut self, deadline: Deadline) -> Result<Reply<'_>> {
         let channel = &mut self.channel;
-        let spin = self.spin;
         let mut is_first = true;
         let read = self.reader.read(|buf| {
             // A reply that has already arrived is read even after the deadline.
@@ -417,7 +408,7 @@ impl Connection {
                 return Err(channel.time_out(deadline));
             }
             is_first = false;
-            channel.recv(buf, spin, timeout, deadline)
+            channel.recv(buf, Duration::ZERO, timeout, deadline)
         });
         if let Err(e) = read {
             return Err(self.fail_read(e));

@@ -128,7 +128,7 @@ impl PublishApi {
     fn publish_fn(self, streams: &Streams, topic: String) -> PublishFn {
         match self {
             Self::Shared | Self::Dedicated => {
-                let mut publisher = streams.publisher(topic).unwrap().dedicated();
+                let publisher = streams.publisher(topic).unwrap().dedicated();
                 one_by_one(move |_, body| publisher.publish(KEY, "T", body).map(newly_stored))
             }
             Self::Batch | Self::DedupeBatch => {

@@ -48,7 +48,7 @@ fn database_is_selected_after_every_reconnect(Mode { delivery, .. }: Mode) {
         .unwrap();
 
     let publisher = streams.publisher(topic).unwrap();
-    let mut dedicated = publisher.dedicated();
+    let dedicated = publisher.dedicated();
     let mut stored = 0;
     for _ in 0..50 {
         for n in 0..4 {

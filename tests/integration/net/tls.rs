@@ -267,9 +267,9 @@ fn outcomes_match_what_the_server_stored() {
     let settings = pki.trust(settings(&relay.url(), "t", 1));
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher("t").unwrap();
-    let mut dedicated = publisher.dedicated();
+    let dedicated = publisher.dedicated();
 
-    let mut connect = || {
+    let connect = || {
         publisher.publish("k", "T", "ok").unwrap();
         dedicated.publish("k", "T", "ok").unwrap();
     };
@@ -369,7 +369,7 @@ fn password_and_private_key_appear_in_no_output() {
 
         let Ok(streams) = opened else { continue };
         let publisher = streams.publisher("secrecy").unwrap();
-        let mut dedicated = publisher.dedicated();
+        let dedicated = publisher.dedicated();
         dedicated.publish("k", "T", "x").unwrap();
         let consumer = recording(streams.consumer("secrecy"), &Seen::default()).start();
         run_command(&server, &["CLIENT", "KILL", "TYPE", "normal"]);

@@ -47,7 +47,7 @@ fn duplicate_publish_returns_first_id() {
     let server = server();
     let streams = open(&server.url(), "orders", 2);
     let publisher = streams.publisher("orders").unwrap();
-    let mut dedicated = publisher.dedicated();
+    let dedicated = publisher.dedicated();
 
     let record = || {
         Record::new("T", "B")
@@ -287,7 +287,7 @@ fn batch_reports_duplicates_per_message() {
         .iter()
         .map(|id| Record::new("T", id).dedupe(id, HOUR))
         .collect();
-    let mut dedicated = publisher.dedicated();
+    let dedicated = publisher.dedicated();
     let mut once = Vec::new();
     let mut twice = Vec::new();
     dedicated.send_batch_into(&many, &mut once);

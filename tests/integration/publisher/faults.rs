@@ -175,10 +175,10 @@ fn a_dead_connection_is_no_outage_while_others_get_replies() {
     let settings = settings(&relay.url(), "t", 1).topic_refresh(HOUR);
     let streams = Streams::open(settings.publish_timeout(ms(1900))).unwrap();
     let publisher = streams.publisher("t").unwrap();
-    let mut dead = publisher.dedicated();
+    let dead = publisher.dedicated();
     dead.publish("k", "T", "x").unwrap();
     relay.fault_existing(Direction::Requests, Fault::Swallow);
-    let mut working = publisher.dedicated();
+    let working = publisher.dedicated();
     working.publish("k", "T", "x").unwrap();
 
     dead.publish("k", "T", "x").unwrap_err();

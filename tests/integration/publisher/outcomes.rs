@@ -243,7 +243,7 @@ fn closed_idle_connection_is_detected_before_write() {
     let publisher = open(&server.url(), "orders", 1)
         .publisher("orders")
         .unwrap();
-    let mut dedicated = publisher.dedicated();
+    let dedicated = publisher.dedicated();
     for round in 0..4 {
         publisher.publish("k", "T", "B").unwrap();
         dedicated.publish("k", "T", "B").unwrap();

@@ -372,7 +372,7 @@ fn large_batch_has_one_chunk_in_flight() {
     let server = server();
     let relay = testing::Relay::to(&server).unwrap();
     let streams = open_with_timeout(&relay.url(), "orders", 2 * SECOND);
-    let mut publisher = streams.publisher("orders").unwrap().dedicated();
+    let publisher = streams.publisher("orders").unwrap().dedicated();
     publisher.publish("", "T", "B").unwrap();
     relay.fault(testing::Direction::Replies, testing::Fault::Swallow);
     let many = vec![Record::new("T", "B"); 2000];

@@ -56,14 +56,14 @@ impl Api {
                 Box::new(move |all| all.iter().map(|m| id(publisher.send(m))).collect())
             }
             Self::Dedicated => {
-                let mut dedicated = publisher.dedicated();
+                let dedicated = publisher.dedicated();
                 Box::new(move |all| all.iter().map(|m| id(dedicated.send(m))).collect())
             }
             Self::Batch => {
                 Box::new(move |all| publisher.send_batch(all).into_iter().map(id).collect())
             }
             Self::Deduplicated => {
-                let mut dedicated = publisher.dedicated();
+                let dedicated = publisher.dedicated();
                 Box::new(move |all| {
                     let mut all = all.to_vec();
                     for m in all.iter_mut().step_by(2) {

@@ -311,12 +311,8 @@ const UNPOOLED: [fn(&Streams) -> Api; 3] = [
         })
     },
     |s| {
-        let dedicated = s
-            .publisher(TOPIC)
-            .map(|p| parking_lot::Mutex::new(p.dedicated()));
-        api("dedicated", "streams-pub", dedicated, |p| {
-            p.lock().send(&record().dedupe(unique(), HOUR))
-        })
+        let dedicated = s.publisher(TOPIC).map(|p| p.dedicated());
+        api("dedicated", "streams-pub", dedicated, |p| p.send(&record()))
     },
     |s| {
         api("buffered", "streams-sender", s.buffered(TOPIC), |p| {

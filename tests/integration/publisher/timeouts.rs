@@ -259,7 +259,7 @@ fn frozen_server_is_reported_although_all_timeouts_are_short() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = open_with_timeout(&relay.url(), "t", TIMEOUT);
-    let mut publisher = streams.publisher("t").unwrap().dedicated();
+    let publisher = streams.publisher("t").unwrap().dedicated();
 
     relay.fault(Direction::Replies, Fault::BlackHole);
     wait_until("the outage", || {

@@ -1,6 +1,6 @@
 //! The publishing traits and `MemoryPublisher`.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use streamlane::{
     config::TopicSettings,
@@ -98,7 +98,7 @@ fn memory_publisher_stores_the_same_entries_as_redis() {
     let dedicated = streams.publisher("custom").unwrap().dedicated();
     let publishers: [(_, Arc<dyn Publish>); _] = [
         ("default", Arc::new(streams.publisher("default").unwrap())),
-        ("custom", Arc::new(Mutex::new(dedicated))),
+        ("custom", Arc::new(dedicated)),
     ];
     for (topic, real) in publishers {
         let memory = MemoryPublisher::with_settings(&settings, topic).unwrap();

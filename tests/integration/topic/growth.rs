@@ -91,11 +91,8 @@ fn publishers_and_consumers_discover_new_partitions() {
     wait_until_running(&consumer);
 
     let mut apis = publish_apis(&streams, "grows");
-    let kept = std::cell::RefCell::new(streams.publisher("grows").unwrap().dedicated());
-    apis.push((
-        "kept",
-        Box::new(move |m| kept.borrow_mut().publish(m.key, "T", m.body)),
-    ));
+    let kept = streams.publisher("grows").unwrap().dedicated();
+    apis.push(("kept", Box::new(move |m| kept.publish(m.key, "T", m.body))));
     let mut sent = 0;
 
     let mut round = |n: u32| {

@@ -77,7 +77,7 @@ fn every_publishing_path_follows_the_record_at_start_and_while_running() {
     let store = streams.event_store(topic).unwrap();
     let forwarder = streams.forwarder(topic).unwrap();
 
-    let mut dedicated = publisher.dedicated();
+    let dedicated = publisher.dedicated();
     let message = || Record::new("T", "x").key("k");
     let newest = || admin.describe(topic).unwrap().unwrap().partitions[0].last_generated;
     for limit in [11_000, 5, 8] {

@@ -570,7 +570,7 @@ fn script_source_is_sent_only_after_the_server_has_lost_it() {
     let fixture = Fixture::new(of_format(Packed).partitions(2));
     let server = &fixture.server;
     let publisher = fixture.streams.publisher(&fixture.topic).unwrap();
-    let mut dedicated = publisher.dedicated();
+    let dedicated = publisher.dedicated();
     let buffered = fixture.streams.buffered(&fixture.topic).unwrap();
 
     // Each call stores its number in both partitions.

@@ -86,7 +86,7 @@ fn arbitrary_bytes_round_trip() {
         Streams::open(settings(&server.url(), "odd", 1).publish_timeout(2 * WAIT_TIMEOUT)).unwrap();
     let publisher = streams.publisher("odd").unwrap();
     let contents = edge_case_contents();
-    let mut dedicated = publisher.dedicated();
+    let dedicated = publisher.dedicated();
     for c in &contents {
         let mut m = Record::new(&c.message_type, &c.body)
             .key(&c.key)

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use streamlane::config::{StartFrom, TopicSettings, WhenFull};
-use streamlane::publisher::{DedicatedPublisher, PublishAck};
+use streamlane::publisher::PublishAck;
 use streamlane::{Batch, Consumer, Message, Publisher, Record, Settings, Streams};
 
 use super::Peer;
@@ -20,14 +20,12 @@ struct Streamlane {
 
 /// Selects the handler type and the publisher type.
 enum Style {
-    Batches(Box<DedicatedPublisher>),
+    Batches(Publisher),
     Messages(Publisher),
 }
 
 pub(super) fn batches(workload: &Workload) -> BenchResult<Box<dyn Peer>> {
-    open(workload, |publisher| {
-        Style::Batches(publisher.dedicated().into())
-    })
+    open(workload, |publisher| Style::Batches(publisher.dedicated()))
 }
 
 pub(super) fn messages(workload: &Workload) -> BenchResult<Box<dyn Peer>> {

@@ -69,7 +69,7 @@ impl Api {
             Self::Shared => each(move |m| publisher.send(m)),
             Self::Deduplicated => Box::new(move |round| outcomes(publisher.send_batch(round))),
             Self::Dedicated => {
-                let mut dedicated = publisher.dedicated();
+                let dedicated = publisher.dedicated();
                 Box::new(move |round| outcomes(dedicated.send_batch(round)))
             }
             Self::Buffered => {

@@ -141,7 +141,7 @@ fn delayed_entry_matches_directly_published_entry() {
     let server = server();
     let streams = open(&server.url(), "bytes", 1);
     let publisher = streams.publisher("bytes").unwrap();
-    let mut dedicated = publisher.dedicated();
+    let dedicated = publisher.dedicated();
     let all: &Vec<u8> = &(0..=255).collect();
     let large = &all.repeat(40_000);
     let mut expected = 0;

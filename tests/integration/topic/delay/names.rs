@@ -7,7 +7,7 @@ use std::{
 
 use streamlane::{
     config::{EntryFormat, TopicSettings},
-    publisher::{DedicatedPublisher, DeliveryTime, Publish, ScheduledMessage},
+    publisher::{DeliveryTime, Publish, ScheduledMessage},
     testing::{Direction, Fault, MemoryPublisher, PrivateServer, Relay, Reply},
     *,
 };
@@ -178,12 +178,12 @@ fn invalid_calls_change_nothing() {
 
 /// A call, what another client does after it, and the timers at the end. `a=old` and `old` exist at the start.
 type ResendCase = (
-    fn(&mut DedicatedPublisher, &ScheduledMessage),
+    fn(&Publisher, &ScheduledMessage),
     fn(&Publisher),
     &'static [&'static str],
 );
 
-fn schedule_new(publisher: &mut DedicatedPublisher, _: &ScheduledMessage) {
+fn schedule_new(publisher: &Publisher, _: &ScheduledMessage) {
     publisher
         .schedule_named("a", &record("new"), IN_AN_HOUR)
         .unwrap();
@@ -220,7 +220,7 @@ const RESEND_CASES: [ResendCase; 6] = [
     (|p, old| assert!(p.cancel(old).unwrap()), |_| {}, &["a=old"]),
 ];
 
-/// A dedicated publisher behind a relay, and a client with a direct connection.
+/// A publisher behind a relay, and a client with a direct connection.
 struct Resender {
     server: PrivateServer,
     relay: Relay,
@@ -230,7 +230,7 @@ struct Resender {
 }
 
 impl Resender {
-    fn for_each_case(test: impl Fn(&Self, DedicatedPublisher, ResendCase) + Sync) {
+    fn for_each_case(test: impl Fn(&Self, Publisher, ResendCase) + Sync) {
         let run = |case| {
             let server = server();
             let relay = Relay::to(&server).unwrap();
@@ -243,7 +243,7 @@ impl Resender {
 
             let settings = settings(&relay.url(), "t", 1).instance_name("resender");
             let relayed = Streams::open(settings).unwrap();
-            let publisher = relayed.publisher("t").unwrap().dedicated();
+            let publisher = relayed.publisher("t").unwrap();
             let fixture = Self {
                 server,
                 relay,
@@ -267,11 +267,11 @@ impl Resender {
 
 #[test]
 fn resend_after_a_lost_reply_does_not_undo_later_changes() {
-    Resender::for_each_case(|f, mut publisher, (call, meanwhile, expected)| {
+    Resender::for_each_case(|f, publisher, (call, meanwhile, expected)| {
         let before = f.timers();
         f.relay.fault_existing(Direction::Replies, Fault::Swallow);
         thread::scope(|s| {
-            s.spawn(|| call(&mut publisher, &f.old));
+            s.spawn(|| call(&publisher, &f.old));
             wait_until("the first request", || f.timers() != before);
             meanwhile(&f.other);
             wait_until("the other change", || f.timers() == expected);
@@ -285,12 +285,12 @@ fn resend_after_a_lost_reply_does_not_undo_later_changes() {
 #[test]
 fn request_that_arrives_after_its_marker_has_expired_is_not_executed() {
     Resender::for_each_case(|f, publisher, (call, meanwhile, expected)| {
-        // The dedicated connection is the newest one of a publisher.
+        // The pooled connection precedes the multiplexed one, which is the newest.
         let all = || connections(&f.server, "streams-pub");
-        let old_connection = all().pop().unwrap();
+        let old_connection = all().into_iter().nth_back(1).unwrap();
         f.relay
             .fault_existing(Direction::Requests, Fault::BlackHole);
-        call(&mut publisher.with_timeout(10 * SECOND), &f.old);
+        call(&publisher.with_timeout(10 * SECOND), &f.old);
         meanwhile(&f.other);
         wait_until("the other change", || f.timers() == expected);
 
@@ -311,7 +311,7 @@ fn resend_without_closing_the_old_connection_is_a_possible_duplicate() {
     run_command(&server, &["ACL", "SETUSER", "default", "-client|list"]);
     let relay = Relay::to(&server).unwrap();
     let streams = open_with_timeout(&relay.url(), "t", WAIT_TIMEOUT);
-    let mut publisher = streams.publisher("t").unwrap().dedicated();
+    let publisher = streams.publisher("t").unwrap();
 
     // After a lost reply, the marker proves that no request is on its way.
     for (direction, expected) in [(Direction::Replies, 0), (Direction::Requests, 1)] {

@@ -247,7 +247,7 @@ fn every_blocking_call_is_rejected_until_a_commit_makes_room() {
         publish(to(1)).unwrap();
     }
 
-    let mut dedicated = fixture.publisher.dedicated();
+    let dedicated = fixture.publisher.dedicated();
     let published = dedicated.send(&Record::new("T", "x").partition(0));
     assert_publish_fails(published, ErrorKind::TopicFull, Outcome::NotApplied);
     assert_eq!(fixture.len(), ids.len() as u64);

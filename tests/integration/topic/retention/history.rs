@@ -502,7 +502,7 @@ fn silent_connection_for_credit_is_replaced_before_a_publish_times_out() {
     }
 
     relay.fault_existing(Direction::Replies, Fault::Swallow);
-    let mut reconnected = publisher.dedicated();
+    let reconnected = publisher.dedicated();
     for _ in 0..10 {
         reconnected.publish("", "T", "x").unwrap();
     }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use indicatif::ProgressBar;
-use streamlane::{Error, Publisher, Record, Result, StreamId, publisher::DedicatedPublisher};
+use streamlane::{Error, Publisher, Record, Result, StreamId};
 
 use super::workload::{
     BATCH, BODY_BYTES, KEYS, MessageTag, PUBLISHERS, Phase, Workload, key_text, write_body,
@@ -55,7 +55,7 @@ pub(super) fn run_phase(
 pub(super) struct PublishWorker {
     number: usize,
     workload: Workload,
-    publisher: DedicatedPublisher,
+    publisher: Publisher,
     keys: Vec<String>,
     /// The ID of each message, or `0-0` if publishing it failed.
     pub(super) ids: Vec<StreamId>,
