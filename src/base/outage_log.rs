@@ -1,8 +1,14 @@
 //! Decides when a repeated failure and its recovery are logged.
 
-use std::{fmt, time::Instant};
+use std::{
+    fmt,
+    time::{Duration, Instant},
+};
 
 use super::{LogThrottle, clock, log::Level};
+
+/// The end of a longer outage is always logged. A flapping server thus causes at most one such record per second.
+const MAX_UNLOGGED: Duration = Duration::from_secs(1);
 
 /// Tracks the failures of one recurring operation.
 ///
@@ -19,7 +25,7 @@ pub(crate) struct OutageLog {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Outage {
     since: Instant,
-    pub(crate) was_logged: bool,
+    was_logged: bool,
 }
 
 impl OutageLog {
@@ -47,9 +53,14 @@ impl OutageLog {
 }
 
 impl Outage {
-    /// Returns the level of the recovery record, which is visible only if the failure was logged.
+    /// Returns whether to log the recovery. The throttle can hide all failures of an outage that follows another.
+    pub(crate) fn is_notable(self, downtime: Duration) -> bool {
+        self.was_logged || downtime > MAX_UNLOGGED
+    }
+
+    /// Returns the level of the recovery record.
     pub(crate) fn recovery_level(self) -> Level {
-        if self.was_logged {
+        if self.is_notable(self.since.elapsed()) {
             Level::Info
         } else {
             Level::Debug

@@ -123,6 +123,9 @@ impl StateExchange {
 
         // The connections of idle lanes may be silent too, which they would notice only after `block_timeout`.
         for server in recovered {
+            // The next timeout is a new outage, which has lasted for a whole `read_timeout`.
+            self.silent_throttle.reset();
+
             for consumer in self.consumers.all() {
                 consumer.reconnect_idle_lanes(&server);
             }

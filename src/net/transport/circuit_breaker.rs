@@ -414,8 +414,11 @@ impl DialPermit<'_> {
         let now = clock::now();
         let (ended_outage, waiting) = {
             let mut state = self.breaker.state.lock();
-            let was_logged = state.log.end().is_some_and(|outage| outage.was_logged);
-            let ended_outage = state.limiter.succeeded(now).filter(|_| was_logged);
+            let failures = state.log.end();
+            let is_notable = |down: &ServerOutage| {
+                failures.is_some_and(|f| f.is_notable(now.saturating_duration_since(down.since)))
+            };
+            let ended_outage = state.limiter.succeeded(now).filter(is_notable);
             state.last_timeout = None;
             (ended_outage, std::mem::take(&mut state.waiting))
         };
@@ -424,10 +427,11 @@ impl DialPermit<'_> {
         if let Some(down) = ended_outage {
             log::warn!(
                 "server is reachable again (event=server_reconnected server={} \
-                 downtime_s={:.1} failed_attempts={})",
+                 downtime_s={:.1} failed_attempts={}); last error: {}",
                 self.breaker.endpoint,
                 now.saturating_duration_since(down.since).as_secs_f64(),
-                down.failures
+                down.failures,
+                down.last_error.reason()
             );
         }
     }

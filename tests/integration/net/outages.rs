@@ -680,3 +680,21 @@ fn repeated_disconnects_leak_no_sockets_or_threads(Mode { delivery, .. }: Mode) 
     let _ = consumer.stop();
 }
 in_modes!(repeated_disconnects_leak_no_sockets_or_threads: ordered, work_queue, leased_queue);
+
+#[test]
+fn second_outage_is_logged_although_its_failures_are_throttled() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let streams = open_with_timeout(&relay.url(), "twice", 2 * SECOND);
+    let publisher = streams.publisher("twice").unwrap();
+    let recovery = format!("event=server_reconnected server={} ", relay.addr());
+
+    for outages in 1..=2 {
+        server.kill();
+        publisher.publish("k", "T", "").unwrap_err();
+        thread::sleep(SECOND);
+        server.restart().unwrap();
+        wait_until("a publish", || publisher.publish("k", "T", "").is_ok());
+        wait_until("the log line", || warned(&recovery).len() == outages);
+    }
+}
