@@ -28,7 +28,7 @@ pub enum ErrorKind {
     Server,
     /// The server sent an invalid or unexpected reply. The connection is closed.
     Protocol,
-    /// A stream entry is not a valid message, or a body cannot be decoded.
+    /// A stream entry is not a valid message, a body cannot be decoded, or a typed handler has received another type.
     Malformed,
     /// Keyed state, a view or an aggregate's events cannot be decoded.
     MalformedState,
@@ -43,6 +43,8 @@ pub enum ErrorKind {
     TopicFull,
     /// The handle, consumer or partition was stopped.
     Stopped,
+    /// A handler call should end early; see [`Batch::check_cancelled`](crate::Batch::check_cancelled).
+    Cancelled,
     /// A handler failed and the error policy stopped the consumer.
     Handler,
     /// The primary executed the write, but the wait for replicas (`wait_for_replicas`) or disk
@@ -75,6 +77,7 @@ impl ErrorKind {
             Self::BufferFull => "BufferFull",
             Self::TopicFull => "TopicFull",
             Self::Stopped => "Stopped",
+            Self::Cancelled => "Cancelled",
             Self::Handler => "Handler",
             Self::NotDurable => "NotDurable",
             Self::Conflict => "Conflict",
@@ -269,6 +272,7 @@ impl Error {
             | ErrorKind::NotFound
             | ErrorKind::Malformed
             | ErrorKind::MalformedState
+            | ErrorKind::Cancelled
             | ErrorKind::PayloadMissing
             | ErrorKind::TooLarge
             | ErrorKind::Stopped
@@ -590,6 +594,7 @@ impl Error {
             ErrorKind::Protocol
             | ErrorKind::Argument
             | ErrorKind::Malformed
+            | ErrorKind::Cancelled
             | ErrorKind::PayloadMissing
             | ErrorKind::TooLarge
             | ErrorKind::Handler

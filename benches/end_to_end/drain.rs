@@ -4,7 +4,7 @@ use std::{cell::Cell, hint::black_box, time::Duration};
 
 use serde::Deserialize;
 use streamlane::{
-    Batch, Message,
+    Batch, Message, MessageType,
     config::Delivery,
     consumer::ConsumerBuilder,
     handler::{Schema, typed, typed_batch},
@@ -40,6 +40,10 @@ struct Trade<'a> {
     venue: &'a str,
     comment: &'a str,
     firm: bool,
+}
+
+impl MessageType for Trade<'_> {
+    const MESSAGE_TYPE: &'static str = "OrderPlaced";
 }
 
 impl Schema for Trade<'static> {

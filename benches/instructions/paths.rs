@@ -4,7 +4,7 @@ use std::{sync::mpsc, thread, time::Duration};
 
 use serde::Deserialize;
 use streamlane::{
-    Batch, Message, Record, Settings, Streams,
+    Batch, Message, MessageType, Record, Settings, Streams,
     config::BufferedPublisherSettings,
     consumer::ConsumerBuilder,
     handler::{Schema, typed},
@@ -32,6 +32,10 @@ struct Order<'a> {
     venue: &'a str,
     comment: &'a str,
     firm: bool,
+}
+
+impl MessageType for Order<'_> {
+    const MESSAGE_TYPE: &'static str = "OrderPlaced";
 }
 
 impl Schema for Order<'static> {
@@ -172,7 +176,9 @@ fn batches(streams: &Streams, n: u64) -> BenchResult<()> {
             let mut countdown = countdown.clone();
             move |batch: &Batch<'_>| {
                 let bytes = batch.messages().map(|m| m.body().len()).sum();
-                countdown.add(batch.len() as u64, bytes, || batch.is_cancelled());
+                countdown.add(batch.len() as u64, bytes, || {
+                    batch.check_cancelled().is_err()
+                });
                 Ok(())
             }
         })
@@ -184,7 +190,7 @@ fn messages(streams: &Streams, n: u64) -> BenchResult<()> {
         builder.handler_factory(move |_| {
             let mut countdown = countdown.clone();
             move |m: &Message<'_>| {
-                countdown.add(1, m.body().len(), || m.is_cancelled());
+                countdown.add(1, m.body().len(), || m.check_cancelled().is_err());
                 Ok(())
             }
         })
@@ -199,7 +205,9 @@ fn json(streams: &Streams, n: u64) -> BenchResult<()> {
                 let texts = [o.customer, o.symbol, o.side, o.venue, o.comment];
                 let bytes = texts.iter().map(|t| t.len()).sum::<usize>();
                 let valid = o.firm && o.id == 1_234_567 && o.quantity == 250_000 && o.price > 1.0;
-                countdown.add(1, if valid { bytes } else { 0 }, || m.is_cancelled());
+                countdown.add(1, if valid { bytes } else { 0 }, || {
+                    m.check_cancelled().is_err()
+                });
                 Ok(())
             })
         })

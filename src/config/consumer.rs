@@ -141,7 +141,8 @@ section! {
         /// queue its jobs. A Redis outage of up to two thirds of it moves nothing.
         lease_ttl: Duration = 30 * SECOND, duration(200 * MILLISECOND, DAY);
         /// How long an instance may be silent, while Redis is available, before the others take its partitions. A pause
-        /// of more than two thirds of it can have that effect. It has no effect from `lease_ttl` upwards. Not for a
+        /// of more than two thirds of it can have that effect. A call that uses `check_cancelled` restarts after a
+        /// Redis outage of that length, without using an attempt. It has no effect from `lease_ttl` upwards. Not for a
         /// `work_queue`. Unset: 6 s, or `lease_ttl` with RedisEvents settings.
         takeover_timeout: Option<Duration> = None, Opt(duration(200 * MILLISECOND, DAY)),
             set(timeout: Duration) Some(timeout);

@@ -105,7 +105,7 @@ impl Consumer {
 
     /// Stops the consumer, commits its progress and releases its partitions.
     ///
-    /// No new handler calls start. Running calls see `is_cancelled` and are awaited. Each partition is released as
+    /// No new handler calls start. Running calls are cancelled and awaited. Each partition is released as
     /// soon as its own calls have returned and are committed.
     ///
     /// Usually blocks for a few round trips, because blocking reads are interrupted. It waits for calls, and retries

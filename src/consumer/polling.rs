@@ -197,16 +197,19 @@ impl PolledBatch<'_> {
         self.batch().get(index)
     }
 
-    /// Returns `true` if the consumer is stopping or no longer holds the partition, or `handler_timeout` has passed since
-    /// the poll. Commit the processed messages promptly in that case.
-    pub fn is_cancelled(&self) -> bool {
-        self.batch().is_cancelled()
+    /// Fails if the loop should end this batch early, with [`commit_first`](Self::commit_first). It can then poll again.
+    ///
+    /// # Errors
+    ///
+    /// See [`Batch::check_cancelled`]. The `handler_timeout` counts from the poll.
+    pub fn check_cancelled(&self) -> Result<()> {
+        self.batch().check_cancelled()
     }
 
     /// Calls `f` for each message, including [malformed](Message::malformed) ones, and commits those that succeed.
     ///
     /// Stops at the first error and passes it to [`fail`](Self::fail). Also stops if the batch
-    /// [is cancelled](Self::is_cancelled). The remaining messages are redelivered.
+    /// [is cancelled](Self::check_cancelled). The remaining messages are redelivered.
     ///
     /// # Panics
     ///
@@ -225,8 +228,12 @@ impl PolledBatch<'_> {
     ///
     /// The commit reaches Redis as it does after a handler call: by default within `commit_interval`, and at
     /// shutdown. It is discarded if the partition was lost or reset in the meantime.
+    ///
+    /// Commits nothing after [`check_cancelled`](Self::check_cancelled) has failed for the batch or one of its messages,
+    /// because the loop may have ended early. Use [`commit_first`](Self::commit_first) in that case.
     pub fn commit(self) {
-        self.commit_first(usize::MAX);
+        let has_stopped_early = self.batch().has_stopped_early();
+        self.commit_first(if has_stopped_early { 0 } else { usize::MAX });
     }
 
     /// Like [`commit`](Self::commit), but only for messages `0..n`. A later poll returns the rest. `n` is clamped to

@@ -39,7 +39,7 @@ pub enum StoreError {
     },
     /// The ID is empty or contains only whitespace.
     BlankId,
-    /// The consumer is stopping or no longer owns the partition. The view was not changed.
+    /// The handler call is cancelled, or another instance owns the partition. The view was not changed.
     Fenced,
 }
 
@@ -73,7 +73,7 @@ impl fmt::Display for StoreError {
             }
             Self::Codec { subject, source } => write!(f, "invalid {subject}: {source}"),
             Self::Fenced => {
-                f.write_str("the consumer is stopping, or another instance processes the partition")
+                f.write_str("the call is cancelled, or another instance processes the partition")
             }
             Self::BlankId => f.write_str("the ID is blank"),
         }

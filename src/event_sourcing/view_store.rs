@@ -31,9 +31,8 @@ pub trait ViewStore<V>: Send + Sync {
     fn delete(&self, id: &str) -> Result<(), StoreError>;
 
     /// Like [`set`](Self::set), but fails with [`StoreError::Fenced`] if `message` is
-    /// [cancelled](Message::is_cancelled). Use it in projections, so that a former owner of the partition
-    /// cannot overwrite newer views. If the lease was not renewed within `takeover_timeout`, it first waits for the
-    /// next renewal, for up to `lease_ttl`.
+    /// [cancelled](Message::check_cancelled). Use it in projections, so that a former owner of the partition
+    /// cannot overwrite newer views.
     ///
     /// The default implementation checks only before the write. [`RedisViewStore`] also rejects a write
     /// that is delayed until after a fenced write of the next owner.
@@ -53,11 +52,7 @@ pub trait ViewStore<V>: Send + Sync {
 }
 
 fn check_fence(message: &Message<'_>) -> Result<(), StoreError> {
-    if message.as_batch().context.confirm_ownership() {
-        Ok(())
-    } else {
-        Err(StoreError::Fenced)
-    }
+    message.check_cancelled().map_err(|_| StoreError::Fenced)
 }
 
 /// Stores views as JSON in one Redis hash.

@@ -10,7 +10,7 @@ use std::{env, process, time::Duration};
 use rustix::process::{Signal, getpid, kill_process};
 use serde::{Deserialize, Serialize};
 use streamlane::{
-    HandlerResult, Message, Record, Settings, Streams,
+    HandlerResult, Message, MessageType, Record, Settings, Streams,
     state::{HandlerTransaction, KeyedState},
 };
 
@@ -26,9 +26,13 @@ struct Payment {
     cents: i64,
 }
 
+impl MessageType for Payment {
+    const MESSAGE_TYPE: &'static str = "Pay";
+}
+
 /// Books or declines one payment. The new balances and the result take effect exactly once.
 fn pay(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
-    let Payment { from, to, cents } = m.json()?;
+    let Payment { from, to, cents } = m.typed()?.ok_or("not a payment")?;
     let funds = tx.get(BALANCES, &from)?.unwrap_or(OPENING_BALANCE);
     if funds < cents {
         return Ok(tx.send("results", &Record::new("Declined", m.body()))?);
@@ -74,7 +78,7 @@ fn main() -> support::Result {
             to: ACCOUNTS[(n + 1 + n % 3) % 4].into(),
             cents: i64::try_from(n * 37 % 400)?,
         };
-        let record = Record::json("Pay", &payment)?.key(&payment.from);
+        let record = Record::typed(&payment)?.key(&payment.from);
         publisher.send(&record.correlation_id(n.to_string()))?;
     }
 

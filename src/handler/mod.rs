@@ -8,7 +8,8 @@
 //! | Input | One message | A batch |
 //! |---|---|---|
 //! | Raw bytes | [`MessageHandler`] or a closure | [`BatchHandler`] or a closure |
-//! | Decoded values | [`typed()`] or [`typed_owned()`] | [`typed_batch()`] |
+//! | Decoded values of one message type | [`typed()`] or [`typed_owned()`] | [`typed_batch()`] |
+//! | Decoded values, without a check of the type | [`any_type()`] | [`any_type_batch()`] |
 //!
 //! Implement [`Codec`] to decode a format other than JSON. A handler that fails can request an
 //! [`Action`] with [`OrAction`](crate::OrAction). See [error
@@ -29,9 +30,10 @@ pub use self::{
     codec::Codec,
     failure::Action,
     traits::{BatchHandler, MessageHandler},
-    typed::{Schema, typed, typed_batch, typed_owned},
+    typed::{Schema, any_type, any_type_batch, typed, typed_batch, typed_owned},
 };
 pub(crate) use self::{
     failure::{Failure, HandlerResult},
     policy::{FailedCall, FailureCause, FailureDecision, NextAction, decide},
+    typed::decode_variant,
 };

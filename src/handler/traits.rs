@@ -8,7 +8,8 @@ use crate::message::{Batch, Message};
 /// The builder's factory creates one handler per lane, so its state needs no lock. Closures with a
 /// matching signature implement this trait.
 pub trait BatchHandler: Send {
-    /// Processes a batch. Returning `Ok` marks all its messages as processed.
+    /// Processes a batch. Returning `Ok` marks all its messages as processed, unless [`Batch::each`] has stopped early or
+    /// [`Batch::check_cancelled`] has failed.
     ///
     /// # Errors
     ///
@@ -32,7 +33,7 @@ impl<F: FnMut(&Batch<'_>) -> HandlerResult + Send> BatchHandler for F {
 /// The builder's factory creates one handler per lane, so its state needs no lock. Closures with a
 /// matching signature implement this trait.
 pub trait MessageHandler: Send {
-    /// Processes a message. Returning `Ok` marks it as processed.
+    /// Processes a message. Returning `Ok` marks it as processed, unless [`Message::check_cancelled`] has failed.
     ///
     /// # Errors
     ///

@@ -1,20 +1,29 @@
 //! Handlers that receive decoded values.
+//!
+//! A message of another type fails. It must not be decoded, because two types can have the same fields. It must not be
+//! skipped either, because a misspelt name would then lose every message.
 
-use std::mem;
+use std::{any::type_name, mem};
+
+use serde::de::DeserializeOwned;
 
 use super::{
     codec::Codec,
     decode_buffers::DecodeBuffers,
-    failure::{Failure, HandlerResult},
+    failure::{Action, Failure, HandlerResult},
     traits::{BatchHandler, MessageHandler},
 };
 use crate::{
     base::unwind,
-    message::{Batch, Message, recycle_vec},
+    error::{Error, ErrorKind},
+    message::{Batch, Message, MessageType, recycle_vec},
 };
 
 /// Limits the decompressed bodies of one batch, unless it has only one message.
 const MAX_DECOMPRESSED_BYTES: usize = 16 << 20;
+
+/// A publisher can make a type any length, and a longer one would displace the remedy from a shortened error.
+const MAX_QUOTED_TYPE_BYTES: usize = 100;
 
 /// Names a decoded type that can borrow from the lane's buffers, for [`typed`] and [`typed_batch`].
 ///
@@ -32,18 +41,23 @@ pub trait Schema {
 /// Creates a handler for [`handler_factory`](crate::consumer::ConsumerBuilder::handler_factory) that decodes each body before it
 /// calls `handle`. The value can borrow its strings, so decoding need not allocate.
 ///
-/// If decoding fails, `handle` is not called. The message then fails with an ordinary
-/// [`ErrorKind::Malformed`](crate::ErrorKind::Malformed) error, unless the codec requests another action.
+/// If the message does not have the [`MessageType`] of `S`, or decoding fails, `handle` is not called. The message then fails with an ordinary
+/// [`ErrorKind::Malformed`](crate::ErrorKind::Malformed) error, unless the codec requests another action. To skip other
+/// types, set a [`filter`](crate::consumer::ConsumerBuilder::filter).
 ///
 /// ```no_run
 /// # fn main() -> streamlane::Result<()> {
 /// # let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
-/// use streamlane::{handler::{Schema, typed}, message::Json};
+/// use streamlane::{MessageType, handler::{Schema, typed}, message::Json};
 ///
 /// #[derive(serde::Deserialize)]
 /// struct Order<'a> {
 ///     customer: &'a str,
 ///     cents: u64,
+/// }
+///
+/// impl MessageType for Order<'_> {
+///     const MESSAGE_TYPE: &'static str = "Order";
 /// }
 ///
 /// impl Schema for Order<'static> {
@@ -66,18 +80,39 @@ pub trait Schema {
 /// # use streamlane::{handler::{Schema, typed}, message::Json};
 /// # #[derive(serde::Deserialize)]
 /// # struct Order<'a> { customer: &'a str }
+/// # impl streamlane::MessageType for Order<'_> { const MESSAGE_TYPE: &'static str = "Order"; }
 /// # impl Schema for Order<'static> { type Of<'a> = Order<'a>; }
 /// typed::<Order>(Json::default(), |order, _| {
 ///     std::thread::spawn(move || println!("{}", order.customer)); // escapes the call
 ///     Ok(())
 /// });
 /// ```
-pub fn typed<S: Schema>(
+pub fn typed<S: Schema + MessageType>(
+    codec: impl for<'a> Codec<'a, S::Of<'a>> + Send,
+    handle: impl FnMut(S::Of<'_>, &Message<'_>) -> HandlerResult + Send,
+) -> impl MessageHandler {
+    decoding::<S>(Some(S::MESSAGE_TYPE), codec, handle)
+}
+
+/// Like [`typed`], but decodes every message, whatever its type.
+///
+/// Use it for an [existing stream](crate::guide::existing_streams) without types, or for several types with the same body.
+pub fn any_type<S: Schema>(
+    codec: impl for<'a> Codec<'a, S::Of<'a>> + Send,
+    handle: impl FnMut(S::Of<'_>, &Message<'_>) -> HandlerResult + Send,
+) -> impl MessageHandler {
+    decoding::<S>(None, codec, handle)
+}
+
+fn decoding<S: Schema>(
+    expected_type: Option<&'static str>,
     mut codec: impl for<'a> Codec<'a, S::Of<'a>> + Send,
     mut handle: impl FnMut(S::Of<'_>, &Message<'_>) -> HandlerResult + Send,
 ) -> impl MessageHandler {
     let mut buffers = DecodeBuffers::default();
     move |message: &Message<'_>| {
+        check_type(message, expected_type)?;
+
         let result = match codec.decode(message.body(), &mut buffers.acquire(1)[0]) {
             Ok(value) => handle(value, message),
             Err(e) => Err(e.with_decode_context(message)),
@@ -90,7 +125,7 @@ pub fn typed<S: Schema>(
 
 /// Like [`typed`], for an owned value, which needs no [`Schema`]:
 /// `typed_owned(codec, |quote: Quote, message| Ok(()))`.
-pub fn typed_owned<T>(
+pub fn typed_owned<T: MessageType>(
     codec: impl for<'a> Codec<'a, T> + Send,
     handle: impl FnMut(T, &Message<'_>) -> HandlerResult + Send,
 ) -> impl MessageHandler {
@@ -98,7 +133,7 @@ pub fn typed_owned<T>(
     impl<T> Schema for Owned<T> {
         type Of<'a> = T;
     }
-    typed::<Owned<T>>(codec, handle)
+    decoding::<Owned<T>>(Some(T::MESSAGE_TYPE), codec, handle)
 }
 
 /// Like [`typed`], for [`batch_handler_factory`](crate::consumer::ConsumerBuilder::batch_handler_factory). `values[i]` is decoded from
@@ -107,7 +142,7 @@ pub fn typed_owned<T>(
 /// Bodies are decoded sequentially on the lane's thread before `handle` is called. A small
 /// document takes about 0.5 µs, less than passing it to another thread would.
 ///
-/// A message that fails to decode or is [`malformed`](crate::Message::malformed) does not affect
+/// A message that has another type, fails to decode or is [`malformed`](crate::Message::malformed) does not affect
 /// the others. The batch ends before it, the consumer's error policy applies to that message alone,
 /// and the remaining messages form the next batch. [`Batch::done`] and handler errors apply only to
 /// the messages that `handle` received.
@@ -118,6 +153,7 @@ pub fn typed_owned<T>(
 /// # use streamlane::{handler::{Schema, typed_batch}, message::Json};
 /// # #[derive(serde::Deserialize)]
 /// # struct Order<'a> { customer: &'a str }
+/// # impl streamlane::MessageType for Order<'_> { const MESSAGE_TYPE: &'static str = "Order"; }
 /// # impl Schema for Order<'static> { type Of<'a> = Order<'a>; }
 /// let handler = typed_batch::<Order>(Json::default(), |orders, batch| {
 ///     for (order, message) in orders.iter().zip(batch) {
@@ -126,7 +162,23 @@ pub fn typed_owned<T>(
 ///     Ok(())
 /// });
 /// ```
-pub fn typed_batch<S: Schema<Of<'static>: Send>>(
+pub fn typed_batch<S: Schema<Of<'static>: Send> + MessageType>(
+    codec: impl for<'a> Codec<'a, S::Of<'a>> + Clone + Send,
+    handle: impl FnMut(&[S::Of<'_>], &Batch<'_>) -> HandlerResult + Send,
+) -> impl BatchHandler {
+    decoding_batch::<S>(Some(S::MESSAGE_TYPE), codec, handle)
+}
+
+/// Like [`typed_batch`], but decodes every message, whatever its type. See [`any_type`].
+pub fn any_type_batch<S: Schema<Of<'static>: Send>>(
+    codec: impl for<'a> Codec<'a, S::Of<'a>> + Clone + Send,
+    handle: impl FnMut(&[S::Of<'_>], &Batch<'_>) -> HandlerResult + Send,
+) -> impl BatchHandler {
+    decoding_batch::<S>(None, codec, handle)
+}
+
+fn decoding_batch<S: Schema<Of<'static>: Send>>(
+    expected_type: Option<&'static str>,
     mut codec: impl for<'a> Codec<'a, S::Of<'a>> + Clone + Send,
     mut handle: impl FnMut(&[S::Of<'_>], &Batch<'_>) -> HandlerResult + Send,
 ) -> impl BatchHandler {
@@ -142,7 +194,8 @@ pub fn typed_batch<S: Schema<Of<'static>: Send>>(
         let mut values = recycle_vec(mem::take(&mut spare));
         let count = batch.len();
 
-        let decoded = match decode_all(&mut codec, batch, in_use.acquire(count), &mut values) {
+        let scratch = in_use.acquire(count);
+        let decoded = match decode_all(expected_type, &mut codec, batch, scratch, &mut values) {
             Ok(decoded) => decoded,
             Err(payload) => {
                 codec = pristine.clone();
@@ -171,6 +224,7 @@ pub fn typed_batch<S: Schema<Of<'static>: Send>>(
 
 /// Decodes messages into `values`, stopping at the first error or codec panic, or at the size limit.
 fn decode_all<'a, C: Codec<'a, V>, V>(
+    expected_type: Option<&str>,
     codec: &mut C,
     batch: &Batch<'a>,
     buffers: &'a mut [Vec<u8>],
@@ -182,6 +236,7 @@ fn decode_all<'a, C: Codec<'a, V>, V>(
             if let Some(reason) = message.malformed() {
                 return Err(Failure::malformed(reason));
             }
+            check_type(&message, expected_type)?;
 
             bytes = bytes.saturating_add(codec.decompressed_len(message.body()));
             if bytes > MAX_DECOMPRESSED_BYTES && !values.is_empty() {
@@ -193,6 +248,45 @@ fn decode_all<'a, C: Codec<'a, V>, V>(
         }
         Ok(())
     })
+}
+
+/// Decodes the variant of `E` that the message type names.
+pub(crate) fn decode_variant<E: DeserializeOwned>(message: &Message<'_>) -> HandlerResult<E> {
+    match message.variant() {
+        Ok(Some(value)) => Ok(value),
+        Ok(None) => {
+            let expected = format!("the variants of {}", type_name::<E>());
+            Err(wrong_type(message, &expected))
+        }
+        // `E` is not a supported enum, so every message would fail.
+        Err(e) if e.kind() == ErrorKind::Argument => Err(Failure::new(Action::NeverSkip, e)),
+        Err(e) => Err(e.into()),
+    }
+}
+
+#[inline]
+fn check_type(message: &Message<'_>, expected: Option<&str>) -> HandlerResult {
+    match expected {
+        Some(name) if message.message_type() != name => Err(wrong_type(message, name)),
+        _ => Ok(()),
+    }
+}
+
+#[cold]
+fn wrong_type(message: &Message<'_>, expected: &str) -> Failure {
+    let found = message.message_type().as_bytes();
+    let remedy = if found.is_empty() {
+        "decode messages without a type with `Message::json` or `handler::any_type`"
+    } else {
+        "if this consumer should skip that type, set a `filter` with the types that it handles"
+    };
+
+    let id = message.id();
+    let found = found[..found.len().min(MAX_QUOTED_TYPE_BYTES)].escape_ascii();
+    let reason = format!(
+        "message {id} has the type \"{found}\", but the handler takes only {expected}; {remedy}"
+    );
+    Error::new(ErrorKind::Malformed, "decode", reason).into()
 }
 
 #[cfg(all(test, feature = "msgpack"))]
@@ -218,7 +312,7 @@ mod tests {
             let messages = [(); 4].map(|()| TestMessage::new("k", "T", body));
 
             let mut calls = Vec::new();
-            let mut handler = typed_batch::<Text>(codec.clone(), |values, batch| {
+            let mut handler = any_type_batch::<Text>(codec.clone(), |values, batch| {
                 calls.push((values.len(), batch.len()));
                 Ok(())
             });

@@ -153,7 +153,7 @@ impl Idempotency {
     /// #     publisher.publish(format!("customer-{}", n % 10), "Payment", body)?;
     /// # }
     /// # let payments = streams.idempotency("payments")?;
-    /// # let consumer = streams.consumer("payments").json_handler(move |p: Payment, _| pay(&payments, &p));
+    /// # let consumer = streams.consumer("payments").handler(move |m| pay(&payments, &m.json()?));
     /// # consumer.start()?.drain(Duration::from_secs(30))?;
     /// # assert_eq!(CHARGED.load(Relaxed), 100);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -200,6 +200,8 @@ impl Idempotency {
 }
 
 /// The result of [`Idempotency::claim`].
+///
+/// Match all three variants. A handler that treats `InProgress` like `Completed` loses its message after a crash.
 #[derive(Debug)]
 #[must_use = "dropping a claim releases it"]
 pub enum ClaimResult {
@@ -211,16 +213,6 @@ pub enum ClaimResult {
     /// Another claim is active; retry later. If its holder has crashed, the ID becomes available
     /// when the claim expires.
     InProgress,
-}
-
-impl ClaimResult {
-    /// Returns the claim if it was acquired.
-    pub fn acquired(self) -> Option<Claim> {
-        match self {
-            Self::Acquired(claim) => Some(claim),
-            Self::Completed | Self::InProgress => None,
-        }
-    }
 }
 
 /// Whether a claim was completed before it expired.

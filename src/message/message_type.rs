@@ -3,7 +3,8 @@
 /// Defines the message type under which a Rust type is published.
 ///
 /// [`Record::typed`](crate::Record::typed) publishes such a value, and [`Message::typed`](crate::Message::typed)
-/// decodes it. An enum of several message types does not need this trait; see [`Record::variant`](crate::Record::variant).
+/// and [`json_handler`](crate::consumer::ConsumerBuilder::json_handler) decode it.
+/// An enum of several message types does not need this trait; see [`Record::variant`](crate::Record::variant).
 ///
 /// ```
 /// use serde::Serialize;
@@ -21,8 +22,8 @@
 /// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` has no message type",
-    note = "implement `MessageType` for it, or use `Record::json` and `Message::json`, which do not need it; \
-     for an enum of message types, use `Record::variant` and `Message::variant`"
+    note = "implement `MessageType` for it, or use `Record::json`, `Message::json` or `handler::any_type`, which do not need it; \
+     for an enum of message types, use `Record::variant`, `variant_handler` or `Message::variant`"
 )]
 pub trait MessageType {
     /// The name returned by [`Message::message_type`](crate::Message::message_type) and matched by

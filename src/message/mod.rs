@@ -7,6 +7,7 @@
 
 // The `arena` holds the raw reply, the `index` holds message offsets, and a `view` borrows from both.
 // `source_id` identifies the topic of a message to a forwarder, and `forward_log` lists the forwards of a handler call.
+// `cancellation` records that a call may have ended early.
 
 // JSON: `scratch` holds the buffers, and `tape` deserializes the output of simd-json.
 // Encoding: `encode` has the trait, and `finite` rejects NaN in JSON. `msgpack` is the other codec.
@@ -16,6 +17,7 @@
 // Checks: `json_differential` and `packed_differential` compare decoders.
 
 mod arena;
+mod cancellation;
 mod decode_error;
 #[cfg(test)]
 mod depth_tests;
@@ -38,6 +40,7 @@ pub use self::msgpack::MessagePack;
 pub(crate) use self::variant::VariantSeed;
 pub(crate) use self::{
     arena::{Arena, ArenaPool},
+    cancellation::{Cancellation, SeenCancellation},
     forward_log::{ForwardCall, ForwardLog},
     index::{BodyLocation, Filter, Index, IndexEntry, ParseProgress, SkipReason, UnpackOptions},
     message_type::MessageType,

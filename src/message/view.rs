@@ -6,7 +6,7 @@ use std::{
     fmt,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicU32, AtomicU64, Ordering},
     },
     time::{Duration, SystemTime},
 };
@@ -15,8 +15,13 @@ use parking_lot::Mutex;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{
-    forward_log::ForwardLog, index::IndexEntry, message_type::MessageType, scratch::Scratch,
-    source_id::SourceId, variant::VariantSeed,
+    cancellation::{Cancellation, SeenCancellation},
+    forward_log::ForwardLog,
+    index::IndexEntry,
+    message_type::MessageType,
+    scratch::Scratch,
+    source_id::SourceId,
+    variant::VariantSeed,
 };
 use crate::{
     base::{clock, fence::Fence},
@@ -37,8 +42,8 @@ pub(crate) struct MessageContext {
     pub(crate) fence: Arc<Fence>,
     /// The 1-based delivery attempt of the current messages.
     pub(crate) attempt: AtomicU32,
-    /// Whether the current call has seen a cancellation. The fence may have been extended since.
-    pub(crate) was_cancelled: AtomicBool,
+    /// The cancellation that the current call has seen. The fence may have been extended since.
+    pub(crate) cancellation: SeenCancellation,
     /// The forwards of the current call. Created on first use.
     pub(crate) forwards: Mutex<Option<ForwardLog>>,
     /// Whether messages are delivered in publish order.
@@ -59,7 +64,7 @@ impl Clone for MessageContext {
             interrupt: Arc::clone(&self.interrupt),
             fence: Arc::clone(&self.fence),
             attempt: self.attempt.load(Ordering::Relaxed).into(),
-            was_cancelled: self.was_cancelled.load(Ordering::Relaxed).into(),
+            cancellation: SeenCancellation::default(),
             forwards: Mutex::default(),
             missing_history: Arc::clone(&self.missing_history),
             timeout: self.timeout.clone(),
@@ -72,7 +77,7 @@ impl MessageContext {
     #[inline]
     pub(crate) fn start_call(&mut self, attempt: u32) {
         *self.attempt.get_mut() = attempt;
-        *self.was_cancelled.get_mut() = false;
+        self.cancellation.clear();
         *self.forwards.get_mut() = None;
     }
 
@@ -81,33 +86,38 @@ impl MessageContext {
         *self.forwards.lock() = None;
     }
 
-    /// Once this has returned `true`, it does so until the next call starts.
-    pub(crate) fn is_cancelled(&self) -> bool {
-        self.is_cancelled_at(clock::coarse_ms())
+    /// Once this has failed, it does so until the next call starts.
+    fn check_cancelled(&self) -> Result<()> {
+        self.observe_cancellation(self.fence.allows_calls());
+        self.cancellation.require_none()
     }
 
+    /// Records the current cause of a cancellation, if there is one, as seen by the call.
+    ///
+    /// The caller reads the fence first, because a renewal signals the lanes that it has lost before it extends the fence.
     #[inline]
-    fn is_cancelled_at(&self, coarse_ms: u64) -> bool {
-        if self.interrupt.bits() & STOP != 0 || !self.fence.is_valid_at(coarse_ms) {
-            self.was_cancelled.store(true, Ordering::Relaxed);
-        }
-        self.was_cancelled.load(Ordering::Relaxed) || self.is_overdue()
+    fn observe_cancellation(&self, allows_calls: bool) {
+        let has_expired = !allows_calls && !self.fence.is_valid_strict();
+        let cause = if has_expired || self.interrupt.bits() & STOP != 0 {
+            Some(Cancellation::Interrupted)
+        } else if allows_calls {
+            self.is_overdue().then_some(Cancellation::TimedOut)
+        } else {
+            Some(Cancellation::Suspended)
+        };
+        self.cancellation.record(cause);
     }
 
-    /// Blocks while another instance may have taken the partition. Returns `false` if the call is cancelled.
-    #[cfg(any(test, feature = "event-sourcing"))]
-    pub(crate) fn confirm_ownership(&self) -> bool {
-        loop {
-            let is_owner = self.fence.allows_calls();
-            if self.is_cancelled() {
-                return false;
-            }
-            if is_owner {
-                return true;
-            }
-            self.interrupt
-                .sleep(crate::base::fence::FENCE_POLL_INTERVAL, STOP);
-        }
+    /// Returns `true` if the lane must abandon its batch after an error, even if the call has seen no cancellation.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        self.interrupt.bits() & STOP != 0
+            || !self.fence.is_valid_at(clock::coarse_ms())
+            || self.cancellation.get() == Some(Cancellation::Interrupted)
+    }
+
+    /// Returns `true` if the call was cancelled because another instance could take the partition.
+    pub(crate) fn was_suspended(&self) -> bool {
+        self.cancellation.get() == Some(Cancellation::Suspended)
     }
 
     fn is_overdue(&self) -> bool {
@@ -171,8 +181,8 @@ pub struct Batch<'a> {
     on_done: &'a dyn Fn(&IndexEntry),
     /// The number of messages marked as done plus one, or 0 if `done` was never called.
     done: Cell<usize>,
-    /// Whether `each` ended before the last message.
-    stopped_early: Cell<bool>,
+    /// Whether `each` was called. It marks every processed message, so the others are unprocessed.
+    uses_each: Cell<bool>,
 }
 
 impl<'a> Batch<'a> {
@@ -189,7 +199,7 @@ impl<'a> Batch<'a> {
             context,
             on_done,
             done: Cell::new(0),
-            stopped_early: Cell::new(false),
+            uses_each: Cell::new(false),
         }
     }
 
@@ -264,45 +274,65 @@ impl<'a> Batch<'a> {
     /// Calls `f` for each message and marks it as done on success, so that a failure affects only
     /// one message.
     ///
-    /// Stops early if [`is_cancelled`](Self::is_cancelled) becomes true. The remaining messages
-    /// then stay unprocessed, even if the handler returns `Ok`. Also ends the batch early if the lease was not renewed
-    /// within [`takeover_timeout`](crate::consumer::ConsumerBuilder::takeover_timeout).
+    /// Stops at the first error, or when the call is [cancelled](Self::check_cancelled). The messages that are not done
+    /// then stay unprocessed, even if the handler returns `Ok`.
+    ///
+    /// `f` must complete the work for its message. To validate or collect messages for a later step, use
+    /// [`iter`](Self::iter), which marks nothing.
     ///
     /// # Errors
     ///
     /// Returns the first error from `f`.
     pub fn each<E>(&self, mut f: impl FnMut(&Message<'a>) -> Result<(), E>) -> Result<(), E> {
+        let context = self.context;
+        let done_before = self.progress().unwrap_or(0);
+        self.uses_each.set(true);
         self.done(0);
+
         for (i, m) in self.messages().enumerate() {
-            let now_ms = clock::coarse_ms();
-            if self.context.is_cancelled_at(now_ms) {
-                self.stopped_early.set(!self.end_at_timeout());
-                break;
-            }
-            // The first message belongs to the call that has already started.
-            if i > 0 && !self.context.fence.allows_calls_at(now_ms) {
-                self.truncate(i);
+            // A second pass must reach the messages that are already done, because they are never redelivered.
+            let must_stop = || context.cancellation.get().is_some() && i >= done_before;
+            context.observe_cancellation(context.fence.allows_calls_at(clock::coarse_ms()));
+            if must_stop() {
                 break;
             }
 
             f(&m)?;
+            if must_stop() {
+                break; // `f` has seen the cancellation, and may have abandoned its message.
+            }
             self.done(i + 1);
         }
 
         Ok(())
     }
 
-    /// Returns `true` if the consumer is stopping or no longer holds the partition, or the call has exceeded
+    /// Fails if the handler should stop early. Call it with `?` between the steps of a long call.
+    ///
+    /// Once it has failed, it keeps failing until the handler returns, and **only the messages marked as
+    /// [`done`](Self::done) are processed**, even if the handler returns `Ok`. The others are redelivered without using an
+    /// attempt. The exception is a timeout before any message is done, which is an ordinary failure.
+    ///
+    /// ```
+    /// # use streamlane::{Batch, HandlerResult};
+    /// # fn render(_: &[u8]) -> std::io::Result<()> { Ok(()) }
+    /// fn handle(batch: &Batch<'_>) -> HandlerResult {
+    ///     for (i, message) in batch.iter().enumerate() {
+    ///         batch.check_cancelled()?;
+    ///         render(message.body())?;
+    ///         batch.done(i + 1);
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Cancelled`] if the consumer is stopping or no longer holds the partition, if its lease was not
+    /// renewed within [`takeover_timeout`](crate::consumer::ConsumerBuilder::takeover_timeout), or if the call has exceeded
     /// [`handler_timeout`](crate::consumer::ConsumerBuilder::handler_timeout).
-    ///
-    /// The handler should then finish quickly, or call [`done`](Self::done) and return an error. After a timeout, that
-    /// error is an ordinary failure if no message is done. Otherwise the unprocessed messages are redelivered, and no
-    /// attempt is used.
-    ///
-    /// Once `true`, the result stays `true` until the handler returns, even if the lease is renewed. An instance that
-    /// cannot reach Redis learns of a takeover only when it reconnects, or after `lease_ttl`.
-    pub fn is_cancelled(&self) -> bool {
-        self.context.is_cancelled()
+    pub fn check_cancelled(&self) -> Result<()> {
+        self.context.check_cancelled()
     }
 
     /// Returns an owned copy. Allocates for each message, like [`Message::to_owned`].
@@ -334,10 +364,11 @@ impl<'a> Batch<'a> {
         &self.entries[..self.len()]
     }
 
-    /// Returns whether `each` stopped early, in which case `Ok` does not cover the remaining
-    /// messages.
+    /// Returns `true` if `Ok` does not cover the whole batch, because the call may have ended before its last message.
+    #[inline]
     pub(crate) fn has_stopped_early(&self) -> bool {
-        self.stopped_early.get()
+        let needs_marks = self.uses_each.get() || self.context.cancellation.get().is_some();
+        needs_marks && self.progress() != Some(self.len())
     }
 
     /// Returns the number of messages marked as done, or `None` if `done` was never called.
@@ -578,9 +609,23 @@ impl<'a> Message<'a> {
         Batch::new(self.arena, entries, self.context, &|_| {})
     }
 
-    /// Returns `true` if the handler should stop early. See [`Batch::is_cancelled`].
-    pub fn is_cancelled(&self) -> bool {
-        self.context.is_cancelled()
+    /// Fails if the handler should stop early. Call it with `?` between the steps of a long call.
+    ///
+    /// Once it has failed, the message is unprocessed, even if the handler returns `Ok`. After a timeout, that is an
+    /// ordinary failure. Otherwise the message is redelivered without using an attempt.
+    ///
+    /// # Errors
+    ///
+    /// See [`Batch::check_cancelled`].
+    pub fn check_cancelled(&self) -> Result<()> {
+        self.context.check_cancelled()
+    }
+
+    /// Lets this crate's tests hold a call until a stop or an expiry, as if its handler were slow and never checked.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    pub fn is_interrupted(&self) -> bool {
+        self.context.is_interrupted()
     }
 
     /// Decodes the body as JSON if the message has the [`MessageType`] of `T`. Returns `None` for any other type.

@@ -10,7 +10,7 @@ use std::{
 
 use crate::{
     base::fence::Fence,
-    message::{Batch, Filter, Index, Message, MessageContext, SourceId},
+    message::{Batch, Filter, Index, Message, MessageContext, SeenCancellation, SourceId},
     publisher::Record,
     wire::{Entry, StreamId, resp},
 };
@@ -218,7 +218,7 @@ impl TestBatch {
             interrupt: Arc::default(),
             fence: Arc::new(Fence::never_expiring()),
             attempt: first.attempt.into(),
-            was_cancelled: false.into(),
+            cancellation: SeenCancellation::default(),
             forwards: None.into(),
             in_order: true,
             replay_id: None,
@@ -239,7 +239,7 @@ impl TestBatch {
         Batch::new(&self.reply, self.index.records(), &self.context, &|_| {})
     }
 
-    /// Makes [`Batch::is_cancelled`] and [`Message::is_cancelled`] return `true`, as during a shutdown.
+    /// Makes [`Batch::check_cancelled`] and [`Message::check_cancelled`] fail, as during a shutdown.
     pub fn cancel(&self) {
         self.context.fence.expire();
     }

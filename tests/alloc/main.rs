@@ -634,6 +634,10 @@ struct Order<'a> {
     customer: &'a str,
 }
 
+impl MessageType for Order<'_> {
+    const MESSAGE_TYPE: &'static str = "OrderPlaced";
+}
+
 impl Schema for Order<'static> {
     type Of<'a> = Order<'a>;
 }

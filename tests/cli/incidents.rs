@@ -923,7 +923,7 @@ fn messages_that_a_queue_has_read_are_lagging_but_a_long_job_is_not() {
 
 #[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 fn hang_until_cancelled(message: &Message<'_>) -> HandlerResult {
-    while !message.is_cancelled() {
+    while message.check_cancelled().is_ok() {
         thread::sleep(POLL_INTERVAL);
     }
     Ok(())

@@ -143,7 +143,7 @@ pub fn timeout_of_a_batch_fails_no_untried_message(mode: Mode) {
         if batch.len() == 1 {
             return Ok(());
         }
-        wait_until("the timeout", || batch.is_cancelled());
+        wait_until("the timeout", || batch.check_cancelled().is_err());
         Err("cancelled".into())
     };
 

@@ -47,7 +47,7 @@ fn cancel_first_call(mode: Mode, result: fn() -> HandlerResult) -> Case {
             return Ok(());
         }
         on_start.turn_on();
-        wait_until("the cancellation", || m.is_cancelled());
+        wait_until("the cancellation", || m.check_cancelled().is_err());
         on_cancel.turn_on();
         thread::sleep(ms(2500));
         result()

@@ -129,7 +129,7 @@ pub fn handler_can_stop_its_own_consumer(mode: Mode) {
     let own = Arc::downgrade(&client);
     let handler = move |m: &Message<'_>| {
         assert_prompt("stop", || own.upgrade().unwrap().get().unwrap().stop()).unwrap();
-        assert!(m.is_cancelled());
+        assert!(m.is_interrupted());
         Ok(())
     };
     let instance = case.start_as("a", |b| b, handler).unwrap();

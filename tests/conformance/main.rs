@@ -28,6 +28,7 @@ mod policies;
 mod progress;
 mod stopping;
 mod takeover;
+mod unfinished;
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -286,8 +287,13 @@ promises! {
     faults::key_of_another_type_affects_only_its_partition except NEEDS_SERVER;
 
     takeover::silent_owner_starts_no_call_once_it_can_be_replaced except NEEDS_SERVER, NO_OWNERS;
+    takeover::long_call_is_cancelled_before_the_takeover except NEEDS_SERVER, NO_OWNERS;
     takeover::stop_of_a_replaced_owner_revokes_its_partition_as_lost except NEEDS_SERVER, NO_OWNERS;
     takeover::outage_longer_than_the_takeover_timeout_moves_nothing except NEEDS_SERVER, NO_OWNERS, REPEATS_CALLS;
+
+    unfinished::ok_after_a_cancellation_leaves_the_message_unprocessed except NEEDS_SERVER;
+    unfinished::ok_after_a_timeout_uses_an_attempt;
+    unfinished::ignored_error_of_each_loses_no_message except NO_HANDLER;
 
     crashes::waiting_suspect_occupies_no_worker except NEEDS_SERVER, NO_WINDOW, NO_POOL;
     crashes::resume_allows_one_more_call_after_max_deliveries except NEEDS_SERVER;
@@ -313,6 +319,14 @@ in_modes!(
     ordered,
     pool,
     transactional
+);
+
+in_modes!(
+    typed_handler_fails_another_type_unless_it_is_filtered,
+    unfinished::typed_handler_fails_another_type_unless_it_is_filtered,
+    ordered,
+    pool,
+    double
 );
 
 // The queues also skip a scheduled retry and a message in the retry lane.
@@ -406,7 +420,7 @@ mod live {
 
 /// The rows that depend on the call, for a pool that runs each call on another thread because of `handler_timeout`.
 mod call_threads {
-    use super::{delivery, in_modes, lifecycle, policies};
+    use super::{delivery, in_modes, lifecycle, policies, unfinished};
 
     macro_rules! rows {
         ($($module:ident::$row:ident;)+) => {$(
@@ -420,6 +434,8 @@ mod call_threads {
         policies::batch_without_progress_marks_fails_as_a_whole;
         lifecycle::error_of_a_cancelled_call_is_not_a_failure;
         lifecycle::handler_can_stop_its_own_consumer;
+        unfinished::ok_after_a_cancellation_leaves_the_message_unprocessed;
+        unfinished::ignored_error_of_each_loses_no_message;
     }
 }
 

@@ -579,11 +579,21 @@ pub fn batch_without_progress_marks_fails_as_a_whole(mode: Mode) {
 }
 
 pub fn undecodable_body_fails_without_a_call(mode: Mode) {
+    #[derive(serde::Deserialize)]
+    struct Number(u8);
+
+    impl MessageType for Number {
+        const MESSAGE_TYPE: &'static str = "T";
+    }
+
     let case = Case::new(mode, 1);
     let seen = Seen::default();
-    case.publish(0, &["1", "two", "3"]);
+    for body in ["1", "two", "3"] {
+        case.send(&Record::new("T", body).key("k").partition(0));
+    }
+
     let record = seen.clone();
-    let handler = move |n: u8, _: &Message<'_>| {
+    let handler = move |Number(n), _: &Message<'_>| {
         record.push(n);
         Ok(())
     };

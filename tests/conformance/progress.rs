@@ -263,7 +263,7 @@ fn stop_during_a_reset_commits_the_running_call_unless_it_is_rewound() {
         for is_rewound in [false, true] {
             let case = Case::new(mode, 1);
             let until_stop = |m: &Message<'_>| {
-                wait_until("the stop", || m.is_cancelled());
+                wait_until("the stop", || m.is_interrupted());
                 Ok(())
             };
             let instance = case.start_as("a", |b| b, until_stop).unwrap();

@@ -58,8 +58,8 @@ fn without_timers(builder: ConsumerBuilder) -> ConsumerBuilder {
 }
 
 #[allow(clippy::unnecessary_wraps)]
-fn succeed_when_cancelled(m: &Message<'_>) -> HandlerResult {
-    wait_until("the stop", || m.is_cancelled());
+fn succeed_after_the_stop(m: &Message<'_>) -> HandlerResult {
+    wait_until("the stop", || m.is_interrupted());
     Ok(())
 }
 
@@ -77,7 +77,7 @@ pub fn call_that_returns_just_before_the_deadline_is_committed(mode: Mode) {
         let case = Case::new(mode, 1);
         case.publish(0, &["a"]);
         let handler = |m: &Message<'_>| {
-            succeed_when_cancelled(m)?;
+            succeed_after_the_stop(m)?;
             thread::sleep(TIMEOUT.mul_f64(0.91));
             Ok(())
         };
@@ -126,7 +126,7 @@ pub fn stop_commits_and_releases_when_an_outage_ends(mode: Mode) {
             builder
         };
         let mut instance = case
-            .start_as("a", configure, succeed_when_cancelled)
+            .start_as("a", configure, succeed_after_the_stop)
             .unwrap();
         case.calls.wait_for(1);
 
@@ -156,7 +156,7 @@ pub fn stop_reports_what_an_outage_or_a_refusal_leaves_behind(mode: Mode) {
         let timeout = if is_refused { WAIT_TIMEOUT } else { SECOND };
         let configure = |b| without_timers(b).shutdown_timeout(timeout);
         let mut instance = case
-            .start_as("a", configure, succeed_when_cancelled)
+            .start_as("a", configure, succeed_after_the_stop)
             .unwrap();
         case.calls.wait_for(1);
 

@@ -15,7 +15,7 @@ use streamlane::{
     *,
 };
 
-use super::{Case, Instance};
+use super::{Case, Instance, case::Call};
 use crate::support::*;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -86,6 +86,42 @@ pub fn silent_owner_starts_no_call_once_it_can_be_replaced(mode: Mode) {
     });
 }
 
+pub fn long_call_is_cancelled_before_the_takeover(mode: Mode) {
+    let mut case = Case::new(mode, 1);
+    case.publish(0, &["long"]);
+    let relay = Relay::to(&case.server).unwrap();
+    let revoked = Revoked::default();
+    let overlaps = Seen::default();
+    let record = overlaps.clone();
+    let calls = case.calls.clone();
+    let long = move |m: &Message<'_>| loop {
+        // Read before the check, so that a slow thread cannot fail the test.
+        let is_replaced = calls.all().iter().any(|call| call.pod == "b");
+        let checked = m.check_cancelled();
+        if is_replaced || checked.is_err() {
+            record.push(checked.is_ok());
+            return Ok(checked?);
+        }
+        thread::sleep(SOON);
+    };
+    case.settings = case.settings.clone().url(relay.url());
+    let a = case.start_as("a", |b| configure(b, &revoked), long);
+    let a = a.unwrap();
+    case.calls.wait_for(1);
+
+    cut_off(&relay);
+    case.settings = case.settings.clone().url(case.server.url());
+    let b = case.start_as("b", |b| configure(b, &Seen::default()), |_| Ok(()));
+    let _b = b.unwrap();
+    assert_eq!(overlaps.wait_for(1), [false]);
+    assert_eq!(case.processed.wait_for(1)[0].pod, "b");
+    assert_eq!(revoked.all(), []);
+
+    relay.heal();
+    assert_eq!(revoked.wait_for(1), [(0, RevokeCause::Lost)]);
+    assert_eq!((case.calls.len(), a.total(|p| p.failures)), (2, 0));
+}
+
 /// A hook that sees `Released` may save the partition's state, which would overwrite that of the successor.
 pub fn stop_of_a_replaced_owner_revokes_its_partition_as_lost(mode: Mode) {
     let mut case = Case::new(mode, 1);
@@ -107,8 +143,10 @@ pub fn stop_of_a_replaced_owner_revokes_its_partition_as_lost(mode: Mode) {
     assert_eq!(revoked.wait_for(1), [(0, RevokeCause::Lost)]);
 }
 
-/// Two instances with one partition each, and a call of each that lasts until the end.
+/// Two instances with one partition each, and a call of each that lasts until the end. Only the call of partition 0
+/// checks for cancellation.
 struct Pair {
+    may_return: Switch,
     instances: [Instance; 2],
     relays: [Relay; 2],
     revoked: Revoked,
@@ -120,9 +158,20 @@ impl Pair {
         let mut case = Case::new(mode, 2);
         let relays = [(); 2].map(|()| Relay::to(&case.server).unwrap());
         let revoked = Revoked::default();
+        let may_return = Switch::default();
         let instances = [0, 1].map(|n| {
+            let may_return = may_return.clone();
+            let handler = move |m: &Message<'_>| {
+                while !may_return.is_on() {
+                    if m.partition() == 0 {
+                        m.check_cancelled()?;
+                    }
+                    thread::sleep(SOON);
+                }
+                Ok(())
+            };
             case.settings = case.settings.clone().url(relays[n].url());
-            let started = case.start_as(["a", "b"][n], |b| configure(b, &revoked), case.handler());
+            let started = case.start_as(["a", "b"][n], |b| configure(b, &revoked), handler);
             started.unwrap()
         });
         wait_until("a balanced assignment", || {
@@ -134,6 +183,7 @@ impl Pair {
         }
         case.calls.wait_for(2);
         Self {
+            may_return,
             instances,
             relays,
             revoked,
@@ -143,11 +193,16 @@ impl Pair {
 
     /// Asserts that `fault` moves, revokes and repeats nothing.
     fn assert_unaffected_by(&self, fault: impl FnOnce()) {
+        assert_eq!(self.count_restarts(fault), 0);
+    }
+
+    /// Asserts that `fault` moves, revokes and fails nothing. Returns how often the call of partition 0 has restarted.
+    fn count_restarts(&self, fault: impl FnOnce()) -> usize {
         let revoked = self.revoked.all();
         fault();
         thread::sleep(TIMEOUT + SECOND);
 
-        self.case.gate.release(2);
+        self.may_return.turn_on();
         self.case.processed.wait_for(2);
         for instance in &self.instances {
             instance.wait_for_cause(Cause::Healthy);
@@ -155,15 +210,19 @@ impl Pair {
         }
 
         assert_eq!(self.revoked.all(), revoked);
-        assert_eq!(self.case.calls.len(), 2, "{:?}", self.case.calls.all());
         assert_eq!(self.case.logged(&["event=silent_instance"]), [""; 0]);
+
+        let calls = self.case.calls.all();
+        let is_restart = |call: &Call| call.partition == 0 && call.attempt == 1;
+        assert!(calls[2..].iter().all(is_restart), "{calls:?}");
+        calls.len() - 2
     }
 }
 
 /// One instance returns earlier than the other, and finds a stamp that is older than the timeout.
 pub fn outage_longer_than_the_takeover_timeout_moves_nothing(mode: Mode) {
     let pair = Pair::start(mode);
-    pair.assert_unaffected_by(|| {
+    let restarts = pair.count_restarts(|| {
         pair.case.server.pause().unwrap();
         cut_off(&pair.relays[0]);
         thread::sleep(TIMEOUT + SECOND);
@@ -171,6 +230,7 @@ pub fn outage_longer_than_the_takeover_timeout_moves_nothing(mode: Mode) {
         thread::sleep(5 * SHORT);
         pair.relays[0].heal();
     });
+    assert_eq!(restarts, 1);
 }
 
 #[test]

@@ -172,6 +172,10 @@ fn handlers_can_be_boxed() {
 
 struct Number;
 
+impl streamlane::MessageType for Number {
+    const MESSAGE_TYPE: &'static str = "Number";
+}
+
 impl Schema for Number {
     type Of<'a> = u64;
 }

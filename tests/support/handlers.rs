@@ -10,7 +10,12 @@ use std::{
     time::Duration,
 };
 
-use streamlane::{consumer::ConsumerBuilder, testing::eventually, *};
+use streamlane::{
+    consumer::ConsumerBuilder,
+    idempotency::{Claim, ClaimResult},
+    testing::eventually,
+    *,
+};
 
 use super::{WAIT_TIMEOUT, wait_until};
 
@@ -97,6 +102,20 @@ pub fn sort_numeric(mut bodies: Vec<String>) -> Vec<String> {
     bodies
 }
 
+/// The library has no such shortcut, because a handler must distinguish the two other results.
+pub trait Acquired {
+    fn acquired(self) -> Option<Claim>;
+}
+
+impl Acquired for ClaimResult {
+    fn acquired(self) -> Option<Claim> {
+        match self {
+            Self::Acquired(claim) => Some(claim),
+            Self::Completed | Self::InProgress => None,
+        }
+    }
+}
+
 /// A flag shared with handlers.
 #[derive(Clone, Default)]
 pub struct Switch(Arc<AtomicBool>);
@@ -143,12 +162,9 @@ impl HandlerGate {
     /// Blocks until the call is released or cancelled.
     pub fn enter(&self, m: &Message<'_>) -> HandlerResult {
         let turn = self.entered.fetch_add(1, SeqCst);
-        while self.allowed.load(SeqCst) <= turn && !m.is_cancelled() {
+        while self.allowed.load(SeqCst) <= turn && m.check_cancelled().is_ok() {
             thread::sleep(Duration::from_millis(1));
         }
-        if m.is_cancelled() {
-            Err("cancelled")?;
-        }
-        Ok(())
+        Ok(m.check_cancelled()?)
     }
 }

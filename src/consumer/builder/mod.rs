@@ -17,8 +17,10 @@ use super::{
 use crate::{
     config::ConsumerSettings,
     error::{Error, ErrorKind, Result},
-    handler::{Action, BatchHandler, Failure, HandlerResult, MessageHandler, typed_owned},
-    message::{Batch, Json, Message},
+    handler::{
+        Action, BatchHandler, Failure, HandlerResult, MessageHandler, decode_variant, typed_owned,
+    },
+    message::{Batch, Json, Message, MessageType},
     services::Context,
     state::{HandlerTransaction, TransactionScope},
 };
@@ -109,14 +111,15 @@ impl ConsumerBuilder {
     /// Like [`handler`](Self::handler), but first decodes the JSON body into an owned value:
     /// `.json_handler(|order: Order, message| Ok(()))`.
     ///
-    /// It decodes every message, whatever its type. For a topic with several types, set a [`filter`](Self::filter) or
-    /// use [`Message::variant`].
+    /// If the message does not have the [`MessageType`] of `T`, or decoding fails, the closure is not called and the error
+    /// policy applies. Set a [`filter`](Self::filter) to skip other types, or use [`variant_handler`](Self::variant_handler)
+    /// to handle several. [`Message::json`] decodes a body without checking the type.
     ///
-    /// If decoding fails, the closure is not called and the error policy applies. For values that
-    /// borrow their strings, or for another codec, pass [`typed`](crate::handler::typed) to [`handler_factory`](Self::handler_factory).
+    /// For values that borrow their strings, or for another codec, pass [`typed`](crate::handler::typed) to
+    /// [`handler_factory`](Self::handler_factory).
     pub fn json_handler<T, F>(self, handle: F) -> Self
     where
-        T: DeserializeOwned + 'static,
+        T: MessageType + DeserializeOwned + 'static,
         F: Fn(T, &Message<'_>) -> HandlerResult + Send + Sync + 'static,
     {
         let handle = Arc::new(handle);
@@ -124,6 +127,18 @@ impl ConsumerBuilder {
             let handle = Arc::clone(&handle);
             typed_owned(Json::default(), move |value, m| handle(value, m))
         })
+    }
+
+    /// Like [`json_handler`](Self::json_handler), for an enum whose variants name the message types. See
+    /// [`Message::variant`] for the names, and [codecs](crate::guide::codecs) for an example.
+    ///
+    /// The error policy applies to a type that has no variant. If `E` is not such an enum, the first message blocks.
+    pub fn variant_handler<E, F>(self, handle: F) -> Self
+    where
+        E: DeserializeOwned,
+        F: Fn(E, &Message<'_>) -> HandlerResult + Send + Sync + 'static,
+    {
+        self.handler(move |m| handle(decode_variant(m)?, m))
     }
 
     /// Like [`handler`](Self::handler), but for batches.

@@ -160,7 +160,7 @@ impl ConsumerBuilder {
 
         /// Cancels and reports a handler call that runs for longer than `timeout` (1 ms to 1 day). Default: no limit.
         ///
-        /// A thread cannot be killed, so the handler must check [`is_cancelled`](crate::Message::is_cancelled). Only a
+        /// A thread cannot be killed, so the handler must call [`check_cancelled`](crate::Message::check_cancelled). Only a
         /// work queue with [`concurrency`](Self::concurrency) and a rebalance continue without the call. See
         /// [error handling](crate::guide::error_handling#handler-timeout).
         pub fn handler_timeout(timeout: Duration);
@@ -190,6 +190,9 @@ impl ConsumerBuilder {
 
         /// Sets how long this instance may be silent, while Redis is available, before other instances take its
         /// partitions. See [deployment](crate::guide::deployment). Default: 6 s.
+        ///
+        /// Its calls are [cancelled](crate::Message::check_cancelled) before that. A call that checks therefore also
+        /// restarts after a Redis outage of about this length, without using an attempt.
         pub fn takeover_timeout(timeout: Duration);
 
         /// Sets the maximum number of partitions this instance owns. Default: no limit.

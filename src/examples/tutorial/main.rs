@@ -90,11 +90,9 @@ fn notifier(
     webhook: impl Fn(&str, &str) -> anyhow::Result<()> + Send + Sync + 'static,
 ) -> ConsumerBuilder {
     let consumer = consumer.name("notifier").concurrency(16);
-    consumer.handler(move |message| {
-        if let Some(alert) = message.typed::<CreditExhausted>()? {
-            let idempotency_key = format!("exhausted-{}", alert.payment_id);
-            webhook(&alert.account, &idempotency_key).or_block()?;
-        }
+    consumer.json_handler(move |alert: CreditExhausted, _| {
+        let idempotency_key = format!("exhausted-{}", alert.payment_id);
+        webhook(&alert.account, &idempotency_key).or_block()?;
         Ok(())
     })
 }

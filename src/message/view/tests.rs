@@ -1,6 +1,6 @@
 use super::*;
 use crate::{
-    base::fence::FENCE_POLL_INTERVAL,
+    base::fence::RenewalTime,
     message::index::{Filter, Index},
     wire::resp,
 };
@@ -31,7 +31,7 @@ fn context() -> MessageContext {
         in_order: true,
         replay_id: None,
         attempt: AtomicU32::new(1),
-        was_cancelled: false.into(),
+        cancellation: SeenCancellation::default(),
         forwards: None.into(),
         missing_history: Arc::default(),
         timeout: None,
@@ -143,34 +143,30 @@ fn progress_starts_unset_and_never_decreases() {
 }
 
 #[test]
-fn suspended_fence_ends_a_batch_and_delays_a_fenced_write() {
-    let hour = std::time::Duration::from_hours(1);
-    let context = context();
-    let renew = |takeover| {
-        let now = crate::base::fence::RenewalTime::now();
-        context.fence.extend(now, hour, takeover);
-    };
+fn cancellation_outlasts_a_renewal_until_the_next_call() {
+    let hour = Duration::from_hours(1);
+    for (ttl, cause) in [
+        (hour, Cancellation::Suspended),
+        (Duration::ZERO, Cancellation::Interrupted),
+    ] {
+        let mut context = context();
+        context
+            .fence
+            .extend(RenewalTime::now(), ttl, Some(Duration::ZERO));
+        assert_eq!(context.cancellation.get(), None);
 
-    renew(Some(std::time::Duration::ZERO));
-    with_batch(&[("1-0", BARE), ("2-0", BARE)], &context, |batch| {
-        assert_eq!(batch.each(|_| Ok::<_, ()>(())), Ok(()));
-        assert_eq!((batch.len(), batch.progress()), (1, Some(1)));
-        assert!(!batch.is_cancelled() && !batch.has_stopped_early());
-    });
+        // A helper thread sees it, and the handler does not.
+        let seen = std::thread::scope(|s| s.spawn(|| context.check_cancelled()).join().unwrap());
+        assert_eq!(seen.unwrap_err().kind(), ErrorKind::Cancelled);
 
-    for is_renewed in [true, false] {
-        renew(Some(std::time::Duration::ZERO));
-        std::thread::scope(|scope| {
-            let write = scope.spawn(|| context.confirm_ownership());
-            context.interrupt.sleep(3 * FENCE_POLL_INTERVAL, STOP);
-            assert!(!write.is_finished());
-            if is_renewed {
-                renew(None);
-            } else {
-                context.fence.expire();
-            }
-            assert_eq!(write.join().unwrap(), is_renewed);
+        context.fence.extend(RenewalTime::now(), hour, None);
+        with_batch(&[("1-0", BARE)], &context, |batch| {
+            assert!(batch.has_stopped_early() && batch.check_cancelled().is_err());
         });
+        assert_eq!(context.cancellation.get(), Some(cause));
+
+        context.start_call(1);
+        context.check_cancelled().unwrap();
     }
 }
 
@@ -190,7 +186,9 @@ fn each_marks_progress_and_stops_on_error_or_cancellation() {
             Ok(())
         };
         assert_eq!((batch.each(stop), batch.progress()), (Ok(()), Some(2)));
-        assert!(batch.is_cancelled() && batch.get(0).unwrap().is_cancelled());
+        assert!(
+            batch.check_cancelled().is_err() && batch.get(0).unwrap().check_cancelled().is_err()
+        );
     });
 
     with_batch(&[("1-0", BARE)], &context, |batch| {

@@ -1,6 +1,6 @@
 //! The deadline of a handler call under `handler_timeout`.
 //!
-//! No thread waits for the deadline. `is_cancelled` compares it with the clock, and so does the sampler once a second.
+//! No thread waits for the deadline. `check_cancelled` compares it with the clock, and so does the sampler once a second.
 
 use std::{
     fmt::Display,

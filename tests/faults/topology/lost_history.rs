@@ -247,7 +247,7 @@ fn progress_of_a_running_handler_is_not_committed_to_the_new_primary() {
             let seen = deployment.seen.clone();
             let consumer = builder.handler(move |m: &Message<'_>| {
                 seen.push(body_text(m));
-                wait_until("the stop", || m.body() != b"5" || m.is_cancelled());
+                wait_until("the stop", || m.body() != b"5" || m.is_interrupted());
                 Ok(())
             });
             let consumer = consumer.start().unwrap();
@@ -300,7 +300,7 @@ fn stop_during_a_call_does_not_acknowledge_new_jobs_with_the_same_ids() {
                 b"5" | b"6" => entry.enter(m),
                 _ => Ok(()),
             };
-            if m.is_cancelled() {
+            if m.is_interrupted() {
                 thread::sleep(SECOND);
             }
             result
@@ -372,7 +372,7 @@ fn stop_does_not_acknowledge_jobs_that_a_worker_finished_before_the_failover() {
                 b"1000" => gates[3].enter(m),
                 _ => hold_if_previous_is_unacked(m, &gates[2]),
             };
-            if m.is_cancelled() {
+            if m.is_interrupted() {
                 thread::sleep(SECOND);
             }
             result
@@ -465,7 +465,9 @@ fn partition_with_a_lost_position_is_released_before_the_shutdown_timeout() {
         let seen = seen.clone();
         let handler = move |m: &Message<'_>| {
             seen.push(body_text(m));
-            wait_until("the revocation", || m.body() != b"lost" || m.is_cancelled());
+            wait_until("the revocation", || {
+                m.body() != b"lost" || m.is_interrupted()
+            });
             Ok(())
         };
 

@@ -62,7 +62,7 @@ fn stop_and_wait_flush_buffered_publishers_after_the_last_handler() {
         let builder = streams.consumer("in").name("c").on_error(OnError::Fail);
         let builder = builder.handler(move |m| {
             record.push(());
-            wait_until("the stop", || is_failed || m.is_cancelled());
+            wait_until("the stop", || is_failed || m.is_interrupted());
             output.enqueue(&Record::new("T", "last").partition(0))?;
             if is_failed {
                 return Err("failed".into());

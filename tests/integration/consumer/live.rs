@@ -247,8 +247,8 @@ fn failed_message_is_skipped_and_degrades_health() {
     let seen = Seen::default();
     let record = seen.clone();
     let reader = streams.reader("t").start_from(StartFrom::Beginning);
-    let reader = reader.json_handler(move |n: u8, _| {
-        record.push(n);
+    let reader = reader.handler(move |m| {
+        record.push(m.json::<u8>()?);
         Ok(())
     });
     let _reader = reader.start().unwrap();

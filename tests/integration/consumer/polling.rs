@@ -117,7 +117,7 @@ fn each_commits_only_up_to_a_failure_or_cancellation() {
                 }
                 if cancel && calls == 2 {
                     scope.spawn(|| streams.stop().unwrap());
-                    wait_until("the cancellation", || message.is_cancelled());
+                    wait_until("the cancellation", || message.is_interrupted());
                 }
                 Ok(())
             });
@@ -164,7 +164,7 @@ fn waiting_batch_is_withheld_while_paused_or_fenced() {
 
     let held = next(&mut consumer);
     run_command(&server, &["CLIENT", "PAUSE", "60000", "WRITE"]);
-    wait_until("the lease to expire", || held.is_cancelled());
+    wait_until("the lease to expire", || held.check_cancelled().is_err());
 
     drop(held);
     assert!(consumer.poll(SHORT).unwrap().is_none());

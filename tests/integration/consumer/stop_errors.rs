@@ -69,7 +69,7 @@ fn message_that_expires_while_the_consumers_stop() {
         let record = calls.clone();
         let builder = streams.consumer("in").name("c").handler(move |m| {
             record.push(0);
-            wait_until("the stop", || m.is_cancelled());
+            wait_until("the stop", || m.is_interrupted());
             outputs.enqueue(&Record::new("T", "x"))?;
             wait_until("the expiry", || outputs.queued() == 0);
             Ok(())
@@ -98,7 +98,7 @@ fn rejected_final_commit(Mode { delivery, .. }: Mode) {
         let record = calls.clone();
         let builder = builder.handler(move |m| {
             record.push(0);
-            wait_until("the stop", || m.is_cancelled());
+            wait_until("the stop", || m.is_interrupted());
             Ok(())
         });
         let consumer = builder.start().unwrap();

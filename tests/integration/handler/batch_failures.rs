@@ -177,7 +177,7 @@ fn cancelled_batch_commits_only_processed_messages() {
                     record.push(body_text(m));
                     if body_text(m) == "1" {
                         at.push(());
-                        wait_until("cancellation", || m.is_cancelled());
+                        wait_until("cancellation", || m.is_interrupted());
                     }
                 };
                 if by_each {
@@ -188,9 +188,7 @@ fn cancelled_batch_commits_only_processed_messages() {
                 }
 
                 for (i, m) in batch.messages().enumerate() {
-                    if batch.is_cancelled() {
-                        return Err("cancelled".into());
-                    }
+                    batch.check_cancelled()?;
                     handle(&m);
                     batch.done(i + 1);
                 }

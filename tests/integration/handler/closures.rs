@@ -4,11 +4,10 @@ use std::num::TryFromIntError;
 
 use anyhow::Context;
 use streamlane::{
-    Message,
+    Message, MessageType,
     config::OnError,
     consumer::ConsumerBuilder,
-    handler::Action,
-    handler::typed_owned,
+    handler::{Action, Schema, any_type, any_type_batch, typed_owned},
     message::Json,
     testing::{Disposition::*, TestConsumer, TestMessage},
 };
@@ -17,6 +16,10 @@ use streamlane::{
 struct Order {
     customer: String,
     cents: i32,
+}
+
+impl MessageType for Order {
+    const MESSAGE_TYPE: &'static str = "Order";
 }
 
 fn bill(order: Order) -> anyhow::Result<()> {
@@ -80,4 +83,47 @@ fn start_requires_a_handler_and_polling_refuses_one() {
             "{e}"
         );
     }
+}
+
+#[test]
+fn only_an_explicit_call_decodes_another_type() {
+    #[derive(serde::Deserialize)]
+    enum Known {
+        Order(Order),
+    }
+
+    struct Body;
+
+    impl Schema for Body {
+        type Of<'a> = Order;
+    }
+
+    let check = |form: fn(ConsumerBuilder) -> ConsumerBuilder, expected: [_; 3]| {
+        let mut consumer = TestConsumer::new("orders", form).unwrap();
+        let reports = ["Order", "Refund", ""].map(|name| {
+            let fields = [("t", name), ("b", r#"{"customer":"ann","cents":1}"#)];
+            consumer.deliver(&TestMessage::from_fields(fields))
+        });
+        let dispositions = reports.each_ref().map(|r| r.disposition);
+        assert_eq!(dispositions, expected);
+    };
+
+    let checked = [Processed, DeadLettered, DeadLettered];
+    check(|c| c.json_handler(|order, _| Ok(bill(order)?)), checked);
+    check(
+        |c| c.variant_handler(|Known::Order(order), _| Ok(bill(order)?)),
+        checked,
+    );
+    check(|c| c.variant_handler(|_: Order, _| Ok(())), [Blocked; 3]);
+
+    let unchecked = [Processed; 3];
+    check(|c| c.handler(|m| Ok(handle(m)?)), unchecked);
+    check(
+        |c| c.handler_factory(|_| any_type::<Body>(Json::default(), |_, _| Ok(()))),
+        unchecked,
+    );
+    check(
+        |c| c.batch_handler_factory(|_| any_type_batch::<Body>(Json::default(), |_, _| Ok(()))),
+        unchecked,
+    );
 }

@@ -7,7 +7,7 @@ use streamlane::{
     Failure, Record,
     config::Delivery,
     consumer::LaneState,
-    handler::{Action, Schema, typed},
+    handler::{Action, Schema, any_type},
     message::Json,
 };
 
@@ -81,7 +81,7 @@ fn published_json_is_consumed_as_the_same_value() {
         let builder = streams.consumer("transfers").name(format!("{mode:?}"));
         let builder = builder.delivery(mode).handler_factory(move |_| {
             let record = record.clone();
-            typed::<Transfer>(Json::default(), move |transfer, _| {
+            any_type::<Transfer>(Json::default(), move |transfer, _| {
                 record.push(transfer);
                 Ok(())
             })

@@ -26,6 +26,10 @@ struct Order<'a> {
     customer: &'a str,
 }
 
+impl MessageType for Order<'_> {
+    const MESSAGE_TYPE: &'static str = "T";
+}
+
 impl Schema for Order<'static> {
     type Of<'a> = Order<'a>;
 }
@@ -303,6 +307,10 @@ impl<'a, V: Deserialize<'a>> Codec<'a, V> for BorrowingCodec {
 #[derive(Deserialize)]
 struct Tag<'a>(&'a str);
 
+impl MessageType for Tag<'_> {
+    const MESSAGE_TYPE: &'static str = "T";
+}
+
 impl Schema for Tag<'static> {
     type Of<'a> = Tag<'a>;
 }
@@ -394,6 +402,10 @@ impl<'a, V: FromText<'a>> Codec<'a, V> for ShiftCodec {
         buffer.extend(body.iter().map(|b| b - 1));
         Ok(V::from_text(std::str::from_utf8(buffer)?))
     }
+}
+
+impl MessageType for Letters<'_> {
+    const MESSAGE_TYPE: &'static str = "T";
 }
 
 impl Schema for Letters<'static> {

@@ -300,7 +300,7 @@ fn one_at_a_time(streams: &Streams, sender: Sender<StreamId>) -> Consumer {
         move |m: &Message<'_>| -> HandlerResult {
             sender.send(m.id()).unwrap();
             assert!(
-                eventually(WAIT_TIMEOUT, || m.is_cancelled()),
+                eventually(WAIT_TIMEOUT, || m.is_interrupted()),
                 "the handler should be cancelled"
             );
             Ok(())

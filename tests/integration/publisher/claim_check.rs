@@ -15,7 +15,7 @@ use streamlane::{
     admin::dead_letters::DeadLetterReason,
     config::{Commit, Delivery, OnError},
     consumer::LaneState,
-    handler::{Action, Schema, typed},
+    handler::{Action, Schema, any_type},
     idempotency::SourcePosition,
     message::Json,
     publisher::DeliveryTime,
@@ -86,7 +86,7 @@ fn read_by(streams: &Streams, topic: &str, kind: &str) -> Vec<(StreamId, Vec<u8>
         }),
         _ => builder.handler_factory(move |_| {
             let to = to.clone();
-            typed::<Doc<'_>>(Json::default(), move |doc, m| {
+            any_type::<Doc<'_>>(Json::default(), move |doc, m| {
                 assert!(m.body().ends_with(format!("{}\"}}", doc.text).as_bytes()) && doc.n < 1000);
                 to.push((m.id(), m.body().to_vec()));
                 Ok(())

@@ -148,6 +148,14 @@ fn every_marker_has_the_same_length_as_in_rmp_serde() {
 
 #[test]
 fn each_message_of_a_batch_is_compressed_and_consumed_separately() {
+    #[derive(serde::Deserialize)]
+    #[serde(transparent)]
+    struct Document(Value);
+
+    impl streamlane::MessageType for Document {
+        const MESSAGE_TYPE: &'static str = "T";
+    }
+
     let server = server();
     let streams = open(&server.url(), "t", 1);
     let values = [1, 100_000, 2, 2000].map(|n| json!({ "text": "x".repeat(n) }));
@@ -160,7 +168,7 @@ fn each_message_of_a_batch_is_compressed_and_consumed_separately() {
     let (sender, received) = mpsc::channel();
     let consumer = worker(&streams, "t").handler_factory(move |_| {
         let sender = sender.clone();
-        typed_owned(CODEC, move |value: Value, m| {
+        typed_owned(CODEC, move |Document(value), m| {
             Ok(sender.send((value, m.body()[0] == 0x92))?)
         })
     });

@@ -118,8 +118,8 @@ fn batch_exposes_messages_and_cancellation() {
         (StreamId::new(6, 0), 7)
     );
     assert_eq!(last.fields().last(), Some((&b"op"[..], &b"insert"[..])));
-    assert!(!batch.is_cancelled());
+    assert!(batch.check_cancelled().is_ok());
 
     owner.cancel();
-    assert!(batch.is_cancelled() && last.is_cancelled());
+    assert!(batch.check_cancelled().is_err() && last.check_cancelled().is_err());
 }

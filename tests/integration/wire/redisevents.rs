@@ -255,7 +255,7 @@ fn in_flight_entries_are_refreshed_before_a_foreign_member_would_claim_them() {
             fill(server, topic);
             let builder = streams.consumer(topic).name("c").delivery(delivery);
             let slow = builder.batch_handler(|batch| {
-                while !batch.is_cancelled() {
+                while batch.check_cancelled().is_ok() {
                     thread::sleep(SHORT);
                 }
                 Ok(())

@@ -156,6 +156,10 @@ fn errors_do_not_repeat_arguments_or_unexpected_replies() {
     assert!(!e.to_string().contains("secret"), "{e}");
 }
 
+impl streamlane::MessageType for Colour {
+    const MESSAGE_TYPE: &'static str = "T";
+}
+
 fn undecodable_body_is_in_neither_the_log_nor_the_dead_letter_error(mode: Mode) {
     let server = server();
     let topic = &unique_topic();

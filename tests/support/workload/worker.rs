@@ -259,7 +259,7 @@ impl PartitionHandler {
         }
 
         if job.cancels_at.as_deref().map(str::as_bytes) == Some(m.body()) {
-            assert!(eventually(WAIT_TIMEOUT, || m.is_cancelled()));
+            assert!(eventually(WAIT_TIMEOUT, || m.check_cancelled().is_err()));
             return Err("stopping".into());
         }
 
@@ -278,7 +278,7 @@ impl PartitionHandler {
         if !job.work.is_zero() {
             thread::sleep(job.work);
         }
-        if job.queue.is_some() && m.is_cancelled() {
+        if job.queue.is_some() && m.check_cancelled().is_err() {
             return Err("cancelled".into());
         }
 

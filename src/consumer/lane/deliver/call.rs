@@ -22,12 +22,14 @@ use crate::{
     consumer::lane::{
         control::Control,
         gates::{partition_lock::PartitionGuard, semaphore::Permit},
-        handlers::kinds::{Handler, Handlers, TransactionalHandler, handle_batch},
+        handlers::kinds::{
+            Handler, Handlers, TransactionalHandler, handle_batch, unless_cancelled,
+        },
         signals::{INTERRUPTS, LOST, PAUSE},
     },
     error::{Error, ErrorKind},
     handler::{Failure, HandlerResult},
-    message::{Batch, BodyLocation, IndexEntry, Message, MessageContext},
+    message::{Batch, BodyLocation, IndexEntry, Message, MessageContext, SeenCancellation},
     services::IsolationGuard,
 };
 
@@ -125,7 +127,7 @@ impl Caller {
                 interrupt: Arc::clone(&spec.interrupt),
                 fence: Arc::clone(&resources.fence),
                 attempt: AtomicU32::new(1),
-                was_cancelled: false.into(),
+                cancellation: SeenCancellation::default(),
                 forwards: None.into(),
                 replay_id: None,
                 missing_history: Arc::clone(&spec.missing_history),
@@ -242,7 +244,7 @@ impl Caller {
                 context.start_timeout(records[0].id);
                 let result = match message.malformed() {
                     Some(cause) => Ok(Err(Failure::malformed(cause))),
-                    None => unwind::catch(|| h.handle(&message)),
+                    None => unwind::catch(|| unless_cancelled(h.handle(&message), context)),
                 };
                 (result, 1, None)
             }
@@ -321,7 +323,8 @@ fn transact(
         // After a conflict, the handler is called again for the same message.
         context.forget_forwards();
         context.start_timeout(record.id);
-        let result = unwind::catch(|| handle(&message, backend));
+        context.cancellation.clear(); // The transaction can continue after a message has timed out.
+        let result = unwind::catch(|| unless_cancelled(handle(&message, backend), context));
         context.end_timeout(control);
         result.unwrap_or_else(|cause| Err(Failure::panicked("handler", cause)))
     };

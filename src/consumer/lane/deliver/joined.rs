@@ -62,7 +62,7 @@ impl JoinPolicy<'_> {
         let Self {
             control, context, ..
         } = *self;
-        if control.has_signal(RESET | LOST) || context.is_cancelled() {
+        if control.has_signal(RESET | LOST) || context.is_interrupted() || context.was_suspended() {
             return Err(failure);
         }
 

@@ -175,13 +175,17 @@ impl RetryState {
             report_discarded(d, &failure, range);
             return abandon_batch(d, done);
         }
-        if context.is_cancelled() {
-            return on_cancelled(d, context, &failure, range);
+        if context.is_interrupted() {
+            return on_interrupted(d, context, &failure, range);
         }
 
         if done > 0 {
             self.reset(d.control); // Another message has failed, and this call was its first attempt.
         }
+        if context.was_suspended() {
+            return on_suspended(d, &failure, done);
+        }
+
         let call = self.describe(d, context, &mut failure, range);
         self.apply_policy(d, context, failure, &call)
     }
@@ -573,9 +577,9 @@ fn abandon_batch(d: &mut Delivery<'_, impl Tracker>, processed: usize) -> Step {
     Err(Interruption::Reset)
 }
 
-/// Ends the batch after a cancelled call returned an error, which is not a failure. The unprocessed messages are
+/// Ends the batch after an interrupted call returned an error, which is not a failure. The unprocessed messages are
 /// redelivered.
-fn on_cancelled(
+fn on_interrupted(
     d: &mut Delivery<'_, impl Tracker>,
     context: &MessageContext,
     failure: &Failure,
@@ -604,6 +608,22 @@ fn on_cancelled(
 
     // Even if the lease has been renewed since, another instance may have processed these messages.
     Err(Interruption::LeaseExpired)
+}
+
+/// Waits for a renewal after a suspension has cancelled a call, which is not a failure. The lane keeps its batch and
+/// runs no hook, because the cause may be an outage that moves no partition.
+fn on_suspended(d: &mut Delivery<'_, impl Tracker>, failure: &Failure, done: usize) -> Step {
+    let control = d.control;
+    let cause = unwind::safe_to_string(failure);
+    log::debug!("call cancelled, and repeated after the next renewal: {cause} ({control})");
+
+    d.finish(done)?;
+    if d.is_done() {
+        return Ok(());
+    }
+
+    // The check before the next call uses the coarse clock, which misses a sleep of the machine.
+    d.check_signals()
 }
 
 /// Counts and logs an error to which the policy does not apply.

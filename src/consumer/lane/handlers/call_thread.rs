@@ -102,20 +102,17 @@ fn call(
         });
         let len = copy.len();
         let done = copy.progress();
-        let _ = sender.send((handler, result, len, done, context.was_cancelled));
+        let _ = sender.send((handler, result, len, done, context.cancellation.get()));
     }));
 
     let abandoned = &env.counters.abandoned_calls;
     let max = env.max_abandoned_calls();
     let reserve = || abandoned.fetch_update(Relaxed, Relaxed, |n| (n < max).then_some(n + 1));
     let (result, done) = loop {
-        if let Ok((handler, result, len, done, was_cancelled)) = returned.recv_timeout(timeout) {
+        if let Ok((handler, result, len, done, cancellation)) = returned.recv_timeout(timeout) {
             CALL_THREAD.set(Some(thread));
             batch.truncate(len);
-            batch
-                .context
-                .was_cancelled
-                .store(was_cancelled.into_inner(), Relaxed);
+            batch.context.cancellation.record(cancellation);
             *idle = result.is_ok().then_some(handler);
             let panicked = |cause| Err(Failure::panicked("handler", cause));
             break (result.unwrap_or_else(panicked), done);

@@ -8,7 +8,7 @@ use crate::{
     consumer::lane::spec::LaneSpec,
     error::Error,
     handler::{Action, BatchHandler, Failure, HandlerResult, MessageHandler},
-    message::{Batch, Message},
+    message::{Batch, Message, MessageContext},
     state::TransactionBackend,
 };
 
@@ -32,14 +32,37 @@ impl Handler {
     }
 }
 
-/// Calls a batch handler. `Ok` does not cover the messages that a cancelled [`Batch::each`] has left.
+/// Returns the result of a call for one message. `Ok` does not count after the call has seen a cancellation.
+#[inline(always)]
+pub(crate) fn unless_cancelled(result: HandlerResult, context: &MessageContext) -> HandlerResult {
+    result?;
+    Ok(context.cancellation.require_none()?)
+}
+
+/// Calls a batch handler. If it has stopped early, `Ok` covers only the messages that are done.
 #[inline]
 pub(crate) fn handle_batch(handler: &mut dyn BatchHandler, batch: &Batch<'_>) -> HandlerResult {
     match handler.handle(batch) {
-        Ok(()) if batch.has_stopped_early() => Err("stopping before the end of the batch".into()),
+        Ok(()) if batch.has_stopped_early() => end_early(batch),
         Err(_) if batch.end_at_timeout() => Ok(()),
         result => result,
     }
+}
+
+/// Leaves the messages that are not done to the next call. Fails if none is done, because that call could do the same.
+#[cold]
+fn end_early(batch: &Batch<'_>) -> HandlerResult {
+    let done = batch.progress().unwrap_or(0);
+    if done > 0 && !batch.context.is_interrupted() {
+        batch.truncate(done);
+        return Ok(());
+    }
+
+    batch.context.cancellation.require_none()?;
+    Err(
+        "the handler returned Ok although `Batch::each` failed for this message; return that error"
+            .into(),
+    )
 }
 
 /// Blocks a message that has no handler. Each retry calls the factory again.

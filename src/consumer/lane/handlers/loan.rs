@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use crate::{
     base::{Deadline, LogThrottle, fork::Condvar, log, unwind},
     handler::Failure,
-    message::{Arena, Batch, IndexEntry, MessageContext},
+    message::{Arena, Batch, Cancellation, IndexEntry, MessageContext},
     net::STOP,
 };
 
@@ -192,6 +192,21 @@ impl Loan {
         slot.filled.notify_one();
     }
 
+    /// Returns the number of processed messages and the failure of the next one. A timeout that the application has
+    /// seen has the same effect as in a batch handler.
+    fn take_result(&mut self) -> (usize, Option<Failure>) {
+        let failure = self.failure.take();
+        let failure = match self.context.cancellation.get() {
+            // Earlier messages have used the time, so the next one gets a new timeout.
+            Some(Cancellation::TimedOut) if self.processed > 0 => None,
+            Some(cause @ Cancellation::TimedOut) => {
+                failure.or_else(|| Some(cause.to_error().into()))
+            }
+            _ => failure,
+        };
+        (self.processed, failure)
+    }
+
     fn is_deliverable(&self) -> bool {
         self.context.interrupt.bits() & self.signals == 0 && self.context.fence.allows_calls()
     }
@@ -226,7 +241,7 @@ impl Lender {
         }
     }
 
-    /// Lends `arena` and blocks until it is returned. Returns the arguments of [`Loan::give_back`].
+    /// Lends `arena` and blocks until it is returned. See [`Loan::take_result`].
     ///
     /// A loan that has not been polled is withdrawn if one of `signals` is set or the fence ends.
     pub(crate) fn lend(
@@ -274,10 +289,8 @@ impl Lender {
         };
 
         std::mem::swap(arena, &mut loan.arena);
-        context
-            .was_cancelled
-            .store(*loan.context.was_cancelled.get_mut(), Relaxed);
-        let result = (loan.processed, loan.failure.take());
+        context.cancellation.record(loan.context.cancellation.get());
+        let result = loan.take_result();
         self.spare = Some(loan);
         result
     }

@@ -150,8 +150,8 @@ fn handler_outliving_lease_is_cancelled_and_not_committed() {
     let counted = calls.clone();
     let consumer = builder.handler(move |m: &Message<'_>| {
         counted.fetch_add(1, SeqCst);
-        testing::eventually(WAIT_TIMEOUT, || m.is_cancelled());
-        cancel_flag.store(m.is_cancelled(), SeqCst);
+        testing::eventually(WAIT_TIMEOUT, || m.is_interrupted());
+        cancel_flag.store(m.is_interrupted(), SeqCst);
         testing::eventually(WAIT_TIMEOUT, || done.load(SeqCst));
         Ok(())
     });

@@ -58,7 +58,7 @@ fn consume_until_fenced(
 }
 
 fn outlast_the_fence(m: &Message<'_>) -> HandlerResult {
-    if !eventually(WAIT_TIMEOUT, || m.is_cancelled()) {
+    if !eventually(WAIT_TIMEOUT, || m.is_interrupted()) {
         Err("the fence is still valid")?;
     }
     Ok(())
@@ -93,7 +93,7 @@ fn fence_is_checked_between_the_quick_calls_of_a_transaction() {
     let record = outlasting.clone();
     let handler = move |m: &Message<'_>| {
         thread::sleep(ms(1));
-        if m.is_cancelled() {
+        if m.is_interrupted() {
             record.push(m.id());
         }
         Ok(())

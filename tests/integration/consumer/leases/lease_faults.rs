@@ -398,7 +398,7 @@ fn handler_slower_than_lease_ttl_keeps_partition() {
             } else {
                 thread::sleep(5 * ttl);
             }
-            all.push(m.is_cancelled());
+            all.push(m.check_cancelled().is_err());
             Ok(())
         })
         .start()
@@ -438,7 +438,7 @@ fn retry_backoff_longer_than_lease_ttl_keeps_partition() {
     let a = short(builder)
         .handler(move |m: &Message<'_>| {
             let body = String::from_utf8_lossy(m.body()).into_owned();
-            all.push((body, m.attempt(), m.is_cancelled()));
+            all.push((body, m.attempt(), m.check_cancelled().is_err()));
             let result = |is_ready| if is_ready { Ok(()) } else { Err("not yet") };
             if m.body() == b"retried" {
                 result(m.attempt() > 1).or_retry_after(3 * ttl)

@@ -203,8 +203,8 @@ fn slow_renewal_reply_does_not_extend_local_lease() {
     // Each lane stays in the first call of its batch until the lease has expired on the server.
     let builder = builder.lease_ttl(ms(3500)).handler(move |m| {
         started.push(());
-        wait_until("either expiry", || m.is_cancelled() || is_expired.is_on());
-        results.push(m.is_cancelled().then(Instant::now));
+        wait_until("either expiry", || m.is_interrupted() || is_expired.is_on());
+        results.push(m.is_interrupted().then(Instant::now));
         wait_until("the expiry on the server", || is_expired.is_on());
         Ok(())
     });

@@ -231,7 +231,7 @@ fn destroyed_group_resumes_from_checkpoint() {
             let all = all.clone();
             let consumer = member(&streams, topic).handler(move |m: &Message<'_>| {
                 if body_text(m) == "9" {
-                    while hold.load(SeqCst) && !m.is_cancelled() {
+                    while hold.load(SeqCst) && m.check_cancelled().is_ok() {
                         thread::sleep(ms(2));
                     }
                     if hold.load(SeqCst) {

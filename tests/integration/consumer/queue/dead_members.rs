@@ -298,7 +298,7 @@ fn stopping_member_claims_no_jobs(mode: Mode) {
     let builder = builder.claim_idle(SECOND).claim_interval(SHORT);
     let builder = mode.set_handler(builder, move |m| {
         all.push("called");
-        wait_until("the stop", || m.is_cancelled());
+        wait_until("the stop", || m.is_interrupted());
         all.push("cancelled");
         wait_until("the release of the call", || is_released.is_on());
         Ok(())

@@ -27,7 +27,7 @@ fn leased_queue_keeps_order_across_takeover() {
                 let text = String::from_utf8_lossy(m.body()).into_owned();
                 if text == "20" {
                     begun.push(());
-                    wait_until("the stop", || m.is_cancelled());
+                    wait_until("the stop", || m.check_cancelled().is_err());
                     return Err("not finished".into());
                 }
                 seen.push(text);
@@ -111,7 +111,7 @@ fn retry_cancelled_by_a_rebalance_is_not_a_failure() {
     let handler = move |m: &Message<'_>| {
         if m.attempt() > 1 {
             sink.push(());
-            wait_until("the rebalance", || m.is_cancelled());
+            wait_until("the rebalance", || m.check_cancelled().is_err());
         }
         Err("not finished".into())
     };
@@ -165,7 +165,7 @@ fn disconnected_member_is_cancelled_and_fenced() {
             let body = String::from_utf8_lossy(m.body()).into_owned();
             calls.push(body.clone());
             if body == "slow" && calls.len() == 1 {
-                let cancelled = testing::eventually(WAIT_TIMEOUT, || m.is_cancelled());
+                let cancelled = testing::eventually(WAIT_TIMEOUT, || m.check_cancelled().is_err());
                 calls.push(format!("cancelled: {cancelled}"));
             }
             Ok(())

@@ -81,7 +81,7 @@ fn stop_uncounts_the_jobs_that_no_worker_has_taken() {
     let builder = worker(&streams, topic).concurrency(1).handler(move |m| {
         if body_text(m) == "300" {
             entry.enter(m)?;
-            while !m.is_cancelled() {
+            while !m.is_interrupted() {
                 thread::sleep(ms(5));
             }
         }
