@@ -50,8 +50,8 @@ pub struct ShutdownReport {
     pub uncommitted: Vec<LaneId>,
     /// Partitions whose handler did not return in time, and [`LaneId::Retry`] if a retry did not.
     pub still_running: Vec<LaneId>,
-    /// Partitions whose lease was not released, because of an error or a running call. After an error, they move to
-    /// another instance as after a crash. Otherwise they move when the call returns, or after `lease_ttl`.
+    /// Partitions whose lease was not released, because of an error or a running call. A running call keeps its lease
+    /// until it returns. After an error, or if the process exits, the partitions move as after a crash.
     pub unreleased: Vec<u32>,
     error: Option<Error>,
 }

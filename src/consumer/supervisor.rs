@@ -350,6 +350,12 @@ impl Supervisor {
         known..state.topic.readable()
     }
 
+    /// Returns the leased partitions whose lane has not exited.
+    fn running_partitions(&self) -> BTreeSet<u32> {
+        let ConsumerState { env, lanes, .. } = &self.state;
+        lanes.partitions_where(|lane| !env.is_work_queue() && !lane.is_lost() && !lane.has_exited())
+    }
+
     fn is_closing(&self) -> bool {
         self.flush_interrupt.bits() & CLOSING != 0
     }
@@ -491,9 +497,7 @@ impl Supervisor {
     /// Returns permanent errors only. The task retries transient ones.
     fn spawn_assignor(self: &Arc<Self>, timeout: Duration) -> Result<()> {
         let this = Arc::clone(self);
-        let (exit_guard, exit) = exit_signal();
         let (sender, first_result) = crossbeam_channel::bounded(1);
-        let _ = self.assignor_exit.set(exit);
         let task = spawn_renewer(
             &self.state.lease,
             AssignmentCallbacks {
@@ -501,9 +505,9 @@ impl Supervisor {
                 on_started: Some(Box::new(move |result| {
                     let _ = sender.try_send(result);
                 })),
-                on_released: Some(Box::new(move || drop(exit_guard))),
             },
         )?;
+        let _ = self.assignor_exit.set(task.clone());
         self.tasks.lock().push(task);
 
         match first_result.recv_timeout(timeout) {
@@ -533,13 +537,8 @@ impl Supervisor {
     fn join(&self, deadline: Instant) -> bool {
         self.state.lanes.wait_all_exited(deadline);
 
-        // Both tasks end by the deadline, unless a request to an unresponsive server blocks them.
+        // The flusher ends by the deadline, unless a request to an unresponsive server blocks it.
         let limit = deadline + LEAVE_TIMEOUT;
-        if let Some(assignor) = self.assignor_exit.get()
-            && !assignor.wait_until(limit)
-        {
-            self.state.lease.mailbox().abort();
-        }
         if let Some(flusher) = self.flusher_exit.get() {
             flusher.wait_until(limit);
         }
@@ -550,6 +549,16 @@ impl Supervisor {
             if lane.spec.stats.running_calls() == 0 {
                 lane.exit.wait_until(limit);
             }
+        }
+
+        // The assignment task outlives the stop to renew the lease of a running call. A repeated stop must not
+        // interrupt the release that follows that call.
+        if self.running_partitions().is_empty()
+            && !self.has_timed_out.load(Ordering::Relaxed)
+            && let Some(assignor) = self.assignor_exit.get()
+            && !assignor.wait_until(limit)
+        {
+            self.state.lease.mailbox().abort();
         }
 
         let lanes_exited = self.state.lanes.wait_all_exited(clock::now());
@@ -609,7 +618,7 @@ impl Supervisor {
             .collect();
         log::warn!(
             "stopped after {:.1} s with handlers still running, their messages will be \
-             redelivered (event=shutdown_timed_out {self} threads={stuck:?})",
+             redelivered (event=shutdown_timed_out {self} threads={stuck:?}); exit the process to free their partitions",
             self.state.env.settings.shutdown_timeout.as_secs_f64()
         );
     }
@@ -918,8 +927,9 @@ impl RebalanceListener for Arc<Supervisor> {
             lane.is_dismissed() && lane.spec.stats.has_only_overdue_calls()
         });
 
-        // A release would discard the progress of the calls that have returned.
-        if self.flusher_exit.get().is_some() && !stalled.is_empty() {
+        // A release would discard the progress of the calls that have returned. After a stop, nothing commits it.
+        let is_running = |exit: &ExitSignal| !exit.wait_until(clock::now());
+        if !stalled.is_empty() && self.flusher_exit.get().is_some_and(is_running) {
             self.flush_interrupt.set(FLUSH);
             stalled.retain(|p| self.state.table.uncommitted(*p).is_none());
         }
@@ -952,9 +962,7 @@ impl RebalanceListener for Arc<Supervisor> {
     }
 
     fn running(&self) -> BTreeSet<u32> {
-        self.state
-            .lanes
-            .partitions_where(|lane| !self.state.env.is_work_queue() && !lane.has_exited())
+        self.running_partitions()
     }
 
     fn lost_but_running(&self) -> BTreeSet<u32> {

@@ -132,7 +132,7 @@ impl Ownership {
     }
 
     /// The partitions leased to a process that is no longer a member, ascending. They are not read until the leases
-    /// expire. This happens if an instance stops while a handler is still running.
+    /// expire. This happens if a RedisEvents process is replaced by one with the same name.
     pub fn orphaned(&self) -> Vec<u32> {
         let is_gone = |owner: &Member| owner.is_gone(&self.members);
         let all = (0..).zip(&self.owners);

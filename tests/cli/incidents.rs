@@ -1430,13 +1430,14 @@ fn check_paused_work_queue(workers: u32, slow_jobs: u32) {
 }
 
 #[test]
-fn instance_stops_reporting_once_it_has_left_with_a_hung_call() {
+fn stopped_instance_reports_its_hung_call_until_it_returns() {
     let server = server();
     let streams = seed_topic(&server, "orders", 1, 1);
     let builder = streams.consumer("orders").name("billing");
-    let (_release, released) = crossbeam_channel::bounded::<()>(0);
+    let (release, released) = crossbeam_channel::bounded::<()>(0);
     let consumer = builder
         .shutdown_timeout(Duration::from_secs(1))
+        .degraded_stalled(Duration::from_secs(5))
         .handler(move |_| Ok(released.recv()?))
         .start()
         .unwrap();
@@ -1444,6 +1445,19 @@ fn instance_stops_reporting_once_it_has_left_with_a_hung_call() {
     assert!(eventually(TIMEOUT, || consumer.in_flight() == 1 && reports() == 1));
 
     assert_eq!(consumer.stop().still_running, [0]);
+
+    let is_stalled = || {
+        streams
+            .health()
+            .problems
+            .iter()
+            .any(|p| p.cause == Cause::Stalled)
+    };
+    assert!(eventually(TIMEOUT, is_stalled));
+    query(&server, &format!("DEL {REPORTS}"));
+    assert!(eventually(TIMEOUT, || reports() == 1));
+    assert!(run(&server, &["status"]).stdout(1).contains(": stalled: "));
+    drop(release);
 
     // A running instance rewrites its report every 5 s.
     let stays_deleted = || {

@@ -274,6 +274,7 @@ promises! {
     stopping::stop_reports_what_an_outage_or_a_refusal_leaves_behind except NEEDS_SERVER;
     stopping::hung_call_delays_only_its_own_partition_in_a_stop except NEEDS_SERVER, NO_OWNERS;
     stopping::hung_call_delays_only_its_own_partition_in_a_rebalance except NEEDS_SERVER, NO_OWNERS;
+    stopping::call_that_outlasts_a_stop_keeps_its_partition_like_any_other except NEEDS_SERVER, NO_OWNERS;
     stopping::hung_hook_delays_only_its_own_partition_in_a_stop except NEEDS_SERVER, NO_OWNERS;
 
     faults::error_of_cancelled_call_uses_no_attempt except NEEDS_SERVER;

@@ -271,3 +271,67 @@ pub fn hung_hook_delays_only_its_own_partition_in_a_stop(mode: Mode) {
     assert_eq!(leases, [false, true]);
     assert_eq!(ownership_fields(&case), 0);
 }
+
+/// No lease expires within the test.
+pub fn call_that_outlasts_a_stop_keeps_its_partition_like_any_other(mode: Mode) {
+    #[derive(Clone, Copy, PartialEq, Debug)]
+    enum End {
+        Return,
+        Silence,
+        ReleaseStalled,
+        HandlerTimeout,
+    }
+
+    let test = |end| {
+        let mut case = Case::new(mode, 1);
+        let relay = Relay::to(&case.server).unwrap();
+        let may_return = Switch::default();
+        let switch = may_return.clone();
+        let hang = move |_: &Message<'_>| {
+            testing::eventually(3 * WAIT_TIMEOUT, || switch.is_on());
+            Ok(())
+        };
+        let configure = |b: ConsumerBuilder| {
+            let b = b.lease_ttl(HOUR).lease_renew(SHORT).shutdown_timeout(SHORT);
+            match end {
+                End::Silence => b,
+                End::Return => b.takeover_timeout(HOUR),
+                End::ReleaseStalled => b.degraded_stalled(2 * SECOND).release_stalled(true),
+                End::HandlerTimeout => b.handler_timeout(2 * SECOND),
+            }
+        };
+
+        case.publish(0, &["hang"]);
+        case.settings = case.settings.clone().url(relay.url());
+        let old = case.start_as("a", configure, hang).unwrap();
+        case.calls.wait_for(1);
+        assert_eq!(old.streams.stop().unwrap_err().kind(), ErrorKind::Timeout);
+
+        case.settings = case.settings.clone().url(case.server.url());
+        let next = case.start_as("b", |b| b, |_| Ok(())).unwrap();
+        if end == End::Return {
+            let has_renewed = || old.streams.ownership()[0].members.len() == 2;
+            wait_until("a renewal after the stop", has_renewed);
+            assert_eq!(next.with(Consumer::owned), [0; 0]);
+            may_return.turn_on();
+        } else if end == End::Silence {
+            relay.refuse_new(true).unwrap();
+            relay.reset();
+        }
+
+        let has_moved = testing::eventually(WAIT_TIMEOUT, || next.with(Consumer::owned) == [0]);
+        may_return.turn_on();
+        assert!(has_moved, "{end:?}");
+    };
+
+    thread::scope(|s| {
+        for end in [
+            End::Return,
+            End::Silence,
+            End::ReleaseStalled,
+            End::HandlerTimeout,
+        ] {
+            s.spawn(move || test(end));
+        }
+    });
+}

@@ -23,8 +23,6 @@ pub(crate) struct AssignmentCallbacks {
     pub(crate) lanes: Arc<dyn RebalanceListener>,
     /// Receives the result of the first renewal.
     pub(crate) on_started: Option<Box<dyn FnOnce(Result<()>) + Send>>,
-    /// Runs after the last attempt to leave.
-    pub(crate) on_released: Option<Box<dyn FnOnce() + Send>>,
 }
 
 /// Starts the task that renews the leases until the consumer stops.
@@ -61,35 +59,25 @@ enum Phase {
     Stopping {
         deadline: Instant,
     },
-    /// Releases the partitions whose calls have outlasted the stop, until their leases expire.
-    Left {
-        expiry: Instant,
-    },
 }
 
 impl Task for Driver {
     fn step(&mut self) -> Option<NextStep> {
         let mailbox = self.renewer.mailbox();
         if mailbox.is_aborted() {
-            if mailbox.is_closing() && !matches!(self.phase, Phase::Left { .. }) {
+            if mailbox.is_closing() {
                 let reason = "no reply within shutdown_timeout";
                 let timeout = Error::new(ErrorKind::Timeout, "release leases", reason);
-                self.error.get_or_insert(timeout);
-                self.shut_down();
+                let error = self.error.take().unwrap_or(timeout);
+                self.renewer.shut_down(Some(&error));
             }
             return None;
         }
 
         match self.phase {
-            Phase::Running if mailbox.is_closing() => Some(self.begin_stop()),
+            Phase::Running if mailbox.is_closing() => self.begin_stop(),
             Phase::Running => Some(self.run()),
-            Phase::Stopping { deadline } => Some(self.stop(deadline)),
-            Phase::Left { expiry } => {
-                mailbox.interrupt().clear(NOTIFY);
-                let has_unreleased = self.renewer.release_late();
-                let is_waiting = has_unreleased && clock::now() < expiry;
-                is_waiting.then(|| NextStep::at(expiry, STOP | NOTIFY))
-            }
+            Phase::Stopping { deadline } => self.stop(deadline),
         }
     }
 
@@ -144,12 +132,14 @@ impl Driver {
     fn retry_delay(&mut self, e: &Error) -> Duration {
         let delay = self.renewer.on_failure(e);
         match self.phase {
-            Phase::Stopping { .. } if e.is_retryable() => STOP_RETRY_DELAY,
+            Phase::Stopping { deadline } if e.is_retryable() && clock::now() < deadline => {
+                STOP_RETRY_DELAY
+            }
             _ => delay,
         }
     }
 
-    fn begin_stop(&mut self) -> NextStep {
+    fn begin_stop(&mut self) -> Option<NextStep> {
         let deadline = self.renewer.lease().env.begin_stop();
         self.phase = Phase::Stopping { deadline };
 
@@ -161,30 +151,45 @@ impl Driver {
         self.stop(deadline)
     }
 
-    fn stop(&mut self, deadline: Instant) -> NextStep {
+    fn stop(&mut self, deadline: Instant) -> Option<NextStep> {
         // Clear first, so that a partition which finishes during this step causes another one.
         self.renewer.mailbox().interrupt().clear(NOTIFY);
-        if self.callbacks.lanes.all_done() || clock::now() >= deadline {
+
+        // The deadline ends the commits, but cannot end a call. Its lease is renewed until it returns, and if the
+        // process exits first, the other members take over as after any crash.
+        let is_overdue = clock::now() >= deadline;
+        let lanes = &self.callbacks.lanes;
+        let unfinished = if is_overdue {
+            lanes.running()
+        } else {
+            lanes.unfinished()
+        };
+        if lanes.all_done() || is_overdue && unfinished.is_empty() {
             return self.leave(deadline);
         }
 
         if self.is_renewal_due() {
             self.renew();
-            return NextStep::at(clock::now(), 0); // All partitions may have finished meanwhile.
+            return Some(NextStep::at(clock::now(), 0)); // All partitions may have finished meanwhile.
         }
 
         // After a failure, releases wait for the next renewal. Otherwise each notification would bypass the retry delay.
         if self.error.is_none() {
-            let result = self.renewer.release_finished();
+            let result = self.renewer.release_finished(&unfinished);
             self.record(&result);
             if let Err(e) = result {
                 self.next_renewal = clock::now() + self.retry_delay(&e);
             }
         }
-        NextStep::at(self.next_wakeup().min(deadline), STOP | NOTIFY | RENEW_NOW)
+
+        let mut next = self.next_wakeup();
+        if !is_overdue {
+            next = next.min(deadline);
+        }
+        Some(NextStep::at(next, STOP | NOTIFY | RENEW_NOW))
     }
 
-    fn leave(&mut self, deadline: Instant) -> NextStep {
+    fn leave(&mut self, deadline: Instant) -> Option<NextStep> {
         let result = self.renewer.leave();
         self.record(&result);
 
@@ -193,29 +198,17 @@ impl Driver {
             let is_retried = e.is_retryable() && retry_at < deadline;
             // The next step handles an abort.
             if is_retried || self.renewer.mailbox().is_aborted() {
-                return NextStep::at(retry_at, STOP);
+                return Some(NextStep::at(retry_at, STOP));
             }
         }
 
-        self.shut_down();
-        NextStep::at(clock::now(), 0)
+        self.renewer.shut_down(self.error.as_ref());
+        None
     }
 
     fn record<T>(&mut self, result: &Result<T>) {
         if result.is_ok() || !self.renewer.mailbox().is_aborted() {
             self.error = result.as_ref().err().cloned();
-        }
-    }
-
-    fn shut_down(&mut self) {
-        // Set first, so that a shutdown that panics is not repeated.
-        let expiry = clock::now() + self.renewer.lease().ttl();
-        self.phase = Phase::Left { expiry };
-
-        let on_released = self.callbacks.on_released.take();
-        self.renewer.shut_down(self.error.as_ref());
-        if let Some(on_released) = on_released {
-            on_released();
         }
     }
 }

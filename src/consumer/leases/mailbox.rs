@@ -56,7 +56,7 @@ pub(crate) trait RebalanceListener: Send + Sync {
 
     /// Partitions whose lane cannot read, and why.
     fn faults(&self) -> BTreeMap<u32, ReadFault>;
-    /// Returns the partitions whose lane has not exited.
+    /// Returns the leased partitions whose lane has not exited.
     fn running(&self) -> BTreeSet<u32>;
     /// Returns the lost partitions whose lane has not exited.
     fn lost_but_running(&self) -> BTreeSet<u32>;
@@ -182,8 +182,8 @@ impl Mailbox {
         unreleased
     }
 
-    pub(super) fn update_unreleased(&self, update: impl FnOnce(&mut Unreleased)) {
-        update(&mut self.unreleased.lock());
+    pub(super) fn set_unreleased(&self, unreleased: Unreleased) {
+        *self.unreleased.lock() = unreleased;
     }
 
     /// Returns whether the last renewal found no other instance.

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     base::{LogThrottle, OutageLog, clock, fence::RenewalTime, log},
-    consumer::leases::mailbox::{Mailbox, RENEW_NOW, RebalanceListener},
+    consumer::leases::mailbox::{Mailbox, RENEW_NOW, RebalanceListener, Unreleased},
     error::{Error, ErrorKind, Result},
     metrics::Cause,
     net::{
@@ -76,8 +76,6 @@ pub(crate) struct Renewer {
     connection: PooledConnection,
     /// The ID of the connection on which the server was probed; `None` after a connection failure.
     probed: Option<u64>,
-    /// The partitions whose lanes were still running at shutdown.
-    unreleased: BTreeSet<u32>,
     /// When this member's fields have certainly expired. `None` until a renewal was sent.
     expires_by: Option<Instant>,
     server: ServerClock,
@@ -95,7 +93,6 @@ pub(crate) struct Renewer {
     /// `None` if this member always polls.
     wakeups: Option<Subscription>,
     outage: OutageLog,
-    orphan_throttle: LogThrottle,
     unassigned_throttle: LogThrottle,
     fault_throttle: LogThrottle,
     faults: FaultTracker,
@@ -123,7 +120,6 @@ impl Renewer {
                 .tasks
                 .connection(&lease.env.target, mailbox.interrupt()),
             probed: None,
-            unreleased: BTreeSet::new(),
             expires_by: None,
             server: ServerClock::default(),
             first: true,
@@ -134,7 +130,6 @@ impl Renewer {
             next_poll: clock::now(),
             wakeups: None,
             outage: OutageLog::default(),
-            orphan_throttle: LogThrottle::default(),
             unassigned_throttle: LogThrottle::default(),
             fault_throttle: LogThrottle::default(),
             faults: FaultTracker::default(),
@@ -291,9 +286,9 @@ impl Renewer {
         Rebalancer::retry_delay(self.timing()).min(max.unwrap_or(Duration::MAX))
     }
 
-    /// During a stop, releases the partitions whose lanes have exited and committed.
-    pub(crate) fn release_finished(&mut self) -> Result<()> {
-        let finished = self.rebalancer.held() - &self.lanes.unfinished();
+    /// During a stop, releases all partitions but the `unfinished` ones.
+    pub(crate) fn release_finished(&mut self, unfinished: &BTreeSet<u32>) -> Result<()> {
+        let finished = self.rebalancer.held() - unfinished;
         if finished.is_empty() {
             return Ok(());
         }
@@ -311,18 +306,14 @@ impl Renewer {
         Ok(())
     }
 
-    /// Deletes the heartbeat, and releases the partitions without a running lane. No renewal may follow.
+    /// Deletes the heartbeat, and releases all partitions. No renewal may follow.
     pub(crate) fn leave(&mut self) -> Result<()> {
         let Some(expires_by) = self.expires_by else {
             return Ok(());
         };
 
         self.check_expiry();
-        let running = self.lanes.running();
-        let held = self.rebalancer.held();
-        let free = held - &running;
-        self.unreleased = held & &running;
-
+        let free = self.rebalancer.held().clone();
         let result = self
             .connect()
             .and_then(|()| self.delete_leases(&free, true));
@@ -344,9 +335,9 @@ impl Renewer {
     pub(crate) fn shut_down(&mut self, error: Option<&Error>) {
         self.lease.fence().expire();
         let remaining = self.rebalancer.clear();
-        self.mailbox().update_unreleased(|unreleased| {
-            unreleased.partitions.clone_from(&remaining);
-            unreleased.error = error.cloned();
+        self.mailbox().set_unreleased(Unreleased {
+            partitions: remaining.clone(),
+            error: error.cloned(),
         });
         self.mailbox().set_state(LeaseState::Joining, Vec::new());
 
@@ -358,25 +349,6 @@ impl Renewer {
                 ranges(&remaining)
             );
         }
-    }
-
-    /// Releases the partitions whose lanes have exited since the shutdown. Returns `true` if others remain.
-    pub(crate) fn release_late(&mut self) -> bool {
-        let exited = &self.unreleased - &self.lanes.running();
-        self.unreleased.retain(|p| !exited.contains(p));
-
-        if !exited.is_empty() {
-            let released = self
-                .connect()
-                .and_then(|()| self.delete_leases(&exited, true));
-            if released.is_err() {
-                return false;
-            }
-            self.mailbox()
-                .update_unreleased(|left| left.partitions.retain(|p| !exited.contains(p)));
-        }
-
-        !self.unreleased.is_empty()
     }
 
     /// Runs before each sleep between renewals, and returns its maximum duration.
@@ -468,7 +440,6 @@ impl Renewer {
         }
 
         self.record_fault_handover(&actions.revoked);
-        self.warn_of_orphans(view);
         self.warn_of_missing_instances();
         if view.lists_all {
             return actions.next;
@@ -558,30 +529,6 @@ impl Renewer {
         );
     }
 
-    /// Logs a warning while partitions are leased to a process that is gone.
-    fn warn_of_orphans(&mut self, view: &RenewalView) {
-        let orphaned = self.mailbox().ownership().orphaned();
-        let Some((p, owner)) = orphaned.first().and_then(|p| view.owners.get_key_value(p)) else {
-            return;
-        };
-
-        let remaining = self.remaining_lease(*p, view.now_ms);
-        let lease = &self.lease;
-        let remaining = remaining.unwrap_or(lease.ttl());
-        log::warn_throttled!(
-            self.orphan_throttle,
-            "partitions are not read until the leases of a previous process expire (event=waiting_for_leases \
-             topic={} partitions={} consumer={} owner={} epoch={} remaining_ms={}); check whether it \
-             stopped with a call still running{suppressed}",
-            lease.env.topic,
-            Ranges(&orphaned),
-            lease.env.name,
-            owner.pod(),
-            owner.incarnation(),
-            remaining.as_millis()
-        );
-    }
-
     /// Logs an error while the range of another static instance is unassigned.
     fn warn_of_missing_instances(&mut self) {
         let ownership = self.mailbox().ownership();
@@ -594,19 +541,6 @@ impl Renewer {
                 Ranges(&ownership.unowned())
             );
         }
-    }
-
-    /// Queries the remaining lifetime of a partition's lease. `now_ms` is the server's time.
-    #[expect(clippy::cast_sign_loss, reason = "negative scores have expired")]
-    fn remaining_lease(&mut self, partition: u32, now_ms: u64) -> Option<Duration> {
-        let request = if self.lease.has_field_ttl() {
-            commands::hpttl(&self.lease.env.keys.ownership, partition)
-        } else {
-            commands::zscore(&self.lease.env.keys.expiries, partition)
-                .map(move |ms| (ms.unwrap_or(0.0) as u64).saturating_sub(now_ms))
-        };
-        let ms = self.query(|c, timeout| request.run(c, timeout))?;
-        Some(Duration::from_millis(ms))
     }
 
     /// Runs a request if connected. Returns `None` on failure.
@@ -707,10 +641,7 @@ impl Renewer {
         let stalled = &self.lanes.stalled() & self.rebalancer.held();
         // Skip those already being released.
         let own = &stalled - &self.mailbox().retain_releasable(|_| true);
-        if own.is_empty()
-            || self.mailbox().is_closing()
-            || self.mailbox().ownership().members.len() <= 1
-        {
+        if own.is_empty() || self.mailbox().ownership().members.len() <= 1 {
             return;
         }
 
@@ -810,12 +741,10 @@ impl Renewer {
         Ok(found)
     }
 
-    /// Deletes the leases that this instance still owns. If it `leaves`, also deletes its heartbeat. The process field
-    /// stays until the last lease, so that another process on this host can release that when this one has exited.
+    /// Deletes the leases that this instance still owns. If it `leaves`, also deletes its heartbeat.
     fn delete_leases(&mut self, partitions: &BTreeSet<u32>, leaves: bool) -> Result<()> {
         let token = self.lease.token().clone();
-        let is_last = leaves && self.unreleased.is_empty();
-        let process = is_last.then(|| self.local_members.own_field().to_owned());
+        let process = leaves.then(|| self.local_members.own_field().to_owned());
         let presence = leaves.then(|| token.presence());
         let result = self.call_release(&token, (partitions, presence, process));
         // `on_failure` does not run at shutdown, and other tasks must not inherit a failed connection.

@@ -67,11 +67,11 @@ fn waiting_for_the_leases_of_a_previous_process_is_reported(mode: Mode) {
         (Status::Degraded, false)
     );
     assert_eq!(progress(&case).partitions[0].cause(), Cause::Unassigned);
+    assert!(
+        health.to_string().contains("previous process of a"),
+        "{health}"
+    );
 
-    let lines = case.logged(&["WARN", "event=waiting_for_leases", "owner=a "]);
-    let (_, rest) = lines[0].split_once("remaining_ms=").unwrap();
-    let ms: u32 = rest.split(')').next().unwrap().parse().unwrap();
-    assert!((10_000..=30_000).contains(&ms), "{ms}");
     let e = instance.with(|c| c.drain(10 * SHORT)).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Timeout);
     assert!(e.to_string().contains("partitions=[0]"), "{e}");

@@ -101,7 +101,6 @@ fn run(lease: &Arc<Lease>, lanes: &Arc<FakeLanes>) {
     let callbacks = AssignmentCallbacks {
         lanes: Arc::<FakeLanes>::clone(lanes),
         on_started: None,
-        on_released: None,
     };
     spawn_renewer(lease, callbacks)
         .unwrap()

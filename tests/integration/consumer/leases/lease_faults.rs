@@ -599,7 +599,8 @@ fn lane_outliving_shutdown_still_releases_lease() {
     relay.fault(Direction::Replies, Fault::Delay(ms(30)));
     assert_eq!(a.stop().still_running, [3]);
     wait_until("the other leases to be released", || {
-        lease_fields(&server, "lingers") == ["3"]
+        let fields = lease_fields(&server, "lingers");
+        fields.iter().filter(|name| !name.contains(':')).eq(["3"])
     });
 
     relay.reset();

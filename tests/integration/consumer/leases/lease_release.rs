@@ -119,10 +119,11 @@ fn late_shutdown_does_not_release_new_owners_lease() {
     publish_to(&publisher, "late-release", 0, &["slow"]);
     first.wait_for(1);
 
+    // Only a process with the same name can take the partition of the running call.
     let _ = retired.stop();
     let released = Switch::default();
     released.turn_on();
-    let (successor, _streams) = start("b", &second, &released);
+    let (successor, _streams) = start("a", &second, &released);
     second.wait_for(1);
 
     let new_lease = claim();
