@@ -118,6 +118,7 @@ impl Settings {
             ));
         }
 
+        options.connect_timeout = self.connect_timeout.or(options.connect_timeout);
         options.provider.clone_from(&self.provider);
         options.tls = self.tls_options(&options).map_err(Error::config)?;
         Ok(options)
@@ -198,7 +199,8 @@ impl Settings {
     }
 
     pub(crate) fn effective_connect_timeout(&self) -> Duration {
-        self.connect_timeout.unwrap_or(5 * SECOND)
+        self.connect_timeout
+            .unwrap_or(ConnectOptions::DEFAULT_TIMEOUT)
     }
 
     /// Returns a topic's settings, or the defaults if it is not listed.

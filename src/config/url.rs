@@ -214,6 +214,14 @@ impl SentinelOptions {
 }
 
 impl ConnectOptions {
+    /// Leaves time for a TLS handshake across continents after two lost packets.
+    pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+
+    /// Returns the time for one connection attempt, including its handshake.
+    pub(crate) fn effective_connect_timeout(&self) -> Duration {
+        self.connect_timeout.unwrap_or(Self::DEFAULT_TIMEOUT)
+    }
+
     /// Parses a `redis://`, `rediss://`, `unix://` or `redis+unix://` URL (`valkey` also works), or a connection
     /// string such as `host:6379,password=…,defaultDatabase=2`.
     ///

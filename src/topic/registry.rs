@@ -8,11 +8,13 @@ use std::{
     time::Duration,
 };
 
+use parking_lot::Mutex;
+
 use crate::{
     base::{Deadline, log},
     error::Result,
     net::{
-        Connection, Target,
+        Connection, Dialer, Target,
         commands::{self, Request},
     },
     wire::{Keys, slot_of},
@@ -20,7 +22,7 @@ use crate::{
 
 /// Each step on another cluster node may use the caller's remaining time divided by this.
 const TIMEOUT_DIVISOR: u32 = 4;
-/// Connect timeout when the registry's node is known to be down.
+/// How long a caller waits for a connection when the registry's node is known to be down.
 const OUTAGE_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
@@ -28,6 +30,8 @@ pub(crate) struct TopicRegistry {
     key: String,
     server: Arc<Target>,
     client_name: String,
+    /// Keeps an attempt that has outlasted its caller, because the node is distant.
+    dialer: Mutex<Dialer>,
     /// Whether a permanent registration failure has been logged.
     warned: AtomicBool,
 }
@@ -39,6 +43,7 @@ impl TopicRegistry {
             server: target.for_slot(slot_of(key.as_bytes())),
             key,
             client_name,
+            dialer: Mutex::default(),
             warned: AtomicBool::new(false),
         }
     }
@@ -121,7 +126,16 @@ impl TopicRegistry {
             Some(_) => OUTAGE_CONNECT_TIMEOUT.min(deadline.remaining()),
             None => deadline.remaining() / TIMEOUT_DIVISOR,
         };
-        let connection = self.server.connect(&self.client_name, None, timeout);
+        let connect_timeout = self.server.options().effective_connect_timeout();
+        let mut dialer = std::mem::take(&mut *self.dialer.lock());
+        let connection = self.server.dial(
+            &mut dialer,
+            &self.client_name,
+            connect_timeout,
+            Deadline::after(timeout),
+        );
+        *self.dialer.lock() = dialer;
+
         Ok(
             connection
                 .and_then(|mut c| request.run(&mut c, deadline.remaining() / TIMEOUT_DIVISOR)),

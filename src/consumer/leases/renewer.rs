@@ -377,9 +377,12 @@ impl Renewer {
         }
     }
 
-    /// Returns the request timeout, capped so that lease expiry is handled on time.
     fn timeout(&self) -> Duration {
-        let max = self.lease.timeout();
+        self.until_expiry(self.lease.timeout())
+    }
+
+    /// Caps a timeout, so that lease expiry is handled on time.
+    fn until_expiry(&self, max: Duration) -> Duration {
         if self.rebalancer.held().is_empty() {
             return max;
         }
@@ -789,7 +792,9 @@ impl Renewer {
 
         let lease = &self.lease;
         let timeout = self.timeout();
-        let connection = self.connection.get_or_connect(timeout)?;
+        // A handshake takes several round trips, so it may never fit into the timeout of one request.
+        let connect_timeout = self.until_expiry(lease.env.timeout);
+        let connection = self.connection.get_or_connect(connect_timeout)?;
         let id = connection.id();
         let has_field_ttl = lease.probe_field_ttl(connection, timeout)?;
 

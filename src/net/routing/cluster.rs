@@ -26,8 +26,6 @@ use crate::{
     },
 };
 
-/// Connecting to one node may use the timeout divided by this, leaving time to try its successor.
-const DIAL_TIMEOUT_DIVISOR: u32 = 3;
 /// How often a delayed connection attempt checks the local slot map for a successor.
 const RETRY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a node counts as down after it failed verification.
@@ -176,7 +174,8 @@ impl Cluster {
     ) -> Result<Connection> {
         loop {
             let owner = self.owner(slot);
-            let timeout = (deadline.timeout() / DIAL_TIMEOUT_DIVISOR).min(deadline.remaining());
+            // No time is kept for a successor, because the attempt ends as soon as there is one.
+            let timeout = deadline.remaining();
             let result = owner
                 .as_ref()
                 .map(|node| self.connect_node(node, connector, timeout));

@@ -93,6 +93,7 @@ impl ClusterMonitor<'_> {
         let connection = self.connection.take().filter(|c| *c.address() == node);
         let mut connection = match connection {
             Some(connection) => connection,
+            // A silent node must not delay the survey, which gives a distant one the whole `connect_timeout`.
             None => self
                 .connector
                 .connect(&node, AnyNode, 2 * REPLY_TIMEOUT)
@@ -121,8 +122,8 @@ impl ClusterMonitor<'_> {
                 is_probe: false,
                 ..self.connector.clone()
             };
-            // The circuit breaker records the result.
-            let _ = shared.connect(&node, AnyNode, REPLY_TIMEOUT);
+            // The circuit breaker records the result. No failover is noticed meanwhile, which limits the time.
+            let _ = shared.connect(&node, AnyNode, POLL_TIMEOUT);
         }
     }
 
@@ -140,7 +141,7 @@ impl ClusterMonitor<'_> {
         hosts.extend_from_slice(seeds);
 
         let is_member = |view: &View| self.cluster.includes(view);
-        let by = Deadline::after(POLL_TIMEOUT);
+        let by = Deadline::after(self.connector.options.effective_connect_timeout());
         let mut members = Vec::new();
         let mut others = Vec::new();
         for (host, result) in survey(&self.connector, &hosts, AnyNode, by, View::read, is_member) {

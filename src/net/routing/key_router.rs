@@ -40,8 +40,7 @@ const HOME: usize = 0;
 const MAX_REDIRECTS: u32 = 3;
 /// The first key of every command in this crate is among this many arguments.
 const MAX_ROUTING_ARGS: usize = 12;
-const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connect timeout for a node that is known to be down.
+/// How long a request waits for a node that is known to be down. A nearby node connects in less.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const ASKING: &[u8] = b"*1\r\n$6\r\nASKING\r\n";
 
@@ -231,25 +230,25 @@ impl KeyRouter {
             return;
         }
 
+        let connect_timeout = self.router.options().effective_connect_timeout();
         let limit = match self.router.is_down(link.address()) {
             true if link.is_backing_off() => return,
             true => PROBE_TIMEOUT,
-            false => MAX_CONNECT_TIMEOUT,
+            false => connect_timeout,
         };
+
+        // The request keeps most of its time for the other nodes. The attempt continues for the next request.
         let timeout = limit.min(by.remaining() / 3);
         link.reconnect(|node, dialer| {
-            if !by.is_short() {
-                dialer.clear();
-                return self
-                    .router
-                    .connect_node(node, &self.client_name, &self.interrupt, timeout);
-            }
-
             let router = Arc::clone(&self.router);
             let address = node.clone();
             let name = self.client_name.clone();
-            let connect =
-                move || router.connect_node(&address, &name, &Arc::default(), MAX_CONNECT_TIMEOUT);
+            let interrupt = self.interrupt.child();
+            let connect = move || {
+                let connection = router.connect_node(&address, &name, &interrupt, connect_timeout);
+                interrupt.detach_all(); // The connection may later be lent to a thread with another interrupt.
+                connection
+            };
             let unfinished = || still_connecting(by.timeout()).with_endpoint(node.to_string());
             let mut connection = dialer.wait(timeout, &connect).ok_or_else(unfinished)??;
             connection.attach(&self.interrupt);

@@ -339,9 +339,10 @@ impl<D: Discovery> HostPoller<D> {
         {
             self.connection = None;
         }
+        let timeout = connector.options.effective_connect_timeout();
         let connection = match &mut self.connection {
             Some(connection) => connection,
-            none => none.insert(connector.connect(address, D::ROLE, POLL_TIMEOUT)?),
+            none => none.insert(connector.connect(address, D::ROLE, timeout)?),
         };
 
         let result = self.discovery.poll(connection);

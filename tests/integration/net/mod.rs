@@ -1,9 +1,10 @@
 //! Tests of the `net` module.
 //!
-//! `credentials` and `tls` test connection setup, `error_replies` and `reply_formats` unusual
+//! `credentials`, `distance` and `tls` test connection setup, `error_replies` and `reply_formats` unusual
 //! replies, and `outages` and `sockets` failed servers and connections.
 
 mod credentials;
+mod distance;
 mod error_replies;
 mod failovers;
 mod outages;
