@@ -14,7 +14,7 @@ use super::{
     supervisor::Supervisor,
 };
 use crate::{
-    base::{Deadline, log},
+    base::{Deadline, MIN_SILENCE, log},
     config::{AckDelete, Assignment, Commit, ConsumerSettings, Delivery, Settings},
     consumer::{
         leases::{InstanceSlot, Lease},
@@ -45,6 +45,7 @@ pub(super) fn start(
     let topic = &*env.topic;
     let consumer = &*env.name;
     let name_guard = NameGuard::acquire(context, topic, consumer)?;
+    warn_of_short_takeover(&env);
 
     // A reader that is started again has a new name, but must replace the report of its failed start.
     let name = if env.is_live() { "reader" } else { consumer };
@@ -319,6 +320,18 @@ fn check_transactional(all: &Settings, entry: &ConsumerSettings) -> Result<()> {
 
     let message = format!("a transactional handler needs {reason}");
     Err(Error::new(ErrorKind::Config, "start", message))
+}
+
+/// A renewal gets a third of `takeover_timeout`, and TCP takes at least 200 ms to resend a lost packet.
+fn warn_of_short_takeover(env: &ConsumerEnv) {
+    if let Some(timeout) = env.settings.takeover_timeout
+        && timeout < MIN_SILENCE
+    {
+        log::warn!(
+            "a takeover_timeout of {timeout:?} lets a few lost packets move partitions and repeat messages \
+             (event=questionable_setting {env}); set it to 3s or more"
+        );
+    }
 }
 
 /// Returns the partition range of a static instance, and warns if it is probably misconfigured.

@@ -233,3 +233,13 @@ fn queue_calls_on_gap_if_its_stream_was_deleted_but_not_only_its_group(mode: Mod
     assert_eq!(gaps.all(), [GapCause::Recreated]);
 }
 in_modes!(queue_calls_on_gap_if_its_stream_was_deleted_but_not_only_its_group: work_queue, leased_queue);
+
+#[test]
+fn takeover_timeout_below_a_second_logs_a_warning() {
+    for (timeout, warnings) in [(ms(999), 1), (SECOND, 0)] {
+        let case = Case::new(Mode::ORDERED, 1);
+        let _instance = case.start(|b| b.takeover_timeout(timeout));
+        let lines = case.logged(&["WARN", "event=questionable_setting", "takeover_timeout"]);
+        assert_eq!(lines.len(), warnings, "{timeout:?}");
+    }
+}
