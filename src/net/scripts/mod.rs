@@ -1,10 +1,10 @@
-//! All Lua scripts.
+//! Declares and runs Lua scripts.
 //!
-//! - `*.lua`: one script each, with its `KEYS`, `ARGV` and reply documented at the top.
+//! - `script.rs`: hashing, and invocation with `EVAL` or `EVALSHA`.
 //! - `prelude/*.lua`: shared helpers. Redis evaluates them on every call, so each script includes
 //!   only those it uses.
-//! - `script.rs`: hashing, and invocation with `EVAL` or `EVALSHA`.
-//! - This file: the table of scripts.
+//! - `*.lua`: one script each, with its `KEYS`, `ARGV` and reply documented at the top. Any module can declare
+//!   its own with `scripts!`.
 
 mod script;
 
@@ -13,7 +13,7 @@ use std::time::Duration;
 use redis::{Arg, Cmd, Value};
 
 pub(crate) use self::script::{
-    EvalMode, NO_ARGS, Script, eval, is_missing_script, with_eval_fallback,
+    EvalMode, NO_ARGS, Script, eval, is_missing_script, strip_comments, with_eval_fallback,
 };
 use crate::{
     base::Deadline,
@@ -22,26 +22,34 @@ use crate::{
     wire::resp,
 };
 
-/// Declares scripts as `NAME = file, optional shebang flags, [preludes];`.
+/// Declares a module's scripts as `NAME = file, optional shebang flags, [shared preludes] + [own preludes];`, and a
+/// test that checks them. The file and the optional own preludes are relative to the calling file.
 ///
 /// Every script gets a shebang. Without `allow-oom`, it makes Redis reject the script up front at
 /// `maxmemory` instead of running part of it.
 macro_rules! scripts {
-    ($($name:ident = $file:literal, $($flags:literal,)? [$($prelude:literal),*];)*) => {
-        $(pub(crate) static $name: Script = {
+    ($($name:ident = $file:literal, $($flags:literal,)? [$($shared:literal),*] $(+ [$($own:literal),*])?;)*) => {
+        $(pub(crate) static $name: $crate::net::scripts::Script = {
             const SOURCE: &str = concat!(
                 "#!lua", $(" flags=", $flags,)? "\n",
-                $(include_str!(concat!("prelude/", $prelude, ".lua")),)*
+                $(include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/src/net/scripts/prelude/", $shared, ".lua")),)*
+                $($(include_str!(concat!($own, ".lua")),)*)?
                 include_str!(concat!($file, ".lua")),
             );
-            const CODE: &[u8; SOURCE.len()] = &script::strip_comments(SOURCE.as_bytes());
-            Script::new(CODE.trim_ascii_end())
+            const CODE: &[u8; SOURCE.len()] = &$crate::net::scripts::strip_comments(SOURCE.as_bytes());
+            $crate::net::scripts::Script::new(CODE.trim_ascii_end())
         };)*
 
         #[cfg(all(test, not(loom)))]
-        static ALL: &[(&str, &Script)] = &[$(($file, &$name)),*];
+        #[test]
+        fn scripts_compile_and_define_the_functions_they_call() {
+            let all = [$(($file, &$name)),*];
+            $crate::net::scripts::checks::assert_compiles_with_the_server_hash(&all);
+            $crate::net::scripts::checks::assert_called_functions_are_defined(&all);
+        }
     };
 }
+pub(crate) use scripts;
 
 scripts! {
     // Publishing
@@ -189,14 +197,14 @@ fn retry_if_oom(
 }
 
 #[cfg(all(test, not(loom)))]
-mod tests {
-    use super::*;
+#[allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
+pub(crate) mod checks {
+    use super::Script;
     use crate::testing::PrivateServer;
 
-    #[test]
-    fn every_script_compiles_and_has_the_server_hash() {
+    pub(crate) fn assert_compiles_with_the_server_hash(scripts: &[(&str, &Script)]) {
         let server = PrivateServer::start().unwrap();
-        for (file, script) in ALL {
+        for (file, script) in scripts {
             let loaded = server
                 .command(&["SCRIPT", "LOAD", script.text])
                 .expect(file);
@@ -206,12 +214,11 @@ mod tests {
     }
 
     /// Lua resolves names at run time, so loading a script does not detect a missing prelude.
-    #[test]
-    fn every_script_defines_the_functions_it_calls() {
+    pub(crate) fn assert_called_functions_are_defined(scripts: &[(&str, &Script)]) {
         let built_in = "function ipairs next pairs pcall select tonumber tostring type unpack";
         let callbacks = ["f", "on_added"];
         let is_name = |c: char| c.is_alphanumeric() || c == '_' || c == '.';
-        for (file, script) in ALL {
+        for (file, script) in scripts {
             let code: String = script.text.split('\'').step_by(2).collect();
             for (at, _) in code.match_indices('(') {
                 let name = code[..at].rsplit(|c| !is_name(c)).next().unwrap();

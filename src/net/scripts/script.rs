@@ -62,7 +62,7 @@ pub(crate) const NO_ARGS: &[&str] = &[];
 
 /// Removes comment lines, blank lines and indentation, because some scripts are sent with every
 /// call. Pads the result with spaces.
-pub(super) const fn strip_comments<const N: usize>(mut source: &[u8]) -> [u8; N] {
+pub(crate) const fn strip_comments<const N: usize>(mut source: &[u8]) -> [u8; N] {
     let mut code = [b' '; N];
     let mut len = 0;
     let mut in_comment = false;
@@ -82,7 +82,7 @@ pub(super) const fn strip_comments<const N: usize>(mut source: &[u8]) -> [u8; N]
 }
 
 impl Script {
-    pub(super) const fn new(code: &'static [u8]) -> Self {
+    pub(crate) const fn new(code: &'static [u8]) -> Self {
         let Ok(text) = str::from_utf8(code) else {
             unreachable!()
         };

@@ -1,6 +1,9 @@
 //! The documented ACL rules, and the rules in startup errors.
 
-use std::{env, fs};
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+};
 
 use streamlane::{
     __private::acl_table,
@@ -91,18 +94,28 @@ fn guide_lists_the_rules() {
 fn every_command_in_the_sources_belongs_to_a_role() {
     let table = acl_table().replace(['|', '`'], " ");
     let mut found = 0;
-    for (dir, call) in [
-        ("net/commands", "request(\""),
-        ("net/scripts", "call('"),
-        ("net/scripts/prelude", "call('"),
-    ] {
-        for file in fs::read_dir(format!("{SOURCES}/{dir}")).unwrap() {
-            let code = fs::read_to_string(file.unwrap().path()).unwrap_or_default();
-            for rest in code.split(call).skip(1) {
-                let name = rest.split(['"', '\'']).next().unwrap().to_lowercase();
-                assert!(table.contains(&format!("+{name} ")), "{name} in {dir}");
-                found += 1;
-            }
+    let commands = Path::new(SOURCES).join("net/commands");
+    let mut pending = vec![PathBuf::from(SOURCES)];
+    while let Some(path) = pending.pop() {
+        let call = if path.is_dir() {
+            pending.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+            continue;
+        } else if path.extension().is_some_and(|kind| kind == "lua") {
+            "call('"
+        } else if path.parent() == Some(&commands) {
+            "request(\""
+        } else {
+            continue;
+        };
+
+        for rest in fs::read_to_string(&path).unwrap().split(call).skip(1) {
+            let name = rest.split(['"', '\'']).next().unwrap().to_lowercase();
+            assert!(
+                table.contains(&format!("+{name} ")),
+                "{name} in {}",
+                path.display()
+            );
+            found += 1;
         }
     }
     assert!(found > 100, "{found}");
