@@ -4,7 +4,7 @@ use redis::Value;
 
 use super::{
     local_members::LocalMembers,
-    renewal_reply::{Renewal, parse_renewal},
+    renew::{Renewal, parse_renewal},
     stamps::stamps_to_watch,
 };
 use crate::wire::{LeaseHolder, fuzzing::Pair, topic::MAX_PARTITIONS};

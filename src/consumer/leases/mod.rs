@@ -1,10 +1,10 @@
 //! Assigns a consumer's partitions to its instances, with leases that expire.
 //!
-//! `net/scripts/renew_leases.lua` decides which instance gets which partition.
+//! `renew.lua` decides which instance gets which partition.
 //!
 //! - `lease`: the state that lanes use to fence their writes.
 //! - `driver`: the background task that runs the renewer.
-//! - `renewer`: renews and releases leases. `renewal_reply` parses the reply.
+//! - `renewer`: renews and releases leases. `renew` parses the reply.
 //! - `rebalance`: turns a renewal into lane starts and stops.
 //! - `mailbox`: callbacks to the consumer, and events from it.
 //! - `member_list`: remembers the members that a renewal does not list.
@@ -20,11 +20,13 @@ mod faults;
 pub(crate) mod fuzzing;
 mod instance_slot;
 mod lease;
+mod live_members;
 mod local_members;
 mod mailbox;
 mod member_list;
 mod rebalance;
-mod renewal_reply;
+mod release;
+mod renew;
 mod renewer;
 mod stamps;
 mod takeover_delay;
@@ -35,5 +37,6 @@ pub(crate) use self::{
     driver::{AssignmentCallbacks, spawn_renewer},
     instance_slot::InstanceSlot,
     lease::Lease,
+    live_members::LIVE_MEMBERS,
     mailbox::{ReadFault, RebalanceListener},
 };

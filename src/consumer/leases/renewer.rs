@@ -17,7 +17,8 @@ use super::{
     local_members::LocalMembers,
     member_list::MemberList,
     rebalance::{LeaseTiming, RebalanceActions, Rebalancer, RenewalView},
-    renewal_reply::{Renewal, parse_renewal},
+    release::RELEASE_LEASES,
+    renew::{RENEW_LEASES, Renewal, parse_renewal},
     stamps::{Stamp, StampWatch, stamps_to_watch},
     takeover_delay::TakeoverDelay,
 };
@@ -29,7 +30,7 @@ use crate::{
     net::{
         Connection, PooledConnection,
         commands::{self, Pipeline},
-        scripts::{RELEASE_LEASES, RENEW_LEASES, Script},
+        scripts::Script,
     },
     services::Subscription,
     topic::{LeaseState, Member, Ranges},
@@ -878,7 +879,7 @@ impl Renewer {
             || self.mailbox().watches_members()
             || self.member_list.refresh_at().is_some_and(|at| at <= now);
         let process = self.local_members.own_field().to_owned();
-        // These become arguments 1 to 16 of `renew_leases.lua`, where `stamps` is two. `call` appends the deadline.
+        // These become arguments 1 to 16 of `renew.lua`, where `stamps` is two. `call` appends the deadline.
         let args = (args, process, wants_members, stamps);
 
         // Set before the request, which may extend the fields even if its reply is lost.

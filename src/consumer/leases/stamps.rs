@@ -53,7 +53,7 @@ impl Stamp {
     }
 }
 
-/// Displays the stamp as `renew_leases.lua` takes it.
+/// Displays the stamp as `renew.lua` takes it.
 impl fmt::Display for Stamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}={}", self.instance, self.value)

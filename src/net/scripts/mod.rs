@@ -88,11 +88,6 @@ scripts! {
     UPDATE_DELAYS = "update_delays", ["delay"];
     PUBLISH_DUE = "publish_due", "allow-oom", ["clock", "permission"];
 
-    // Partition leases
-    RENEW_LEASES = "renew_leases", "allow-oom", ["clock", "deadline", "map", "expiry", "fleet", "plan", "wakeup"];
-    RELEASE_LEASES = "release_leases", "allow-oom", ["clock", "deadline", "map", "expiry", "fleet", "plan", "wakeup"];
-    LIVE_MEMBERS = "live_members", "allow-oom,no-writes", ["clock"];
-
     // Ordered consumers
     COMMIT_POSITIONS = "commit_positions", "allow-oom", ["clock", "stream_id", "position"];
     COPY_POSITION = "copy_position", "allow-oom", [];

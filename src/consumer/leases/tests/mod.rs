@@ -11,10 +11,8 @@ use std::sync::OnceLock;
 use proptest::{collection::btree_set, prelude::*};
 
 use self::world::{Event, MemberProfile, N, Tampering, World};
-use crate::{
-    net::scripts::{RELEASE_LEASES, RENEW_LEASES, Script},
-    testing::PrivateServer,
-};
+use super::{release::RELEASE_LEASES, renew::RENEW_LEASES};
+use crate::{net::scripts::Script, testing::PrivateServer};
 
 fn profiles() -> impl Strategy<Value = MemberProfile> {
     let foreign = MemberProfile {

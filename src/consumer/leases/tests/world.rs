@@ -11,13 +11,11 @@ use crate::{
     base::clock,
     consumer::leases::{
         rebalance::{LeaseTiming, Rebalancer},
-        renewal_reply::{Renewal, parse_renewal},
+        release::RELEASE_LEASES,
+        renew::{RENEW_LEASES, Renewal, parse_renewal},
         stamps::{Stamp, StampWatch, stamps_to_watch},
     },
-    net::{
-        HistoryId,
-        scripts::{RELEASE_LEASES, RENEW_LEASES, Script},
-    },
+    net::{HistoryId, scripts::Script},
     testing::{Client, PrivateServer, Reply},
     wire::{InstanceId, LeaseHolder, PRESENCE, STAMP, SUMMARY},
 };

@@ -16,7 +16,7 @@ use crate::{
     base::{LogThrottle, clock, log},
     consumer::{
         lane::LaneId,
-        leases::Lease,
+        leases::{LIVE_MEMBERS, Lease},
         queue::{
             checkpoint::missed_field,
             context::LaneStream,
@@ -31,7 +31,7 @@ use crate::{
     net::{
         KnownServerBug,
         commands::{self, MemberInfo, StreamInfo},
-        scripts::{CLAIM_IDLE, LIVE_MEMBERS, REMOVE_MEMBER},
+        scripts::{CLAIM_IDLE, REMOVE_MEMBER},
     },
     topic::Member,
     wire::{LeaseHolder, StreamId},

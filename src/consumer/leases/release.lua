@@ -5,8 +5,8 @@
 -- leases. The deadline prevents a delayed call from releasing a reacquired lease.
 --
 -- KEYS: 1 ownership hash, 2 expiry set, 3 wake-up stream.
--- ARGV: 1 expiry mode (see prelude/lease.lua), 2 TTL in ms, 3 partition count, 4 lease token, the
---   fields, the deadline (see prelude/deadline.lua).
+-- ARGV: 1 expiry mode (see net/scripts/prelude/lease.lua), 2 TTL in ms, 3 partition count, 4 lease token, the
+--   fields, the deadline (see net/scripts/prelude/deadline.lua).
 -- Reply: the number of fields released.
 local partitions = tonumber(ARGV[3])
 local token = ARGV[4]
@@ -48,7 +48,7 @@ for i = 5, #ARGV - 1 do
   end
 end
 
--- The next renewal runs a survey (see renew_leases.lua), and the last member leaves no key behind.
+-- The next renewal runs a survey (see renew.lua), and the last member leaves no key behind.
 if released > 0 then delete_field(SUMMARY) end
 if released > 0 then wake_successors() end
 return released

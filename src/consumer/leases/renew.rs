@@ -6,9 +6,15 @@ use redis::Value;
 
 use super::{rebalance::RenewalView, stamps::Stamp};
 use crate::{
+    net::scripts::scripts,
     topic::OwnerEntries,
     wire::{LeaseHolder, PROCESS},
 };
+
+scripts! {
+    RENEW_LEASES = "renew", "allow-oom", ["clock", "deadline", "map"]
+        + ["prelude/expiry", "prelude/fleet", "prelude/plan", "prelude/wakeup"];
+}
 
 /// The result of a renewal.
 #[derive(Debug)]
@@ -20,7 +26,7 @@ pub(super) enum Renewal {
     Removed,
 }
 
-/// Parses the reply of `renew_leases.lua`.
+/// Parses the reply of `renew.lua`.
 pub(super) fn parse_renewal(reply: Value) -> Option<Renewal> {
     if let [Value::BulkString(tag), Value::BulkString(successor)] = reply.as_sequence()? {
         return (tag == b"superseded").then(|| Renewal::Superseded(LeaseHolder::read(successor)));

@@ -7,7 +7,7 @@
 --
 -- KEYS: 1 ownership hash, 2 expiry set, 3 wake-up stream.
 -- ARGV (lists are separated by spaces):
---    1 expiry mode, see prelude/lease.lua
+--    1 expiry mode, see net/scripts/prelude/lease.lua
 --    2 TTL in ms
 --    3 partition count
 --    4 presence field
@@ -21,9 +21,9 @@
 --   12 partitions not to acquire yet while a foreign member is alive, because it may still read them
 --   13 process field (see `LeaseHolder::process_field`)
 --   14 `1` to list all members, else `0`
---   15 this renewal's stamp, or empty if the member has no takeover timeout (see consumer/leases/stamps.rs)
+--   15 this renewal's stamp, or empty if the member has no takeover timeout (see stamps.rs)
 --   16 the members to remove if their stamp is unchanged, each as `<instance ID>=<stamp>`
---   17 deadline, see prelude/deadline.lua
+--   17 deadline, see net/scripts/prelude/deadline.lua
 -- Reply: {'superseded', token} if a newer process holds the presence field, {'removed'} if another
 -- member has removed this one. Otherwise:
 --    1 held partitions
