@@ -19,6 +19,8 @@ pub(super) struct FaultTracker {
     since: BTreeMap<u32, Instant>,
     unreadable: BTreeSet<u32>,
     cooldown_until: Option<Instant>,
+    /// When each partition's lane failed to start.
+    start_failures: BTreeMap<u32, Instant>,
 }
 
 impl FaultTracker {
@@ -49,6 +51,21 @@ impl FaultTracker {
     /// Partitions whose fault has outlasted the grace period.
     pub(super) fn unreadable(&self) -> &BTreeSet<u32> {
         &self.unreadable
+    }
+
+    pub(super) fn on_start_failed(&mut self, partition: u32, now: Instant) {
+        self.start_failures.insert(partition, now);
+    }
+
+    /// Returns the partitions whose lane has failed to start within `period`. Acquiring them at once would spin.
+    pub(super) fn failed_starts(
+        &mut self,
+        now: Instant,
+        period: Duration,
+    ) -> impl Iterator<Item = u32> {
+        self.start_failures
+            .retain(|_, then| now.duration_since(*then) < period);
+        self.start_failures.keys().copied()
     }
 
     pub(super) fn start_cooldown(&mut self, now: Instant, ttl: Duration) {

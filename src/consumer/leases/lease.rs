@@ -12,7 +12,7 @@ use std::{
 use crate::{
     background::TaskPool,
     base::fence::Fence,
-    consumer::leases::{instance_slot::InstanceSlot, mailbox::Mailbox},
+    consumer::leases::{instance_slot::InstanceSlot, mailbox::Mailbox, rebalance::LeaseTiming},
     error::{Error, Result, ServerErrorKind},
     net::{Connection, commands},
     services::{ConsumerEnv, Wakeups},
@@ -123,6 +123,13 @@ impl Lease {
 
     pub(crate) fn renew(&self) -> Duration {
         self.env.settings.lease_renew
+    }
+
+    pub(super) fn timing(&self) -> LeaseTiming {
+        LeaseTiming {
+            renew: self.renew(),
+            ttl: self.ttl(),
+        }
     }
 
     pub(super) fn takeover_timeout(&self) -> Option<Duration> {

@@ -14,12 +14,15 @@
 //! - `stamps`: detects members that have been silent for their takeover timeout.
 //! - `takeover_delay`: waits for RedisEvents members to finish a released partition.
 
+mod change_poll;
+mod client;
 mod driver;
 mod faults;
 #[cfg(fuzzing)]
 pub(crate) mod fuzzing;
 mod instance_slot;
 mod lease;
+mod lease_log;
 mod live_members;
 mod local_members;
 mod mailbox;
@@ -29,6 +32,7 @@ mod release;
 mod renew;
 mod renewer;
 mod stamps;
+mod takeover;
 mod takeover_delay;
 #[cfg(all(test, not(loom)))]
 mod tests;

@@ -4,7 +4,7 @@
 //! partition that was just released.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -12,91 +12,49 @@ use std::{
 use redis::{ToRedisArgs, Value};
 
 use super::{
+    change_poll::{ChangePoll, OwnershipPoll},
+    client::{LeaseClient, Readiness},
     faults::FaultTracker,
     lease::Lease,
+    lease_log::LeaseLog,
     local_members::LocalMembers,
+    mailbox::{Mailbox, RebalanceListener, Unreleased},
     member_list::MemberList,
-    rebalance::{LeaseTiming, RebalanceActions, Rebalancer, RenewalView},
+    rebalance::{Rebalancer, RenewalView},
     release::RELEASE_LEASES,
     renew::{RENEW_LEASES, Renewal, parse_renewal},
-    stamps::{Stamp, StampWatch, stamps_to_watch},
+    takeover::Takeover,
     takeover_delay::TakeoverDelay,
 };
 use crate::{
-    base::{LogThrottle, OutageLog, clock, fence::RenewalTime, log},
-    consumer::leases::mailbox::{Mailbox, RENEW_NOW, RebalanceListener, Unreleased},
+    base::{clock, fence::RenewalTime, log},
     error::{Error, ErrorKind, Result},
     metrics::Cause,
-    net::{
-        Connection, PooledConnection,
-        commands::{self, Pipeline},
-        scripts::Script,
-    },
-    services::Subscription,
-    topic::{LeaseState, Member, Ranges},
-    wire::{LeaseHolder, SUMMARY},
+    net::PooledConnection,
+    topic::{LeaseState, Member},
+    wire::LeaseHolder,
 };
 
 /// The minimum request timeout.
 const MIN_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// The last observed server time.
-#[derive(Clone, Copy, Default)]
-struct ServerClock {
-    ms: u64,
-    /// When the request was sent, on the local boot clock.
-    requested_ms: u64,
-}
-
-impl ServerClock {
-    /// Estimates the server time after `time` has passed. Errs on the late side.
-    fn after(self, time: Duration) -> u64 {
-        let since = clock::boot_ms().saturating_sub(self.requested_ms);
-        self.ms + since + clock::ceil_ms(time)
-    }
-}
-
-/// The result of polling the ownership hash between renewals.
-#[derive(Clone, Copy)]
-struct OwnershipPoll {
-    length: u64,
-    /// Whether the last survey expects this member to acquire or release a partition.
-    is_affected: bool,
-}
-
 pub(crate) struct Renewer {
     lease: Arc<Lease>,
     lanes: Arc<dyn RebalanceListener>,
     rebalancer: Rebalancer,
+    client: LeaseClient,
+    changes: ChangePoll,
+    takeover: Takeover,
     takeover_delay: TakeoverDelay,
-    stamp_watch: StampWatch,
-    /// The number of renewals that were sent.
-    renewals: u64,
     local_members: LocalMembers,
     member_list: MemberList,
-    connection: PooledConnection,
-    /// The ID of the connection on which the server was probed; `None` after a connection failure.
-    probed: Option<u64>,
+    faults: FaultTracker,
+    log: LeaseLog,
     /// When this member's fields have certainly expired. `None` until a renewal was sent.
     expires_by: Option<Instant>,
-    server: ServerClock,
     /// No renewal has succeeded yet.
     first: bool,
     superseded: bool,
-    /// When each partition's lane failed to start. Such a partition is not acquired for one
-    /// interval.
-    start_failures: BTreeMap<u32, Instant>,
-    /// The size of the ownership hash at the last poll.
-    length: Option<u64>,
-    /// Whether the summary named this member at the last poll, and it has not acquired or released a partition since.
-    was_affected: bool,
-    next_poll: Instant,
-    /// `None` if this member always polls.
-    wakeups: Option<Subscription>,
-    outage: OutageLog,
-    unassigned_throttle: LogThrottle,
-    fault_throttle: LogThrottle,
-    faults: FaultTracker,
 }
 
 impl Drop for Renewer {
@@ -107,49 +65,29 @@ impl Drop for Renewer {
 
 impl Renewer {
     pub(crate) fn new(lease: &Arc<Lease>, lanes: &Arc<dyn RebalanceListener>) -> Self {
-        let mailbox = lease.mailbox();
         Self {
             lease: Arc::clone(lease),
             lanes: Arc::clone(lanes),
             rebalancer: Rebalancer::default(),
+            client: LeaseClient::new(lease),
+            changes: ChangePoll::new(lease.timing().poll_interval()),
+            takeover: Takeover::default(),
             takeover_delay: TakeoverDelay::default(),
-            stamp_watch: StampWatch::default(),
-            renewals: 0,
             local_members: LocalMembers::default(),
             member_list: MemberList::default(),
-            connection: lease
-                .tasks
-                .connection(&lease.env.target, mailbox.interrupt()),
-            probed: None,
+            faults: FaultTracker::default(),
+            log: LeaseLog::new(lease),
             expires_by: None,
-            server: ServerClock::default(),
             first: true,
             superseded: false,
-            start_failures: BTreeMap::new(),
-            length: None,
-            was_affected: false,
-            next_poll: clock::now(),
-            wakeups: None,
-            outage: OutageLog::default(),
-            unassigned_throttle: LogThrottle::default(),
-            fault_throttle: LogThrottle::default(),
-            faults: FaultTracker::default(),
         }
     }
 
     /// Makes wake-ups replace most polls, unless the consumer has no partitions to assign or must not use `BLOCK`.
     pub(crate) fn subscribe(&mut self) {
-        let lease = &self.lease;
-        if self.lanes.partitions() == 0 || lease.env.block().is_none() {
-            return;
+        if self.lanes.partitions() > 0 && self.lease.env.block().is_some() {
+            self.changes.subscribe(&self.lease);
         }
-
-        let name = lease.token().incarnation();
-        let interrupt = lease.mailbox().interrupt();
-        let subscription = lease
-            .wakeups
-            .subscribe(&lease.env, name, interrupt, RENEW_NOW);
-        self.wakeups = Some(subscription);
     }
 
     pub(crate) fn lease(&self) -> &Lease {
@@ -161,7 +99,7 @@ impl Renewer {
     }
 
     pub(crate) fn connection(&mut self) -> &mut PooledConnection {
-        &mut self.connection
+        &mut self.client.connection
     }
 
     /// Renews the leases, and starts or stops lanes. Returns the delay until the next renewal.
@@ -195,71 +133,15 @@ impl Renewer {
 
         self.first = false;
         self.superseded = false;
-        let outage = self.outage.end();
         let next = self.apply(sent, &view);
-        self.watch_stamps(&view);
-
-        if let Some(outage) = outage {
-            log::log!(
-                outage.recovery_level(),
-                "lease renewal resumed after {outage} ({})",
-                self.lease
-            );
-        }
-
-        Ok(next.min(self.until_stamp_is_due(sent)))
-    }
-
-    /// Records the stamps of the other members.
-    fn watch_stamps(&mut self, view: &RenewalView) {
-        let lease = &self.lease;
-        if lease.takeover_timeout().is_none() {
-            return;
-        }
 
         let partitions = self.lanes.partitions();
-        let is_eligible = |p| lease.is_eligible(p, partitions);
-        let stamps = stamps_to_watch(&view.stamps, &view.owners, lease.token(), is_eligible);
-        if stamps.is_empty() {
-            return self.stamp_watch.reset();
-        }
-        match self.query(commands::history_id) {
-            Some(history) => self.stamp_watch.record(stamps, history, clock::now()),
-            None => self.stamp_watch.reset(),
-        }
-    }
-
-    /// Returns the time until this member must store a new stamp, or may remove a silent member.
-    fn until_stamp_is_due(&self, sent: RenewalTime) -> Duration {
-        let Some(timeout) = self.lease.takeover_timeout() else {
-            return Duration::MAX;
-        };
-        // The other two thirds leave time for a request that times out, and for its retry.
-        let own = (timeout / 3).saturating_sub(sent.elapsed());
-        let other = self.stamp_watch.next_due().map(clock::until);
-        own.min(other.unwrap_or(Duration::MAX))
-    }
-
-    /// Returns the script's arguments for this renewal's stamp, and for the members to remove.
-    fn stamp_args(&mut self) -> Result<(String, String)> {
-        let Some(takeover_timeout) = self.lease.takeover_timeout() else {
-            return Ok(Default::default());
-        };
-        self.renewals += 1;
-        let own = Stamp::value(self.lease.token(), self.renewals, takeover_timeout);
-
-        // Only a removal is worth querying the history of a new connection first.
-        let now = clock::now();
         let timeout = self.timeout();
-        let is_due = self.stamp_watch.has_overdue(now);
-        let Some(connection) = self.connection.current().filter(|_| is_due) else {
-            return Ok((own, String::new()));
-        };
+        self.takeover
+            .watch(&mut self.client, &view, partitions, timeout);
 
-        let history = commands::history_id(connection, timeout)?;
-        let silent = self.stamp_watch.take_silent(history, clock::now());
-        let silent: Vec<_> = silent.iter().map(ToString::to_string).collect();
-        Ok((own, silent.join(" ")))
+        self.log.renewed();
+        Ok(next.min(self.takeover.until_due(&self.lease, sent)))
     }
 
     /// Handles a failed renewal and returns the retry delay.
@@ -272,19 +154,12 @@ impl Renewer {
             .update_ownership(|ownership| ownership.renewal_rejection = rejection);
 
         if !self.mailbox().is_aborted() {
-            let left = self.lease.fence().remaining().as_secs_f64();
-            let is_suspended = !self.lease.fence().allows_calls();
-            log::warn_throttled!(
-                self.outage,
-                "lease renewal failed, retrying: {e} (event=lease_renewal_failed {} \
-                 expires_in={left:.1}s suspended={is_suspended}){suppressed}",
-                self.lease
-            );
+            self.log.renewal_failed(e);
         }
 
         // After a request has timed out, a third of the takeover timeout remains to connect and renew.
         let max = self.lease.takeover_timeout().map(|timeout| timeout / 12);
-        Rebalancer::retry_delay(self.timing()).min(max.unwrap_or(Duration::MAX))
+        Rebalancer::retry_delay(self.lease.timing()).min(max.unwrap_or(Duration::MAX))
     }
 
     /// During a stop, releases all partitions but the `unfinished` ones.
@@ -324,11 +199,7 @@ impl Renewer {
         }
 
         self.rebalancer.mark_released(&free);
-        log::debug!(
-            "released partitions at shutdown ({} partitions={})",
-            self.lease,
-            ranges(&free)
-        );
+        self.log.left(&free);
         Ok(())
     }
 
@@ -343,19 +214,14 @@ impl Renewer {
         self.mailbox().set_state(LeaseState::Joining, Vec::new());
 
         if let Some(e) = error {
-            log::warn!(
-                "stopped without deleting the heartbeat and the leases, so other instances take over as \
-                 after a crash: {e} (event=release_failed {} partitions={})",
-                self.lease,
-                ranges(&remaining)
-            );
+            self.log.leave_failed(e, &remaining);
         }
     }
 
     /// Runs before each sleep between renewals, and returns its maximum duration.
     pub(crate) fn before_sleep(&mut self) -> Duration {
         self.check_expiry();
-        let until_poll = clock::until(self.next_poll);
+        let until_poll = clock::until(self.changes.due());
         if self.rebalancer.held().is_empty() {
             return until_poll;
         }
@@ -368,14 +234,7 @@ impl Renewer {
         let faults = self.lanes.faults();
         let now = clock::now();
         let faults_changed = self.faults.update(&faults, now, self.lease.ttl());
-        faults_changed || (now >= self.next_poll && self.has_changed())
-    }
-
-    fn timing(&self) -> LeaseTiming {
-        LeaseTiming {
-            renew: self.lease.renew(),
-            ttl: self.lease.ttl(),
-        }
+        faults_changed || (now >= self.changes.due() && self.has_changed())
     }
 
     fn timeout(&self) -> Duration {
@@ -397,13 +256,12 @@ impl Renewer {
         let partitions = lanes.partitions();
         let now = clock::now();
 
-        self.length = Some(view.length);
+        self.changes.on_renewed(view.length);
         self.takeover_delay.update(view, partitions, now);
-        self.next_poll = clock::now() + self.timing().poll_interval();
-        let timing = self.timing();
+        let timing = self.lease.timing();
         let actions = self.rebalancer.on_renewed(view, partitions, now, timing);
         if !actions.assigned.is_empty() {
-            self.was_affected = false;
+            self.changes.on_partition_moved();
         }
 
         // Act before logging, because the logger is user code and may block.
@@ -428,7 +286,7 @@ impl Renewer {
             }
         }
 
-        self.log_removals(&view.removed);
+        self.log.removals(&view.removed);
         let changed = self.mailbox().update_ownership(|ownership| {
             let owner = |p| view.owners.get(&p).map(Member::from);
             ownership.owners = (0..partitions).map(owner).collect();
@@ -438,13 +296,13 @@ impl Renewer {
             ownership.renewal_rejection = None;
         });
 
-        self.log_rebalance(view, &actions);
+        self.log.rebalance(view, &actions);
         if let Some(ownership) = changed {
             log::info!("{ownership} ({lease})");
         }
 
         self.record_fault_handover(&actions.revoked);
-        self.warn_of_missing_instances();
+        self.log.missing_instances();
         if view.lists_all {
             return actions.next;
         }
@@ -453,47 +311,6 @@ impl Renewer {
         let until_refresh = self.member_list.refresh_at().map(clock::until);
         let next = actions.next.min(until_refresh.unwrap_or(Duration::MAX));
         next.max(timing.poll_interval())
-    }
-
-    /// Logs the silent members that a renewal has removed. Call while the ownership still lists them.
-    fn log_removals(&self, instances: &[String]) {
-        for instance in instances {
-            let members = self.mailbox().ownership().members;
-            let member = members.iter().find(|member| member.instance == *instance);
-            log::warn!(
-                "released the leases of an instance that was silent for its takeover_timeout \
-                 (event=silent_instance {} instance={})",
-                self.lease,
-                member.map_or(instance.clone(), ToString::to_string)
-            );
-        }
-    }
-
-    /// Logs the leases that were restored, lost or revoked.
-    fn log_rebalance(&self, view: &RenewalView, actions: &RebalanceActions) {
-        let lease = &self.lease;
-        if !view.restored.is_empty() || view.presence_gone {
-            log::error!(
-                "leases were deleted on the server and restored from memory \
-                 (event=leases_deleted {lease} partitions={})",
-                ranges(&view.restored)
-            );
-        }
-
-        for p in &actions.lost {
-            let owner = view.owners.get(p).map(Member::from);
-            let to = owner.map_or("none".into(), |m| format!("{m} owner_epoch={:?}", m.epoch));
-            log::error!(
-                "partition lease lost, stopping its lane and discarding in-flight results \
-                 (event=partition_lost {lease} partition={p} owner={to} epoch={:?})",
-                lease.token().incarnation()
-            );
-        }
-
-        if !actions.revoked.is_empty() {
-            let revoked = ranges(&actions.revoked);
-            log::info!("revoking partitions to rebalance ({lease} partitions={revoked})");
-        }
     }
 
     /// The partitions to leave to other instances because of read faults: all but those that are read here.
@@ -522,66 +339,25 @@ impl Renewer {
         }
 
         self.faults.start_cooldown(clock::now(), lease.ttl());
-        log::warn_throttled!(
-            self.fault_throttle,
-            "releasing partitions that this instance cannot read (event=unreadable_partitions_released \
-                 topic={} partitions={} consumer={}); see the preceding read errors, and check the open file \
-                 limit, maxclients and ACL permissions{suppressed}",
-            lease.env.topic,
-            ranges(&unreadable),
-            lease.env.name
-        );
-    }
-
-    /// Logs an error while the range of another static instance is unassigned.
-    fn warn_of_missing_instances(&mut self) {
-        let ownership = self.mailbox().ownership();
-        if self.lease.slot.is_some() && ownership.unowned_for > Some(ownership.unowned_threshold) {
-            log::error_throttled!(
-                self.unassigned_throttle,
-                "partitions are unassigned and not consumed (event=partitions_unassigned {} partitions={}); run \
-                 one instance for each index of `assignment`{suppressed}",
-                self.lease,
-                Ranges(&ownership.unowned())
-            );
-        }
-    }
-
-    /// Runs a request if connected. Returns `None` on failure.
-    fn query<T>(&mut self, run: impl FnOnce(&mut Connection, Duration) -> Result<T>) -> Option<T> {
-        let timeout = self.timeout();
-        let reply = run(self.connection.current()?, timeout);
-        reply.inspect_err(|e| self.on_connection_error(e)).ok()
+        self.log.unreadable(&unreadable);
     }
 
     /// Gives up all partitions. The next renewal joins again.
     fn on_removed(&mut self) -> Duration {
-        let lost = ranges(self.rebalancer.held());
+        let lost = self.rebalancer.held().clone();
         self.expire_all();
         self.lanes.on_taken_over();
-        log::error!(
-            "another instance has taken over, because this one was silent for takeover_timeout \
-             (event=taken_over {} partitions={lost}); check for pauses and network faults, or raise that setting",
-            self.lease
-        );
+        self.log.taken_over(&lost);
         Duration::ZERO
     }
 
     fn on_superseded(&mut self, successor: &LeaseHolder) -> Duration {
         self.expire_all();
-        let lease = &self.lease;
-        let successor = Member::from(successor);
         self.mailbox().set_state(LeaseState::Superseded, Vec::new());
 
         if !self.superseded {
             self.superseded = true;
-            log::error!(
-                "a newer process has the same instance ID, so this one stops consuming \
-                 (event=instance_superseded {lease} other={successor} other_epoch={} epoch={}); \
-                 give each process a unique POD_NAME",
-                successor.epoch,
-                lease.token().incarnation()
-            );
+            self.log.superseded(successor);
         }
 
         self.lease.renew()
@@ -590,54 +366,27 @@ impl Renewer {
     /// Polls the local members, and the ownership hash if it may have changed. A change, including a newly
     /// failing poll, returns `true`.
     fn has_changed(&mut self) -> bool {
-        self.next_poll = clock::now() + self.timing().poll_interval();
-        if self.probed.is_none() {
+        self.changes.reschedule();
+        if self.client.has_failed() {
             return false; // Reconnect at the next scheduled renewal.
         }
-        if self.connection.get().is_none() {
+        if self.client.connection.get().is_none() {
             return true; // The renewal connects.
         }
 
         // Foreign members append no wake-ups.
-        let has_news = self.wakeups.as_ref().is_none_or(Subscription::take_news);
+        let has_news = self.changes.take_news();
         if !has_news && !self.rebalancer.has_foreign_member() {
             return self.local_members.find_exited().is_some();
         }
 
-        let poll = self.poll_ownership();
-        let length = poll.map(|poll| poll.length);
-        let is_affected = poll.is_some_and(|poll| poll.is_affected);
-
-        // The length alone misses changes that add as many fields as they delete, as a rolling deployment does.
-        let is_newly_affected = is_affected && !self.was_affected;
-        let has_changed = self.length != length || is_newly_affected;
-        self.length = length;
-        self.was_affected = is_affected;
-
-        has_changed || self.local_members.find_exited().is_some()
-    }
-
-    /// Takes one round trip. Returns `None` on failure.
-    fn poll_ownership(&mut self) -> Option<OwnershipPoll> {
-        let key = &self.lease.env.keys.ownership;
-        let length = commands::hlen(key);
-
-        // A work queue has no partitions to assign.
-        if self.lanes.partitions() == 0 {
-            let length = self.query(|c, timeout| length.run(c, timeout))?;
-            return Some(OwnershipPoll {
-                length,
-                is_affected: false,
-            });
+        let timeout = self.timeout();
+        let poll = OwnershipPoll::read(&mut self.client, self.lanes.partitions(), timeout);
+        if poll.is_none() {
+            self.takeover.restart();
         }
-
-        let summary = commands::hget::<Vec<u8>>(key, SUMMARY);
-        let (length, summary) = self.query(|c, timeout| (length, summary).run(c, timeout))?;
-        let is_affected = summary.is_some_and(|summary| self.lease.token().is_affected(&summary));
-        Some(OwnershipPoll {
-            length,
-            is_affected,
-        })
+        let has_changed = self.changes.record(poll);
+        has_changed || self.local_members.find_exited().is_some()
     }
 
     /// Releases the partitions of stalled lanes, if another instance exists.
@@ -655,24 +404,14 @@ impl Renewer {
             self.mailbox().mark_releasable(*p);
         }
 
-        log::error!(
-            "releasing partitions to another instance until their stalled handlers return, \
-             as set by release_stalled or handler_timeout (event=handler_stalled {} \
-             partitions={})",
-            self.lease,
-            ranges(&own)
-        );
+        self.log.stalled(&own);
     }
 
     /// Stops all lanes if the leases may have expired.
     fn check_expiry(&mut self) {
         if !self.rebalancer.held().is_empty() && !self.lease.fence().is_valid_strict() {
             self.expire_all();
-            log::error!(
-                "leases expired without renewal, delivery is suspended until they are \
-                 reacquired (event=leases_expired {})",
-                self.lease
-            );
+            self.log.expired();
         }
     }
 
@@ -691,7 +430,7 @@ impl Renewer {
     fn on_start_failed(&mut self, partition: u32) {
         self.rebalancer.begin_release(partition);
         self.mailbox().mark_releasable(partition);
-        self.start_failures.insert(partition, clock::now());
+        self.faults.on_start_failed(partition, clock::now());
     }
 
     /// Releases the partitions whose lanes have exited.
@@ -707,14 +446,10 @@ impl Renewer {
         if !released.is_empty() {
             self.delete_leases(&released, false)?;
             self.rebalancer.mark_released(&released);
-            self.was_affected = false;
+            self.changes.on_partition_moved();
             self.mailbox()
                 .retain_releasable(|p| self.rebalancer.is_releasing(p));
-            log::info!(
-                "released partitions ({} partitions={})",
-                self.lease,
-                ranges(&released)
-            );
+            self.log.released(&released);
         }
 
         Ok(())
@@ -729,13 +464,7 @@ impl Renewer {
             let released =
                 self.call_release(&token, (partitions, token.presence(), member.field))?;
             if released != Value::Int(0) {
-                log::info!(
-                    "released the leases of a process that has exited ({} \
-                     owner={} pid={})",
-                    self.lease,
-                    Member::from(&token),
-                    member.process.pid
-                );
+                self.log.exited(&token, member.process.pid);
             }
 
             self.local_members.mark_released(token);
@@ -768,48 +497,30 @@ impl Renewer {
             token.as_str(),
             fields,
         );
-        self.call(&RELEASE_LEASES, args, "release leases")
+        self.client
+            .call(&RELEASE_LEASES, args, "release leases", self.timeout())
     }
 
     fn on_connection_error(&mut self, e: &Error) {
-        self.stamp_watch.reset();
-        self.connection.on_error(e);
-        if self.connection.current().is_none() {
-            self.probed = None;
-        }
+        self.takeover.restart();
+        self.client.on_error(e);
     }
 
-    /// Connects if needed. Reads the server's time and capabilities if the connection has changed.
+    /// Prepares the connection for a script.
     fn connect(&mut self) -> Result<()> {
-        let open = self.connection.get().map(|c| c.id());
-        if open.is_some() && self.probed == open {
-            return Ok(());
+        match self.client.readiness() {
+            Readiness::Ready => return Ok(()),
+            Readiness::Replaced => {}
+            Readiness::Interrupted => self.faults.reset(),
         }
 
-        let previous = self.probed.take();
-        if previous.is_none() || open.is_none() {
-            self.faults.reset();
-        }
-
-        let lease = &self.lease;
-        let timeout = self.timeout();
         // A handshake takes several round trips, so it may never fit into the timeout of one request.
-        let connect_timeout = self.until_expiry(lease.env.timeout);
-        let connection = self.connection.get_or_connect(connect_timeout)?;
-        let id = connection.id();
-        let has_field_ttl = lease.probe_field_ttl(connection, timeout)?;
+        let connect_timeout = self.until_expiry(self.lease.env.timeout);
+        let server_ms = self.client.connect(connect_timeout, self.timeout())?;
 
-        let requested_ms = clock::boot_ms();
-        let ms = lease
-            .time(connection, timeout)
-            .map_err(|e| e.with_operation("renew leases"))?;
-        self.server = ServerClock { ms, requested_ms };
-
-        let ttl_ms = clock::ceil_ms(lease.ttl());
+        let ttl_ms = clock::ceil_ms(self.lease.ttl());
         self.local_members
-            .on_connect(self.lease.token(), ttl_ms, ms);
-        self.lease.set_has_field_ttl(has_field_ttl);
-        self.probed = Some(id);
+            .on_connect(self.lease.token(), ttl_ms, server_ms);
         Ok(())
     }
 
@@ -823,22 +534,24 @@ impl Renewer {
     }
 
     fn send_renewal(&mut self) -> Result<(RenewalTime, Renewal)> {
-        let stamps = self.stamp_args()?;
+        let timeout = self.timeout();
+        let stamp = self.takeover.next_stamp(&self.lease);
+        let silent = self.takeover.take_silent(&mut self.client, timeout)?;
+        let silent: Vec<_> = silent.iter().map(ToString::to_string).collect();
+        let stamps = (stamp.unwrap_or_default(), silent.join(" "));
         let lease = Arc::clone(&self.lease);
         let lanes = Arc::clone(&self.lanes);
         let me = lease.token();
         let now = clock::now();
-        let timing = self.timing();
+        let timing = self.lease.timing();
         let partitions = lanes.partitions();
         let is_valid = lease.fence().is_valid_strict();
-        self.start_failures
-            .retain(|_, then| now.duration_since(*then) < lease.renew());
 
         let mut excluded: BTreeSet<u32> = (0..partitions)
             .filter(|p| !lease.is_eligible(*p, partitions))
             .collect();
         excluded.extend(lanes.lost_but_running());
-        excluded.extend(self.start_failures.keys());
+        excluded.extend(self.faults.failed_starts(now, lease.renew()));
 
         // A static instance does not wait for the plan or for foreign members, which ignore its range.
         let (adoptable, deferred) = match lease.slot {
@@ -886,14 +599,13 @@ impl Renewer {
         self.expires_by = Some(clock::now() + self.timeout() + lease.ttl());
         let sent = RenewalTime::now();
         let requested_ms = clock::boot_ms();
-        let reply = self.call(&RENEW_LEASES, args, "renew leases")?;
+        let reply = self
+            .client
+            .call(&RENEW_LEASES, args, "renew leases", self.timeout())?;
         let invalid = || lease.with_context(Error::script_reply("renew leases"));
         let mut renewal = parse_renewal(reply).ok_or_else(invalid)?;
         if let Renewal::Renewed(view) = &mut renewal {
-            self.server = ServerClock {
-                ms: view.now_ms,
-                requested_ms,
-            };
+            self.client.set_server_time(view.now_ms, requested_ms);
             self.member_list.merge(view, now);
             if view.lists_all {
                 self.local_members.update(&view.processes);
@@ -902,40 +614,6 @@ impl Renewer {
 
         Ok((sent, renewal))
     }
-
-    /// Runs a lease script with a deadline, so that it has no effect if it arrives after the
-    /// timeout.
-    fn call(
-        &mut self,
-        script: &Script,
-        args: impl ToRedisArgs,
-        operation: &'static str,
-    ) -> Result<Value> {
-        let lease = &self.lease;
-        let timeout = self.timeout();
-        let server = self.server;
-        let Some(connection) = self.connection.current() else {
-            return Err(Error::new(ErrorKind::Io, operation, "not connected"));
-        };
-
-        let keys = &lease.env.keys;
-        let keys = (&keys.ownership, &keys.expiries, &keys.wakeups);
-        let reply = script.invoke(connection, keys, (args, server.after(timeout)), timeout);
-        reply.map_err(|e| {
-            if e.server_code() == Some("LATE") {
-                // Clock drift also causes this. Reconnecting reads the server time again.
-                let description = "the request reached the server after its deadline";
-                return lease.with_context(Error::new(ErrorKind::Timeout, operation, description));
-            }
-
-            lease.with_context(e.with_operation(operation))
-        })
-    }
-}
-
-fn ranges(partitions: &BTreeSet<u32>) -> String {
-    let partitions: Vec<u32> = partitions.iter().copied().collect();
-    Ranges(&partitions).to_string()
 }
 
 fn space_separated(partitions: &BTreeSet<u32>) -> String {
