@@ -111,7 +111,7 @@ impl LeaseClient {
     }
 
     /// Runs a lease script with a deadline, so that it has no effect if it arrives after the
-    /// timeout.
+    /// timeout. Adds the keys and the arguments of the preludes: the first two, and the last.
     pub(super) fn call(
         &mut self,
         script: &Script,
@@ -127,7 +127,9 @@ impl LeaseClient {
 
         let keys = &lease.env.keys;
         let keys = (&keys.ownership, &keys.expiries, &keys.wakeups);
-        let reply = script.invoke(connection, keys, (args, server.after(timeout)), timeout);
+        let ttl_ms = clock::ceil_ms(lease.ttl());
+        let args = (lease.expiry_mode(), ttl_ms, args, server.after(timeout));
+        let reply = script.invoke(connection, keys, args, timeout);
         reply.map_err(|e| {
             if e.server_code() == Some("LATE") {
                 // Clock drift also causes this. Reconnecting reads the server time again.

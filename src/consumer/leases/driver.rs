@@ -38,7 +38,7 @@ pub(crate) fn spawn_renewer(
         callbacks,
         next_renewal: clock::now(),
         error: None,
-        phase: Phase::Running,
+        stage: Stage::Running,
     };
     lease.tasks.spawn(lease, driver)
 }
@@ -49,11 +49,11 @@ struct Driver {
     next_renewal: Instant,
     /// Set if the last renewal or release has failed, unless an abort has interrupted it.
     error: Option<Error>,
-    phase: Phase,
+    stage: Stage,
 }
 
 #[derive(Clone, Copy)]
-enum Phase {
+enum Stage {
     Running,
     /// Releases each finished partition, and renews the others.
     Stopping {
@@ -74,10 +74,10 @@ impl Task for Driver {
             return None;
         }
 
-        match self.phase {
-            Phase::Running if mailbox.is_closing() => self.begin_stop(),
-            Phase::Running => Some(self.run()),
-            Phase::Stopping { deadline } => self.stop(deadline),
+        match self.stage {
+            Stage::Running if mailbox.is_closing() => self.begin_stop(),
+            Stage::Running => Some(self.run()),
+            Stage::Stopping { deadline } => self.stop(deadline),
         }
     }
 
@@ -131,8 +131,8 @@ impl Driver {
     /// Reports a failed request, and returns the delay until the renewal that repeats it.
     fn retry_delay(&mut self, e: &Error) -> Duration {
         let delay = self.renewer.on_failure(e);
-        match self.phase {
-            Phase::Stopping { deadline } if e.is_retryable() && clock::now() < deadline => {
+        match self.stage {
+            Stage::Stopping { deadline } if e.is_retryable() && clock::now() < deadline => {
                 STOP_RETRY_DELAY
             }
             _ => delay,
@@ -141,7 +141,7 @@ impl Driver {
 
     fn begin_stop(&mut self) -> Option<NextStep> {
         let deadline = self.renewer.lease().env.begin_stop();
-        self.phase = Phase::Stopping { deadline };
+        self.stage = Stage::Stopping { deadline };
 
         // The plan must not return a released partition to this member. Members without partitions normally leave at
         // once, so they avoid the survey that this renewal causes.

@@ -173,6 +173,10 @@ impl Mailbox {
         ownership
     }
 
+    pub(super) fn lease_state(&self) -> LeaseState {
+        self.ownership.lock().latest.lease_state
+    }
+
     /// Includes all owned partitions while the stop is in progress.
     pub(crate) fn unreleased(&self) -> Unreleased {
         // Read in this order, because the task records the unreleased partitions before it clears the owned ones.

@@ -41,6 +41,6 @@ pub(crate) use self::{
     driver::{AssignmentCallbacks, spawn_renewer},
     instance_slot::InstanceSlot,
     lease::Lease,
-    live_members::LIVE_MEMBERS,
+    live_members::read_live_members,
     mailbox::{ReadFault, RebalanceListener},
 };

@@ -6,24 +6,8 @@
 -- names as affected run another survey. A wrong summary can delay a rebalance, but grants no lease.
 --
 -- KEYS: 1 ownership hash, 2 expiry set, 3 wake-up stream.
--- ARGV (lists are separated by spaces):
---    1 expiry mode, see net/scripts/prelude/lease.lua
---    2 TTL in ms
---    3 partition count
---    4 presence field
---    5 lease token
---    6 `first` for the first renewal, `again` if the previous one is still valid, else `back`
---    7 maximum number of partitions
---    8 `1` if acquiring and releasing are allowed, else `0`
---    9 partitions with a valid lease
---   10 partitions to acquire and keep regardless of the plan
---   11 excluded partitions
---   12 partitions not to acquire yet while a foreign member is alive, because it may still read them
---   13 process field (see `LeaseHolder::process_field`)
---   14 `1` to list all members, else `0`
---   15 this renewal's stamp, or empty if the member has no takeover timeout (see stamps.rs)
---   16 the members to remove if their stamp is unchanged, each as `<instance ID>=<stamp>`
---   17 deadline, see net/scripts/prelude/deadline.lua
+-- ARGV: 1 and 2 for prelude/expiry.lua, the fields of `RenewRequest` in renew.rs, and the deadline.
+--   Lists are separated by spaces, and a silent member is `<instance ID>=<stamp>`.
 -- Reply: {'superseded', token} if a newer process holds the presence field, {'removed'} if another
 -- member has removed this one. Otherwise:
 --    1 held partitions
@@ -38,7 +22,7 @@ local token = ARGV[5]
 local phase = ARGV[6]
 local max = math.min(tonumber(ARGV[7]), partitions)
 local may_acquire = ARGV[8] == '1'
-local valid = parse_set(ARGV[9])
+local was_held = parse_set(ARGV[9])
 local adopted = parse_set(ARGV[10])
 local excluded = ARGV[11]
 local deferred = ARGV[12]
@@ -122,7 +106,7 @@ end
 local function restore_leases()
   local restored = own[presence] and {} or {'p'}
   for p = 0, partitions - 1 do
-    if valid[p] and not owners[p] then
+    if was_held[p] and not owners[p] then
       write(owners, p, token)
       restored[#restored + 1] = p
     end

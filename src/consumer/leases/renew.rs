@@ -1,11 +1,13 @@
-//! Parses the reply of the lease renewal script.
+//! The request and the reply of `renew.lua`.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, fmt::Display, time::Duration};
 
 use redis::Value;
 
-use super::{rebalance::RenewalView, stamps::Stamp};
+use super::{client::LeaseClient, rebalance::RenewalView, stamps::Stamp};
 use crate::{
+    base::clock,
+    error::{Error, Result},
     net::scripts::scripts,
     topic::OwnerEntries,
     wire::{LeaseHolder, PROCESS},
@@ -14,6 +16,89 @@ use crate::{
 scripts! {
     RENEW_LEASES = "renew", "allow-oom", ["clock", "deadline", "map"]
         + ["prelude/expiry", "prelude/fleet", "prelude/plan", "prelude/wakeup"];
+}
+
+/// What the script needs to know of the member's [state](super).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Phase {
+    /// The member replaces any earlier process with its instance ID.
+    First,
+    /// The previous renewal is still valid, so the member restores the leases that Redis has lost.
+    Again,
+    /// The member has given up its partitions.
+    Back,
+}
+
+/// Renews a member's heartbeat and leases, and acquires its share of the free partitions.
+pub(super) struct RenewRequest {
+    /// The number of partitions to assign, which is 0 in a work queue.
+    pub(super) partitions: u32,
+    pub(super) phase: Phase,
+    pub(super) max_partitions: u32,
+    /// If `false`, the renewal neither acquires partitions nor reports a surplus.
+    pub(super) may_acquire: bool,
+    /// The member's leases. Only [`Phase::Again`] uses them.
+    pub(super) held: BTreeSet<u32>,
+    /// The partitions to acquire and keep regardless of the plan.
+    pub(super) adopted: BTreeSet<u32>,
+    /// The partitions that the plan must not give to this member.
+    pub(super) excluded: BTreeSet<u32>,
+    /// The partitions not to acquire yet, because a foreign member may still read them.
+    pub(super) deferred: BTreeSet<u32>,
+    pub(super) process_field: String,
+    /// Whether the reply must list all members, even in a large fleet.
+    pub(super) wants_members: bool,
+    /// `None` if the member has no takeover timeout.
+    pub(super) stamp: Option<String>,
+    /// The members to remove if they still have these stamps.
+    pub(super) silent: Vec<Stamp>,
+}
+
+impl RenewRequest {
+    pub(super) fn send(&self, client: &mut LeaseClient, timeout: Duration) -> Result<Renewal> {
+        const OPERATION: &str = "renew leases";
+
+        let args = self.encode(client.lease().token());
+        let requested_ms = clock::boot_ms();
+        let reply = client.call(&RENEW_LEASES, &args[..], OPERATION, timeout)?;
+
+        let invalid = || client.lease().with_context(Error::script_reply(OPERATION));
+        let renewal = parse_renewal(reply).ok_or_else(invalid)?;
+        if let Renewal::Renewed(view) = &renewal {
+            client.set_server_time(view.now_ms, requested_ms);
+        }
+        Ok(renewal)
+    }
+
+    /// Returns the script's own arguments, in the order in which its first lines name them.
+    fn encode(&self, me: &LeaseHolder) -> [String; 14] {
+        let phase = match self.phase {
+            Phase::First => "first",
+            Phase::Again => "again",
+            Phase::Back => "back",
+        };
+        [
+            self.partitions.to_string(),
+            me.presence(),
+            me.as_str().into(),
+            phase.into(),
+            self.max_partitions.to_string(),
+            u8::from(self.may_acquire).to_string(),
+            space_separated(&self.held),
+            space_separated(&self.adopted),
+            space_separated(&self.excluded),
+            space_separated(&self.deferred),
+            self.process_field.clone(),
+            u8::from(self.wants_members).to_string(),
+            self.stamp.clone().unwrap_or_default(),
+            space_separated(&self.silent),
+        ]
+    }
+}
+
+fn space_separated(items: impl IntoIterator<Item = impl Display>) -> String {
+    let items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
+    items.join(" ")
 }
 
 /// The result of a renewal.

@@ -9,8 +9,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redis::{ToRedisArgs, Value};
-
 use super::{
     change_poll::{ChangePoll, OwnershipPoll},
     client::{LeaseClient, Readiness},
@@ -21,8 +19,9 @@ use super::{
     mailbox::{Mailbox, RebalanceListener, Unreleased},
     member_list::MemberList,
     rebalance::{Rebalancer, RenewalView},
-    release::RELEASE_LEASES,
-    renew::{RENEW_LEASES, Renewal, parse_renewal},
+    release::ReleaseRequest,
+    renew::{Phase, RenewRequest, Renewal},
+    stamps::Stamp,
     takeover::Takeover,
     takeover_delay::TakeoverDelay,
 };
@@ -52,9 +51,6 @@ pub(crate) struct Renewer {
     log: LeaseLog,
     /// When this member's fields have certainly expired. `None` until a renewal was sent.
     expires_by: Option<Instant>,
-    /// No renewal has succeeded yet.
-    first: bool,
-    superseded: bool,
 }
 
 impl Drop for Renewer {
@@ -78,8 +74,6 @@ impl Renewer {
             faults: FaultTracker::default(),
             log: LeaseLog::new(lease),
             expires_by: None,
-            first: true,
-            superseded: false,
         }
     }
 
@@ -111,7 +105,7 @@ impl Renewer {
         let mut reply = self.send_renewal()?;
 
         // The first reply lists the previous process. Take over before the consumer reports its start.
-        if self.first && self.release_exited()? {
+        if self.phase() == Phase::First && self.release_exited()? {
             reply = self.send_renewal()?;
         }
         let (sent, renewal) = reply;
@@ -131,8 +125,6 @@ impl Renewer {
             return Err(self.lease.with_context(e));
         }
 
-        self.first = false;
-        self.superseded = false;
         let next = self.apply(sent, &view);
 
         let partitions = self.lanes.partitions();
@@ -352,11 +344,11 @@ impl Renewer {
     }
 
     fn on_superseded(&mut self, successor: &LeaseHolder) -> Duration {
+        let is_new = self.mailbox().lease_state() != LeaseState::Superseded;
         self.expire_all();
         self.mailbox().set_state(LeaseState::Superseded, Vec::new());
 
-        if !self.superseded {
-            self.superseded = true;
+        if is_new {
             self.log.superseded(successor);
         }
 
@@ -460,10 +452,15 @@ impl Renewer {
         let mut found = false;
         while let Some(member) = self.local_members.find_exited() {
             let token = member.token;
-            let partitions: Vec<_> = (0..self.lanes.partitions()).collect();
-            let released =
-                self.call_release(&token, (partitions, token.presence(), member.field))?;
-            if released != Value::Int(0) {
+            let partitions = self.lanes.partitions();
+            let request = ReleaseRequest {
+                partitions,
+                owner: &token,
+                leases: &(0..partitions).collect(),
+                leaving_process: Some(&member.field),
+            };
+            let timeout = self.timeout();
+            if request.send(&mut self.client, timeout)? {
                 self.log.exited(&token, member.process.pid);
             }
 
@@ -476,29 +473,19 @@ impl Renewer {
 
     /// Deletes the leases that this instance still owns. If it `leaves`, also deletes its heartbeat.
     fn delete_leases(&mut self, partitions: &BTreeSet<u32>, leaves: bool) -> Result<()> {
-        let token = self.lease.token().clone();
-        let process = leaves.then(|| self.local_members.own_field().to_owned());
-        let presence = leaves.then(|| token.presence());
-        let result = self.call_release(&token, (partitions, presence, process));
+        let request = ReleaseRequest {
+            partitions: self.lanes.partitions(),
+            owner: self.lease.token(),
+            leases: partitions,
+            leaving_process: leaves.then(|| self.local_members.own_field()),
+        };
+        let timeout = self.timeout();
+        let result = request.send(&mut self.client, timeout);
+
         // `on_failure` does not run at shutdown, and other tasks must not inherit a failed connection.
         result
             .map(drop)
             .inspect_err(|e| self.on_connection_error(e))
-    }
-
-    /// Deletes the `fields` that hold `token`, and wakes the successors.
-    fn call_release(&mut self, token: &LeaseHolder, fields: impl ToRedisArgs) -> Result<Value> {
-        let mode = self.lease.expiry_mode();
-        let ttl_ms = clock::ceil_ms(self.lease.ttl());
-        let args = (
-            mode,
-            ttl_ms,
-            self.lanes.partitions(),
-            token.as_str(),
-            fields,
-        );
-        self.client
-            .call(&RELEASE_LEASES, args, "release leases", self.timeout())
     }
 
     fn on_connection_error(&mut self, e: &Error) {
@@ -533,25 +520,21 @@ impl Renewer {
         self.lease.env.settings.max_partitions.unwrap_or(partitions)
     }
 
-    fn send_renewal(&mut self) -> Result<(RenewalTime, Renewal)> {
-        let timeout = self.timeout();
-        let stamp = self.takeover.next_stamp(&self.lease);
-        let silent = self.takeover.take_silent(&mut self.client, timeout)?;
-        let silent: Vec<_> = silent.iter().map(ToString::to_string).collect();
-        let stamps = (stamp.unwrap_or_default(), silent.join(" "));
-        let lease = Arc::clone(&self.lease);
-        let lanes = Arc::clone(&self.lanes);
-        let me = lease.token();
-        let now = clock::now();
-        let timing = self.lease.timing();
-        let partitions = lanes.partitions();
-        let is_valid = lease.fence().is_valid_strict();
+    fn phase(&self) -> Phase {
+        match self.mailbox().lease_state() {
+            LeaseState::Joining => Phase::First,
+            // A member without partitions stays in this state when its fence expires.
+            LeaseState::Held if self.lease.fence().is_valid_strict() => Phase::Again,
+            _ => Phase::Back,
+        }
+    }
 
-        let mut excluded: BTreeSet<u32> = (0..partitions)
-            .filter(|p| !lease.is_eligible(*p, partitions))
-            .collect();
-        excluded.extend(lanes.lost_but_running());
-        excluded.extend(self.faults.failed_starts(now, lease.renew()));
+    /// Decides what the next renewal asks for.
+    fn next_request(&mut self, silent: Vec<Stamp>, now: Instant) -> RenewRequest {
+        let lease = &self.lease;
+        let timing = lease.timing();
+        let partitions = self.lanes.partitions();
+        let phase = self.phase();
 
         // A static instance does not wait for the plan or for foreign members, which ignore its range.
         let (adoptable, deferred) = match lease.slot {
@@ -562,63 +545,54 @@ impl Renewer {
                     .deferred(partitions, now, lease.env.settings.shutdown_timeout),
             ),
         };
+        let adopted = &adoptable - self.faults.unreadable();
 
-        let adoptable = &adoptable - self.faults.unreadable();
+        let mut excluded = self.lanes.lost_but_running();
+        excluded.extend((0..partitions).filter(|p| !lease.is_eligible(*p, partitions)));
+        excluded.extend(self.faults.failed_starts(now, lease.renew()));
         if self.faults.declines_more(now) {
-            excluded.extend(self.declined(&adoptable));
+            excluded.extend(self.declined(&adopted));
         }
 
-        let may_acquire = !self.mailbox().is_closing() && self.rebalancer.may_acquire(now, timing);
-        let (phase, valid) = match (self.first, is_valid) {
-            (true, _) => ("first", String::new()),
-            (false, true) => ("again", space_separated(self.rebalancer.held())),
-            (false, false) => ("back", String::new()),
-        };
-        let args = (
-            lease.expiry_mode(),
-            clock::ceil_ms(lease.ttl()),
-            partitions,
-            me.presence(),
-            me.as_str(),
-            phase,
-            self.max_partitions(partitions),
-            may_acquire,
-            valid,
-            space_separated(&adoptable),
-            space_separated(&excluded),
-            space_separated(&deferred),
-        );
-        let wants_members = self.first
+        let wants_members = phase == Phase::First
             || self.mailbox().watches_members()
             || self.member_list.refresh_at().is_some_and(|at| at <= now);
-        let process = self.local_members.own_field().to_owned();
-        // These become arguments 1 to 16 of `renew.lua`, where `stamps` is two. `call` appends the deadline.
-        let args = (args, process, wants_members, stamps);
+        RenewRequest {
+            partitions,
+            phase,
+            max_partitions: self.max_partitions(partitions),
+            may_acquire: !self.mailbox().is_closing() && self.rebalancer.may_acquire(now, timing),
+            held: self.rebalancer.held().clone(),
+            adopted,
+            excluded,
+            deferred,
+            process_field: self.local_members.own_field().to_owned(),
+            wants_members,
+            stamp: self.takeover.next_stamp(lease),
+            silent,
+        }
+    }
+
+    fn send_renewal(&mut self) -> Result<(RenewalTime, Renewal)> {
+        let timeout = self.timeout();
+        let silent = self.takeover.take_silent(&mut self.client, timeout)?;
+        let now = clock::now();
+        let request = self.next_request(silent, now);
 
         // Set before the request, which may extend the fields even if its reply is lost.
-        self.expires_by = Some(clock::now() + self.timeout() + lease.ttl());
+        let timeout = self.timeout();
+        self.expires_by = Some(clock::now() + timeout + self.lease.ttl());
         let sent = RenewalTime::now();
-        let requested_ms = clock::boot_ms();
-        let reply = self
-            .client
-            .call(&RENEW_LEASES, args, "renew leases", self.timeout())?;
-        let invalid = || lease.with_context(Error::script_reply("renew leases"));
-        let mut renewal = parse_renewal(reply).ok_or_else(invalid)?;
+        let mut renewal = request.send(&mut self.client, timeout)?;
+
         if let Renewal::Renewed(view) = &mut renewal {
-            self.client.set_server_time(view.now_ms, requested_ms);
             self.member_list.merge(view, now);
             if view.lists_all {
                 self.local_members.update(&view.processes);
             }
         }
-
         Ok((sent, renewal))
     }
-}
-
-fn space_separated(partitions: &BTreeSet<u32>) -> String {
-    let partitions: Vec<String> = partitions.iter().map(u32::to_string).collect();
-    partitions.join(" ")
 }
 
 #[cfg(all(test, not(loom)))]

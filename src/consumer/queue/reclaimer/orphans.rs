@@ -9,14 +9,14 @@ use std::{
 
 use super::{
     choice::{MemberAction, ScanAction, Standing, choose_for_member, choose_scan},
-    client::ReclaimerClient,
+    client::{ReclaimerClient, ignore_missing},
     election::Role,
 };
 use crate::{
     base::{LogThrottle, clock, log},
     consumer::{
         lane::LaneId,
-        leases::{LIVE_MEMBERS, Lease},
+        leases::{Lease, read_live_members},
         queue::{
             checkpoint::missed_field,
             context::LaneStream,
@@ -151,16 +151,12 @@ impl OrphanClaimer {
     /// Refreshes the live members. Returns `true` if they changed.
     fn refresh_members(&mut self, client: &mut ReclaimerClient) -> Result<bool> {
         let group = Arc::clone(&client.group);
-        let keys = [
-            group.env.keys.ownership.as_bytes(),
-            group.env.keys.expiries.as_bytes(),
-        ];
-        let Some(tokens) = client.run_script::<Vec<Vec<u8>>>(&LIVE_MEMBERS, &keys, &[])? else {
+        let members = read_live_members(client.connection()?, &group.env);
+        let Some(members) = ignore_missing(members)? else {
             return Ok(false);
         };
 
-        let name = |token: &Vec<u8>| LeaseHolder::read(token).member_name();
-        let live: BTreeSet<String> = tokens.iter().map(name).collect();
+        let live: BTreeSet<String> = members.iter().map(LeaseHolder::member_name).collect();
         let changed = live != self.live;
         self.dead.retain(|name, _| !live.contains(name));
         self.live = live;
