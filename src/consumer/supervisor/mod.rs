@@ -1,24 +1,27 @@
 //! Starts a consumer's threads, applies rebalances to its lanes and runs the shutdown sequence.
 
+mod flush_task;
+mod rebalance;
+mod services;
+mod stop;
+
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     fmt,
     ops::Range,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
-    thread::{self, JoinHandle},
+    thread::JoinHandle,
     time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
 
+use self::flush_task::FlushTask;
 use super::{
-    lane::{
-        LOST, Lane, LaneExit, LaneId, LaneResources, LaneSpec, PAUSE, RESET, STORED_PAUSE,
-        WorkerPool, is_call_thread, run_worker,
-    },
+    lane::{Lane, LaneExit, LaneId, LaneResources, LaneSpec, WorkerPool, run_worker},
     lane_set::LaneHandle,
     name_guard::NameGuard,
     ordered::{FLUSH, Flusher, PositionTracker, Positions, ReadPosition},
@@ -27,20 +30,18 @@ use super::{
     state::ConsumerState,
 };
 use crate::{
-    background::{ExitGuard, ExitSignal, NextStep, Task, TaskPool, exit_signal},
+    background::{ExitGuard, ExitSignal, TaskPool, exit_signal},
     base::{
         clock, log,
         thread::{ThreadRole, spawn},
         unwind,
     },
     config::Commit,
-    consumer::leases::{AssignmentCallbacks, ReadFault, RebalanceListener, spawn_renewer},
+    consumer::leases::{AssignmentCallbacks, spawn_renewer},
     error::{Error, ErrorKind, Result},
-    health::liveness_failure,
     metrics::LaneState,
-    net::{Connection, Interrupt, PooledConnection, STOP, Target},
-    services::{ConsumerStatus, Context, RunningConsumer, STOP_RETRY_DELAY},
-    topic::Pauses,
+    net::Interrupt,
+    services::{Context, RunningConsumer, STOP_RETRY_DELAY},
     wire::Position,
 };
 
@@ -48,8 +49,6 @@ use crate::{
 const CLOSING: u32 = 1 << 2;
 /// Signals the flusher that a lane has exited.
 const LANE_EXITED: u32 = 1 << 3;
-/// How long a stop waits for its last requests, such as the one with which the instance leaves at the deadline.
-const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Starts and stops a consumer's threads.
 pub(super) struct Supervisor {
@@ -531,455 +530,6 @@ impl Supervisor {
         threads.retain(|t| !t.is_finished());
         threads.push(thread);
         Ok(())
-    }
-
-    /// Waits for the lanes, the commits and the release. Returns `false` if a lane still runs.
-    fn join(&self, deadline: Instant) -> bool {
-        self.state.lanes.wait_all_exited(deadline);
-
-        // The flusher ends by the deadline, unless a request to an unresponsive server blocks it.
-        let limit = deadline + LEAVE_TIMEOUT;
-        if let Some(flusher) = self.flusher_exit.get() {
-            flusher.wait_until(limit);
-        }
-        self.flush_interrupt.abort(STOP); // Also ends the reclaimer.
-
-        // A lane whose own commit has timed out at the deadline is about to record that.
-        for lane in self.state.lanes.all() {
-            if lane.spec.stats.running_calls() == 0 {
-                lane.exit.wait_until(limit);
-            }
-        }
-
-        // The assignment task outlives the stop to renew the lease of a running call. A repeated stop must not
-        // interrupt the release that follows that call.
-        if self.running_partitions().is_empty()
-            && !self.has_timed_out.load(Ordering::Relaxed)
-            && let Some(assignor) = self.assignor_exit.get()
-            && !assignor.wait_until(limit)
-        {
-            self.state.lease.mailbox().abort();
-        }
-
-        let lanes_exited = self.state.lanes.wait_all_exited(clock::now());
-        if lanes_exited {
-            self.join_threads();
-        } else {
-            self.report_shutdown_timeout();
-        }
-        self.has_stopped.store(true, Ordering::Relaxed);
-        lanes_exited
-    }
-
-    /// Waits for the threads and tasks after all lanes have exited, and releases the consumer's name.
-    fn join_threads(&self) {
-        // Join outside the lock: an exiting lane may drop a consumer handle, which takes it.
-        let threads = std::mem::take(&mut *self.threads.lock());
-        let tasks = std::mem::take(&mut *self.tasks.lock());
-        if !tasks.is_empty() {
-            let totals = self.state.lanes.totals();
-            log::info!(
-                "consumer stopped ({self} handled={} \
-                     skipped={} dead_letters={})",
-                totals.handled,
-                totals.skipped,
-                totals.dead_lettered
-            );
-        }
-
-        for thread in threads {
-            let _ = thread.join(); // Panics were logged where they were caught.
-        }
-
-        // Each task has finished or was aborted, so it exits as soon as it gets a thread.
-        let until = self.state.env.begin_stop().max(clock::now()) + LEAVE_TIMEOUT;
-        for task in tasks {
-            task.wait_until(until);
-        }
-
-        self.state
-            .topic
-            .request_final_sweep(&self.state.env.cleanup);
-        drop(self.name_guard.lock().take());
-    }
-
-    /// Logs the threads that are still running, once.
-    fn report_shutdown_timeout(&self) {
-        let was_logged = self.has_timed_out.swap(true, Ordering::Relaxed);
-        if was_logged {
-            return;
-        }
-
-        let threads = self.threads.lock();
-        let stuck: Vec<_> = threads
-            .iter()
-            .filter(|t| !t.is_finished())
-            .filter_map(|t| t.thread().name())
-            .collect();
-        log::warn!(
-            "stopped after {:.1} s with handlers still running, their messages will be \
-             redelivered (event=shutdown_timed_out {self} threads={stuck:?}); exit the process to free their partitions",
-            self.state.env.settings.shutdown_timeout.as_secs_f64()
-        );
-    }
-}
-
-/// Runs the flusher, including the final commit.
-struct FlushTask {
-    supervisor: Arc<Supervisor>,
-    flusher: Flusher,
-    exit_guard: Option<ExitGuard>,
-}
-
-impl FlushTask {
-    /// Commits during a stop. Returns when to do so again, unless a lane exits earlier.
-    fn flush(&mut self, deadline: Instant) -> Instant {
-        let supervisor = &self.supervisor;
-        // Read before the flush. A lane that exits during it can have progress that the flush has not tried to commit.
-        let running = supervisor.running();
-        let uncommitted = self.flusher.flush_all();
-
-        let error = supervisor.state.env.counters.commit_error();
-        let is_refused = error.is_some_and(|e| !e.is_retryable());
-        if uncommitted.is_empty() || !is_refused {
-            // Also commits the progress of a lane whose last call hangs.
-            return deadline.min(clock::now() + STOP_RETRY_DELAY);
-        }
-
-        for partition in uncommitted.into_iter().filter(|p| !running.contains(p)) {
-            supervisor.abandon_commit(partition);
-            supervisor.discard_uncommitted(partition);
-        }
-        deadline
-    }
-
-    fn finish(&mut self) {
-        let supervisor = &self.supervisor;
-        let mut uncommitted = supervisor.pending_commits();
-        uncommitted.extend(&*supervisor.state.env.counters.uncommitted.lock());
-        if !uncommitted.is_empty() {
-            log::warn!(
-                "stopped without committing all positions, some messages will be \
-                 redelivered (event=final_commit_failed {supervisor} partitions={:?})",
-                Vec::from_iter(uncommitted)
-            );
-        }
-        drop(self.exit_guard.take());
-    }
-}
-
-impl Task for FlushTask {
-    fn step(&mut self) -> Option<NextStep> {
-        if !self.supervisor.is_closing() {
-            return Some(self.flusher.step(CLOSING));
-        }
-
-        let deadline = self.supervisor.state.env.begin_stop();
-        self.supervisor.flush_interrupt.clear(LANE_EXITED);
-        if clock::now() < deadline {
-            let next_flush = self.flush(deadline);
-            // The assignment task can now release the partitions that this flush has finished.
-            self.supervisor.state.lease.mailbox().notify();
-            if !self.supervisor.all_done() {
-                return Some(NextStep::at(next_flush, LANE_EXITED));
-            }
-        }
-
-        self.finish();
-        None
-    }
-
-    fn connection(&mut self) -> &mut PooledConnection {
-        self.flusher.connection()
-    }
-}
-
-impl RunningConsumer for Supervisor {
-    fn status(&self) -> &dyn ConsumerStatus {
-        &self.state
-    }
-
-    fn liveness_failures(&self) -> Vec<String> {
-        let env = &self.state.env;
-        let mut failures = Vec::new();
-        let name = format!("{}/{}", env.topic, env.name);
-        for lane in self.state.lanes.all() {
-            // Check this first: a lane sets its final state before it exits.
-            let has_exited = lane.has_exited();
-            failures.extend(liveness_failure(&self.state.status(&lane), has_exited));
-        }
-
-        for (thread, ended) in [
-            ("positions", &self.flusher_exit),
-            ("leases", &self.assignor_exit),
-        ] {
-            let ended = ended.get().is_some_and(|e| e.wait_until(clock::now()));
-            if ended && self.state.lanes.resources().is_some() {
-                failures.push(format!("{name}: {thread}: thread exited unexpectedly"));
-            }
-        }
-
-        let calls = env.counters.abandoned_calls.load(Ordering::Relaxed);
-        if calls >= env.max_abandoned_calls() {
-            failures.push(format!(
-                "{name}: {calls} calls have exceeded handler_timeout and not returned"
-            ));
-        }
-        failures
-    }
-
-    fn has_new_partitions(&self) -> bool {
-        !self.new_partitions().is_empty()
-    }
-
-    fn add_partitions(
-        self: Arc<Self>,
-        connection: &mut Connection,
-        timeout: Duration,
-    ) -> Result<()> {
-        let added = self.new_partitions();
-        if added.is_empty() || self.state.lanes.resources().is_none() {
-            return Ok(());
-        }
-
-        let ConsumerState { env, progress, .. } = &self.state;
-        progress.add_partitions(connection, env, added.clone(), timeout)?;
-        if self.state.env.is_work_queue() {
-            // Start the lanes before growing the table, so that a failed start is retried.
-            let missing = added
-                .clone()
-                .filter(|p| !self.state.lanes.is_running(LaneId::Partition(*p)));
-            for partition in missing {
-                self.start_lane(partition)?;
-            }
-        }
-
-        log::info!(
-            "the topic has grown, reading new partitions from the beginning \
-             ({self} partitions={added:?})"
-        );
-        self.state.table.grow(added.end);
-        if env.is_live() {
-            for partition in added {
-                self.start_lane(partition)?;
-            }
-        }
-
-        self.state.lease.mailbox().request_renewal();
-        Ok(())
-    }
-
-    fn replay_stream(&self) -> Option<&str> {
-        let ConsumerState { env, lanes, .. } = &self.state;
-        let has_replays = env.group().is_none() && !env.is_live();
-        (has_replays && lanes.resources().is_some()).then_some(&env.keys.retries)
-    }
-
-    fn set_has_replays(&self, has_replays: bool) {
-        if let Progress::Positions(positions) = &self.state.progress {
-            positions.replays.set_waiting(has_replays);
-            if has_replays {
-                positions.replays.raise();
-                self.state.lanes.wake();
-            }
-        }
-    }
-
-    fn reconnect_idle_lanes(&self, server: &Target) {
-        self.state.lanes.wake_gradually(server);
-    }
-
-    fn set_stored_pauses(&self, pauses: Pauses) {
-        if self.state.lanes.set_stored_pauses(pauses) {
-            let paused = self
-                .state
-                .lanes
-                .partitions_where(|lane| lane.spec.interrupt.bits() & STORED_PAUSE != 0);
-            log::info!("an operator paused or resumed partitions ({self} paused={paused:?})");
-        }
-    }
-
-    fn signal_stop(&self) {
-        if self.state.env.target.process().is_forked() {
-            return;
-        }
-        self.state.env.begin_stop();
-        self.state.lanes.stop_all();
-        if let Some(pool) = &self.workers {
-            pool.close();
-        }
-        self.flush_interrupt.set(CLOSING);
-        self.state.lease.mailbox().close();
-    }
-
-    fn wait_stopped(&self) -> bool {
-        let me = thread::current().id();
-        let is_own_thread = TaskPool::is_pool_thread()
-            || is_call_thread(&self.state.env)
-            || self.threads.lock().iter().any(|t| t.thread().id() == me);
-        if is_own_thread || self.state.env.target.process().is_forked() {
-            return false;
-        }
-        self.join(self.state.env.begin_stop())
-    }
-
-    fn shutdown_error(&self) -> Option<Error> {
-        let env = &self.state.env;
-        let mut problems = Vec::new();
-        let mut kind = ErrorKind::Stopped;
-        let mut cause = None;
-        if self.has_timed_out.load(Ordering::Relaxed) {
-            kind = ErrorKind::Timeout;
-            problems.push(String::from(
-                "a handler or its commit was still running after shutdown_timeout; expect its messages to be redelivered",
-            ));
-        }
-
-        let uncommitted = self.uncommitted();
-        if !uncommitted.is_empty() {
-            cause = env.counters.commit_error();
-            problems.push(format!(
-                "stopped without committing partition(s) {}; expect processed messages to be redelivered",
-                list_lanes(uncommitted)
-            ));
-        }
-
-        let assignor = self.assignor_exit.get();
-        let has_left = assignor.is_none_or(|exit| exit.wait_until(clock::now()));
-        let unreleased = self.state.lease.mailbox().unreleased();
-        let is_blocked = self.has_stopped.load(Ordering::Relaxed) && !has_left;
-        if unreleased.error.is_some() || is_blocked {
-            cause = cause.or(unreleased.error);
-            let leases = if unreleased.partitions.is_empty() {
-                String::from("the instance's heartbeat")
-            } else {
-                format!("partition(s) {}", list_lanes(unreleased.partitions))
-            };
-            problems.push(format!(
-                "stopped without releasing {leases}; expect other instances to take over as after a crash"
-            ));
-        }
-
-        if problems.is_empty() {
-            return None;
-        }
-        let operation = format!("stop {}/{}", env.topic, env.name);
-        let error = Error::new(kind, operation, problems.join("; "));
-        Some(match cause {
-            Some(cause) => error.with_source(cause),
-            None => error,
-        })
-    }
-}
-
-fn list_lanes(lanes: impl IntoIterator<Item = impl Into<LaneId>>) -> String {
-    let lanes = lanes.into_iter().map(Into::into);
-    let names: Vec<_> = lanes.map(|lane| lane.to_string()).collect();
-    names.join(", ")
-}
-
-impl RebalanceListener for Arc<Supervisor> {
-    fn partitions(&self) -> u32 {
-        if self.state.env.is_work_queue() {
-            0
-        } else {
-            self.state.table.len()
-        }
-    }
-
-    fn on_assigned(&self, partition: u32) -> bool {
-        // Holds the lock so that a lane exiting concurrently is not missed.
-        let result = self.start_or_defer(partition, &mut self.deferred.lock());
-        self.check_started(partition, &result)
-    }
-
-    fn on_revoked(&self, partition: u32) -> bool {
-        self.deferred.lock().remove(&partition);
-
-        // A lane from an earlier lease can still be running. It has nothing to commit, and releases nothing.
-        let lane = self.state.lanes.get(LaneId::Partition(partition));
-        let is_lost = lane.is_some_and(|lane| lane.is_lost());
-        let is_running = self.state.lanes.dismiss(partition, STOP);
-
-        // A stop commits after its lanes have exited, and then releases their partitions itself.
-        let is_stopping = self.state.lanes.resources().is_none();
-        (is_running && !is_lost) || (is_stopping && self.has_pending_commit(partition))
-    }
-
-    fn on_lost(&self, partition: u32) {
-        self.deferred.lock().remove(&partition);
-        self.abandon_commit(partition);
-        self.state.lanes.dismiss(partition, STOP | LOST);
-        self.discard_uncommitted(partition);
-    }
-
-    fn on_taken_over(&self) {
-        // The successor also claims the retries that this lane has read. The next renewal can extend the fence before
-        // the lane has seen it expire.
-        if let Some(lane) = self.state.lanes.get(LaneId::Retry) {
-            lane.spec.interrupt.set(RESET);
-        }
-    }
-
-    fn stalled(&self) -> BTreeSet<u32> {
-        let lanes = &self.state.lanes;
-        let mut stalled = lanes.partitions_where(|lane| {
-            lane.is_dismissed() && lane.spec.stats.has_only_overdue_calls()
-        });
-
-        // A release would discard the progress of the calls that have returned. After a stop, nothing commits it.
-        let is_running = |exit: &ExitSignal| !exit.wait_until(clock::now());
-        if !stalled.is_empty() && self.flusher_exit.get().is_some_and(is_running) {
-            self.flush_interrupt.set(FLUSH);
-            stalled.retain(|p| self.state.table.uncommitted(*p).is_none());
-        }
-
-        if self.state.env.settings.release_stalled {
-            stalled.extend(lanes.partitions_where(|lane| self.state.is_stalled(lane)));
-        }
-        stalled
-    }
-
-    fn faults(&self) -> BTreeMap<u32, ReadFault> {
-        let failing = self.state.lanes.partitions_where(|lane| {
-            let spec = &lane.spec;
-            // A paused or ended lane does not retry, so its state may be outdated.
-            !self.state.env.is_work_queue()
-                && spec.stats.cannot_read()
-                && spec.interrupt.bits() & PAUSE == 0
-                && !lane.has_exited()
-        });
-
-        let fault = |p| {
-            let lane = self.state.lanes.get(LaneId::Partition(p))?;
-            if lane.spec.stats.is_connecting() {
-                Some((p, ReadFault::Connect))
-            } else {
-                Some((p, ReadFault::Other))
-            }
-        };
-        failing.into_iter().filter_map(fault).collect()
-    }
-
-    fn running(&self) -> BTreeSet<u32> {
-        self.running_partitions()
-    }
-
-    fn lost_but_running(&self) -> BTreeSet<u32> {
-        self.state
-            .lanes
-            .partitions_where(|lane| lane.is_lost() && !lane.has_exited())
-    }
-
-    fn unfinished(&self) -> BTreeSet<u32> {
-        // Read in this order, because a lane can advance its position until it exits.
-        let mut unfinished = self.running();
-        unfinished.extend(self.pending_commits());
-        unfinished
-    }
-
-    fn all_done(&self) -> bool {
-        self.state.lanes.wait_all_exited(clock::now()) && self.pending_commits().is_empty()
     }
 }
 

@@ -1,0 +1,123 @@
+//! The calls from the assignment task, which start and stop lanes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use super::Supervisor;
+use crate::{
+    background::ExitSignal,
+    base::clock,
+    consumer::{
+        lane::{LOST, LaneId, PAUSE, RESET},
+        leases::{ReadFault, RebalanceListener},
+        ordered::FLUSH,
+    },
+    net::STOP,
+};
+
+impl RebalanceListener for Arc<Supervisor> {
+    fn partitions(&self) -> u32 {
+        if self.state.env.is_work_queue() {
+            0
+        } else {
+            self.state.table.len()
+        }
+    }
+
+    fn on_assigned(&self, partition: u32) -> bool {
+        // Holds the lock so that a lane exiting concurrently is not missed.
+        let result = self.start_or_defer(partition, &mut self.deferred.lock());
+        self.check_started(partition, &result)
+    }
+
+    fn on_revoked(&self, partition: u32) -> bool {
+        self.deferred.lock().remove(&partition);
+
+        // A lane from an earlier lease can still be running. It has nothing to commit, and releases nothing.
+        let lane = self.state.lanes.get(LaneId::Partition(partition));
+        let is_lost = lane.is_some_and(|lane| lane.is_lost());
+        let is_running = self.state.lanes.dismiss(partition, STOP);
+
+        // A stop commits after its lanes have exited, and then releases their partitions itself.
+        let is_stopping = self.state.lanes.resources().is_none();
+        (is_running && !is_lost) || (is_stopping && self.has_pending_commit(partition))
+    }
+
+    fn on_lost(&self, partition: u32) {
+        self.deferred.lock().remove(&partition);
+        self.abandon_commit(partition);
+        self.state.lanes.dismiss(partition, STOP | LOST);
+        self.discard_uncommitted(partition);
+    }
+
+    fn on_taken_over(&self) {
+        // The successor also claims the retries that this lane has read. The next renewal can extend the fence before
+        // the lane has seen it expire.
+        if let Some(lane) = self.state.lanes.get(LaneId::Retry) {
+            lane.spec.interrupt.set(RESET);
+        }
+    }
+
+    fn stalled(&self) -> BTreeSet<u32> {
+        let lanes = &self.state.lanes;
+        let mut stalled = lanes.partitions_where(|lane| {
+            lane.is_dismissed() && lane.spec.stats.has_only_overdue_calls()
+        });
+
+        // A release would discard the progress of the calls that have returned. After a stop, nothing commits it.
+        let is_running = |exit: &ExitSignal| !exit.wait_until(clock::now());
+        if !stalled.is_empty() && self.flusher_exit.get().is_some_and(is_running) {
+            self.flush_interrupt.set(FLUSH);
+            stalled.retain(|p| self.state.table.uncommitted(*p).is_none());
+        }
+
+        if self.state.env.settings.release_stalled {
+            stalled.extend(lanes.partitions_where(|lane| self.state.is_stalled(lane)));
+        }
+        stalled
+    }
+
+    fn faults(&self) -> BTreeMap<u32, ReadFault> {
+        let failing = self.state.lanes.partitions_where(|lane| {
+            let spec = &lane.spec;
+            // A paused or ended lane does not retry, so its state may be outdated.
+            !self.state.env.is_work_queue()
+                && spec.stats.cannot_read()
+                && spec.interrupt.bits() & PAUSE == 0
+                && !lane.has_exited()
+        });
+
+        let fault = |p| {
+            let lane = self.state.lanes.get(LaneId::Partition(p))?;
+            if lane.spec.stats.is_connecting() {
+                Some((p, ReadFault::Connect))
+            } else {
+                Some((p, ReadFault::Other))
+            }
+        };
+        failing.into_iter().filter_map(fault).collect()
+    }
+
+    fn running(&self) -> BTreeSet<u32> {
+        self.running_partitions()
+    }
+
+    fn lost_but_running(&self) -> BTreeSet<u32> {
+        self.state
+            .lanes
+            .partitions_where(|lane| lane.is_lost() && !lane.has_exited())
+    }
+
+    fn unfinished(&self) -> BTreeSet<u32> {
+        // Read in this order, because a lane can advance its position until it exits.
+        let mut unfinished = self.running();
+        unfinished.extend(self.pending_commits());
+        unfinished
+    }
+
+    fn all_done(&self) -> bool {
+        self.state.lanes.wait_all_exited(clock::now()) && self.pending_commits().is_empty()
+    }
+}

@@ -1,0 +1,177 @@
+//! Signals a stop, waits for it and reports its result.
+
+use std::{
+    sync::atomic::Ordering,
+    time::{Duration, Instant},
+};
+
+use super::{CLOSING, Supervisor};
+use crate::{
+    base::{clock, log},
+    consumer::lane::LaneId,
+    error::{Error, ErrorKind},
+    net::STOP,
+};
+
+/// How long a stop waits for its last requests, such as the one with which the instance leaves at the deadline.
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Signals all threads and tasks, and sets the deadline. Does not block.
+pub(super) fn signal(supervisor: &Supervisor) {
+    if supervisor.state.env.target.process().is_forked() {
+        return;
+    }
+    supervisor.state.env.begin_stop();
+    supervisor.state.lanes.stop_all();
+    if let Some(pool) = &supervisor.workers {
+        pool.close();
+    }
+    supervisor.flush_interrupt.set(CLOSING);
+    supervisor.state.lease.mailbox().close();
+}
+
+/// Waits for the lanes, the commits and the release. Returns `false` if a lane still runs.
+pub(super) fn join(supervisor: &Supervisor, deadline: Instant) -> bool {
+    supervisor.state.lanes.wait_all_exited(deadline);
+
+    // The flusher ends by the deadline, unless a request to an unresponsive server blocks it.
+    let limit = deadline + LEAVE_TIMEOUT;
+    if let Some(flusher) = supervisor.flusher_exit.get() {
+        flusher.wait_until(limit);
+    }
+    supervisor.flush_interrupt.abort(STOP); // Also ends the reclaimer.
+
+    // A lane whose own commit has timed out at the deadline is about to record that.
+    for lane in supervisor.state.lanes.all() {
+        if lane.spec.stats.running_calls() == 0 {
+            lane.exit.wait_until(limit);
+        }
+    }
+
+    // The assignment task outlives the stop to renew the lease of a running call. A repeated stop must not
+    // interrupt the release that follows that call.
+    if supervisor.running_partitions().is_empty()
+        && !supervisor.has_timed_out.load(Ordering::Relaxed)
+        && let Some(assignor) = supervisor.assignor_exit.get()
+        && !assignor.wait_until(limit)
+    {
+        supervisor.state.lease.mailbox().abort();
+    }
+
+    let lanes_exited = supervisor.state.lanes.wait_all_exited(clock::now());
+    if lanes_exited {
+        join_threads(supervisor);
+    } else {
+        report_shutdown_timeout(supervisor);
+    }
+    supervisor.has_stopped.store(true, Ordering::Relaxed);
+    lanes_exited
+}
+
+/// Waits for the threads and tasks after all lanes have exited, and releases the consumer's name.
+fn join_threads(supervisor: &Supervisor) {
+    // Join outside the lock: an exiting lane may drop a consumer handle, which takes it.
+    let threads = std::mem::take(&mut *supervisor.threads.lock());
+    let tasks = std::mem::take(&mut *supervisor.tasks.lock());
+    if !tasks.is_empty() {
+        let totals = supervisor.state.lanes.totals();
+        log::info!(
+            "consumer stopped ({supervisor} handled={} \
+                 skipped={} dead_letters={})",
+            totals.handled,
+            totals.skipped,
+            totals.dead_lettered
+        );
+    }
+
+    for thread in threads {
+        let _ = thread.join(); // Panics were logged where they were caught.
+    }
+
+    // Each task has finished or was aborted, so it exits as soon as it gets a thread.
+    let until = supervisor.state.env.begin_stop().max(clock::now()) + LEAVE_TIMEOUT;
+    for task in tasks {
+        task.wait_until(until);
+    }
+
+    supervisor
+        .state
+        .topic
+        .request_final_sweep(&supervisor.state.env.cleanup);
+    drop(supervisor.name_guard.lock().take());
+}
+
+/// Logs the threads that are still running, once.
+fn report_shutdown_timeout(supervisor: &Supervisor) {
+    let was_logged = supervisor.has_timed_out.swap(true, Ordering::Relaxed);
+    if was_logged {
+        return;
+    }
+
+    let threads = supervisor.threads.lock();
+    let stuck: Vec<_> = threads
+        .iter()
+        .filter(|t| !t.is_finished())
+        .filter_map(|t| t.thread().name())
+        .collect();
+    log::warn!(
+        "stopped after {:.1} s with handlers still running, their messages will be \
+         redelivered (event=shutdown_timed_out {supervisor} threads={stuck:?}); exit the process to free their partitions",
+        supervisor.state.env.settings.shutdown_timeout.as_secs_f64()
+    );
+}
+
+/// Describes what the stop has left unfinished.
+pub(super) fn error(supervisor: &Supervisor) -> Option<Error> {
+    let env = &supervisor.state.env;
+    let mut problems = Vec::new();
+    let mut kind = ErrorKind::Stopped;
+    let mut cause = None;
+    if supervisor.has_timed_out.load(Ordering::Relaxed) {
+        kind = ErrorKind::Timeout;
+        problems.push(String::from(
+            "a handler or its commit was still running after shutdown_timeout; expect its messages to be redelivered",
+        ));
+    }
+
+    let uncommitted = supervisor.uncommitted();
+    if !uncommitted.is_empty() {
+        cause = env.counters.commit_error();
+        problems.push(format!(
+            "stopped without committing partition(s) {}; expect processed messages to be redelivered",
+            list_lanes(uncommitted)
+        ));
+    }
+
+    let assignor = supervisor.assignor_exit.get();
+    let has_left = assignor.is_none_or(|exit| exit.wait_until(clock::now()));
+    let unreleased = supervisor.state.lease.mailbox().unreleased();
+    let is_blocked = supervisor.has_stopped.load(Ordering::Relaxed) && !has_left;
+    if unreleased.error.is_some() || is_blocked {
+        cause = cause.or(unreleased.error);
+        let leases = if unreleased.partitions.is_empty() {
+            String::from("the instance's heartbeat")
+        } else {
+            format!("partition(s) {}", list_lanes(unreleased.partitions))
+        };
+        problems.push(format!(
+            "stopped without releasing {leases}; expect other instances to take over as after a crash"
+        ));
+    }
+
+    if problems.is_empty() {
+        return None;
+    }
+    let operation = format!("stop {}/{}", env.topic, env.name);
+    let error = Error::new(kind, operation, problems.join("; "));
+    Some(match cause {
+        Some(cause) => error.with_source(cause),
+        None => error,
+    })
+}
+
+fn list_lanes(lanes: impl IntoIterator<Item = impl Into<LaneId>>) -> String {
+    let lanes = lanes.into_iter().map(Into::into);
+    let names: Vec<_> = lanes.map(|lane| lane.to_string()).collect();
+    names.join(", ")
+}
