@@ -1,4 +1,12 @@
 //! Detects changes of the members and leases between renewals.
+//!
+//! A script that changes the members or frees a lease appends a *wake-up* to a stream, which names the members that must
+//! act (`prelude/wakeup.lua`). One thread waits for the streams of all consumers (`services/wakeups.rs`). A named member
+//! renews at once. The others poll the length and the summary once, and renew if the length has changed or the summary
+//! newly names them.
+//!
+//! A wake-up is only a hint, so a member polls at every interval while its stream is not read, and beside foreign
+//! members, which append nothing. A member of a work queue always polls.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,7 @@
 //! The assignment task. It shares its threads only with other assignment tasks.
+//!
+//! Renewal is separate from reads and commits, so that a slow handler or a large reply cannot delay it. A stuck
+//! handler therefore keeps its partition, unless `release_stalled` is set.
 
 use std::{
     sync::Arc,

@@ -1,9 +1,11 @@
 //! Detects members on this host whose process has exited, so that their leases need not expire.
+//! Only the kernel can show that. A closed connection is not enough, because the handler may still be running.
 //!
 //! Each member stores its token in a field of the ownership hash, which is named
 //! `process:<incarnation>,<TTL>,<server time at start>`. If it can identify its process, it appends
 //! `:<scope>:<PID>:<start time>`. A restart under the same name therefore changes the length of the
-//! hash, which the older process polls.
+//! hash, which the older process polls. The server time decides between two processes with the same name, and an
+//! expiry beyond the TTL shows that the clock was set back.
 //!
 //! The processes form a ring by start time, in which each polls only its predecessors. A member checks
 //! all processes once when a renewal lists them.

@@ -1,18 +1,55 @@
 //! Assigns a consumer's partitions to its instances, with leases that expire.
 //!
-//! `renew.lua` decides which instance gets which partition.
+//! Each instance is a *member*. One hash holds the heartbeats of the members and the leases of the partitions. There
+//! is no leader: the renewal of any member can compute the *plan*, which says who should own each partition.
+//! A *foreign* member runs RedisEvents.
 //!
-//! - `lease`: the state that lanes use to fence their writes.
-//! - `driver`: the background task that runs the renewer.
-//! - `renewer`: renews and releases leases. `renew` parses the reply.
-//! - `rebalance`: turns a renewal into lane starts and stops.
-//! - `mailbox`: callbacks to the consumer, and events from it.
-//! - `member_list`: remembers the members that a renewal does not list.
+//! # The states of a member
+//!
+//! The state is a [`LeaseState`](crate::topic::LeaseState) in the mailbox. Only `renewer` changes it.
+//!
+//! | State | Event | Next state |
+//! |---|---|---|
+//! | `Joining` | A renewal succeeds. It replaces any earlier process with this instance ID | `Held` |
+//! | `Held` | No renewal for `takeover_timeout` | `Held`, with a suspended fence |
+//! | `Held` | No renewal for `lease_ttl`, if the member has partitions | `LeaseExpired` |
+//! | `Held` | A renewal finds that another member has removed this one | `LeaseExpired` |
+//! | `Held`, `LeaseExpired` | A renewal finds a newer process with this instance ID | `Superseded` |
+//! | `Held`, `LeaseExpired`, `Superseded` | A renewal succeeds | `Held` |
+//! | Any | The member leaves after a stop, and its task ends | `Joining` |
+//!
+//! Only a member in `Held` has partitions. While it is suspended, it cannot tell an outage from a takeover, so it keeps
+//! its lanes, which wait in `Control::poll`. A removal leaves the `process:` field without its stamp, and the script
+//! then renews nothing until the member has given up its partitions. A member therefore restores leases that Redis has
+//! lost, but never those that were taken.
+//!
+//! # How a partition changes its owner
+//!
+//! 1. A member joins or leaves, and its script wakes the members that the new plan affects.
+//! 2. The owner's renewal reports the partition as surplus, but does not release it.
+//! 3. The owner stops the lane and commits, so that the next owner does not repeat its work. A stop begins here.
+//! 4. The owner releases the lease, which wakes the next owner.
+//! 5. That member's renewal acquires the free lease, and it starts a lane.
+//!
+//! If the owner has failed, its lease becomes free in one of four ways, and step 5 follows: a process with the same
+//! name joins, its process is seen to exit, it is silent for `takeover_timeout`, or the lease expires.
+//!
+//! # Modules
+//!
+//! - `lease`, `mailbox`: the state that the consumer's threads share, callbacks to the consumer and events from it.
+//! - `driver`: the background task, which decides when to renew and when to leave.
+//! - `renewer`: the steps of a renewal and a release. It owns one value for each job:
+//!   - `client`: the connection.
+//!   - `rebalance`: turns a renewal into lane starts and stops.
+//!   - `change_poll`: detects changes between renewals.
+//!   - `takeover`, `stamps`: detect silent members.
+//!   - `local_members`: detects members on this host whose process has exited.
+//!   - `member_list`: remembers the members that a renewal does not list.
+//!   - `faults`: gives up partitions that this instance cannot read.
+//!   - `takeover_delay`: waits for foreign members to finish a released partition.
+//!   - `lease_log`: the log lines.
+//! - `renew`, `release`, `live_members`: one script each, with its request. `prelude/plan.lua` computes the plan.
 //! - `instance_slot`: the range of partitions that a static instance leases.
-//! - `faults`: gives up partitions that this instance cannot read.
-//! - `local_members`: detects members on this host whose process has exited.
-//! - `stamps`: detects members that have been silent for their takeover timeout.
-//! - `takeover_delay`: waits for RedisEvents members to finish a released partition.
 
 mod change_poll;
 mod client;

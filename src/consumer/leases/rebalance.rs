@@ -68,7 +68,7 @@ impl LeaseTiming {
     }
 }
 
-/// See [`LeaseTiming::poll_interval`].
+/// Without wake-ups, a handover takes two polls, and so about a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// After this many polling intervals, every member is assumed to have polled.
@@ -83,7 +83,7 @@ const MAX_DOUBLINGS: u32 = 10;
 /// when it renews, by default every 10 s.
 const FOREIGN_OFFER: Duration = Duration::from_secs(15);
 
-/// The renewal interval while any partition is unassigned.
+/// The renewal interval while any partition is unassigned. Its messages wait, but each renewal may be a survey.
 const UNOWNED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Added to an expiry time so that the field is gone at the next renewal.

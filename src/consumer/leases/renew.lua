@@ -4,6 +4,8 @@
 -- Most renewals read only the leases and this member's fields. A survey also reads all members,
 -- computes the plan and stores a summary. While the summary is valid, only the members that it
 -- names as affected run another survey. A wrong summary can delay a rebalance, but grants no lease.
+-- It is valid until the length of the hash changes, a field can have expired, or a third of the TTL
+-- has passed. Foreign members do not maintain it, so beside them every renewal is a survey.
 --
 -- KEYS: 1 ownership hash, 2 expiry set, 3 wake-up stream.
 -- ARGV: 1 and 2 for prelude/expiry.lua, the fields of `RenewRequest` in renew.rs, and the deadline.

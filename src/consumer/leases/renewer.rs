@@ -1,4 +1,4 @@
-//! Renews, acquires and releases leases.
+//! Renews, acquires and releases leases. The [parent module](super) describes the protocol.
 //!
 //! Mailbox events are handled between renewals, because a concurrent renewal would reacquire a
 //! partition that was just released.
@@ -34,7 +34,7 @@ use crate::{
     wire::LeaseHolder,
 };
 
-/// The minimum request timeout.
+/// The minimum request timeout: one tick of the coarse clock, by which the fence measures its remaining time.
 const MIN_TIMEOUT: Duration = Duration::from_millis(10);
 
 pub(crate) struct Renewer {

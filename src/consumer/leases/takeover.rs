@@ -1,4 +1,8 @@
 //! A member's part in takeovers: it stamps its own renewals, and watches the [stamps](super::stamps) of the others.
+//!
+//! A short `lease_ttl` would also replace a dead owner quickly, but would revoke every partition in each failover.
+//! Silence instead counts only while Redis answers. The script compares the stamp again before it removes a member.
+//! Members see only the stamps that a renewal lists anyway, which in a large fleet are those of the owners.
 
 use std::time::Duration;
 

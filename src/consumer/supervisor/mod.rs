@@ -1,4 +1,14 @@
 //! Starts a consumer's threads, applies rebalances to its lanes and runs the shutdown sequence.
+//!
+//! This file starts threads and handles their exits. `rebalance` and `services` receive the calls of other threads,
+//! `flush_task` commits, and `stop` ends the consumer.
+//!
+//! | The lane of a leased partition | Becomes so when | After its thread exits |
+//! |---|---|---|
+//! | Running | The lease is acquired | The lane keeps the lease and reports why, or a stop releases it |
+//! | Dismissed | The plan revokes the partition | Its position is committed, and the lease is released |
+//! | Lost | The lease is gone, or the handler is stalled | Nothing is committed |
+//! | Deferred | The lease is acquired while the previous lane still runs | It has no thread until that lane exits |
 
 mod flush_task;
 mod rebalance;
