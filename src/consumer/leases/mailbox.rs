@@ -51,7 +51,7 @@ pub(crate) trait RebalanceListener: Send + Sync {
     fn on_lost(&self, partition: u32);
     /// Reports that another instance has taken over, after `on_lost` for each partition.
     fn on_taken_over(&self);
-    /// Returns the partitions to release because their handler is stalled, or delays a rebalance past its timeout.
+    /// Returns the partitions to release because their handler is stalled, or delays a handover past its timeout.
     fn stalled(&self) -> BTreeSet<u32>;
 
     /// Partitions whose lane cannot read, and why.

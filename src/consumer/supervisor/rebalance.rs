@@ -62,8 +62,9 @@ impl RebalanceListener for Arc<Supervisor> {
 
     fn stalled(&self) -> BTreeSet<u32> {
         let lanes = &self.state.lanes;
+        let is_stopping = lanes.resources().is_none();
         let mut stalled = lanes.partitions_where(|lane| {
-            lane.is_dismissed() && lane.spec.stats.has_only_overdue_calls()
+            (is_stopping || lane.is_dismissed()) && lane.spec.stats.has_only_overdue_calls()
         });
 
         // A release would discard the progress of the calls that have returned. After a stop, nothing commits it.
