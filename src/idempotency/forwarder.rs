@@ -633,6 +633,10 @@ impl ForwardState {
         self.connection
             .confirm(wait, repeated_in, deadline)
             .map_err(|e| not_durable(&e, ids, None))?;
+
+        for (partition, id) in partitions.iter().zip(ids) {
+            encoder.record_durable(*partition, *id);
+        }
         Ok(result)
     }
 

@@ -15,7 +15,9 @@ use crate::{
 
 const MAX_LOGGED_IDS: usize = 10;
 
-const FAILOVER_REMEDY: &str = "republish them, and set wait_for_replicas or appendfsync always";
+/// A consumer cannot know whether the publisher of a lost message has sent it again.
+const FAILOVER_REMEDY: &str =
+    "republish only those that are still missing, and set wait_for_replicas or appendfsync always";
 
 /// Stored messages that were found to be missing.
 #[derive(Clone, Copy)]

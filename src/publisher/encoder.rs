@@ -53,6 +53,7 @@ pub(crate) struct Encoder {
     context: Arc<PublishContext>,
     streams: StreamKeys,
     is_spread: bool,
+    is_durable: bool,
     format: EntryFormat,
     limits: RetentionLimits,
     limits_generation: u32,
@@ -161,6 +162,7 @@ impl Encoder {
         let tails = context.topic.tails.for_streams(&streams, &context.target);
 
         Self {
+            is_durable: context.topic.settings.is_durable(),
             is_spread: streams.iter().any(|key| context.target.is_cross_slot(key)),
             format,
             markers: streams.iter().map(|key| marker(key)).collect(),
@@ -464,6 +466,7 @@ impl Encoder {
         tail
     }
 
+    /// Counts a message that the primary has stored. Call [`Self::record_durable`] after its wait has succeeded.
     #[inline]
     pub(crate) fn count_stored(&self, partition: u32, id: StreamId) {
         self.count_entry(partition, id, 1);
@@ -472,9 +475,27 @@ impl Encoder {
     #[inline]
     fn count_entry(&self, partition: u32, id: StreamId, messages: u32) {
         let (count, tail) = &self.stored[partition as usize];
-        tail.record(id);
+        if !self.is_durable {
+            tail.record(id);
+        }
+
         // Relaxed: the counter does not synchronize other memory.
         count.fetch_add(messages.into(), Ordering::Relaxed);
+    }
+
+    /// Watches a confirmed message of a durable topic for a loss. An unconfirmed one is resent or returned as an
+    /// error, so a report of its loss would lead to a duplicate.
+    pub(crate) fn record_durable(&self, partition: u32, id: StreamId) {
+        if self.is_durable {
+            self.tail(partition).record(id);
+        }
+    }
+
+    /// Counts the output of a transactional handler, without watching it for a loss. A failover that loses it also
+    /// loses the handler's progress, so the lane either writes it again or reports the loss of its source.
+    pub(crate) fn count_output(&self, partition: u32) {
+        let (count, _) = &self.stored[partition as usize];
+        count.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn count_repeated(&self) {

@@ -327,7 +327,7 @@ impl Pipeline {
         }
 
         if let Some((first_wait, until)) = first_wait.zip(wait_until) {
-            self.confirm(connection, first_wait, until, timeouts.call);
+            self.confirm(connection, encoder, first_wait, until, timeouts.call);
         }
         if must_reconnect {
             connection.disconnect();
@@ -468,6 +468,7 @@ impl Pipeline {
     fn confirm(
         &mut self,
         connection: &mut TopicConnection,
+        encoder: &Encoder,
         first_wait: Result<WaitReply>,
         until: Deadline,
         deadline: Deadline,
@@ -515,6 +516,12 @@ impl Pipeline {
                 Ok(false) => waited.clone().err(),
                 Err(e) => Some(connection.context().add_context(e)),
             };
+
+            if let (Some(ack), None) = (command.ack, &command.error)
+                && !ack.repeated
+            {
+                encoder.record_durable(command.partition, ack.id);
+            }
         }
 
         if let Err(e) = waited {

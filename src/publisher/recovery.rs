@@ -364,6 +364,11 @@ impl Recovery<'_> {
                 .wait_until_durable(None, timeouts.start_wait(), timeouts.call)?;
         }
 
+        let acks = doubts(results).filter_map(|doubt| doubt.ack);
+        for ack in acks.filter(|ack| !ack.repeated) {
+            self.encoder.record_durable(partition, ack.id);
+        }
+
         replace_doubts(results, |doubt| doubt.ack.map(SendResult::Stored));
         Ok(())
     }

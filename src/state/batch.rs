@@ -628,8 +628,8 @@ impl BatchTransaction {
                     failure = Some(BatchResult::PartlyFailed(origin.message, e));
                 }
                 (Ok(Head::Text(text)), Some(output)) => {
-                    let id = StreamId::parse(text.of(reply)).ok_or_else(mismatched_reply)?;
-                    self.topics[output.topic].count_stored(output.partition, id);
+                    StreamId::parse(text.of(reply)).ok_or_else(mismatched_reply)?;
+                    self.topics[output.topic].count_output(output.partition);
                 }
                 (Ok(Head::Scalar(took_lock)), _) if let Some(update) = origin.update => {
                     effects.updates[update].finish(took_lock.of(reply) == b"1");

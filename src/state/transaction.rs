@@ -236,6 +236,10 @@ impl TransactionConnection {
         self.connection
             .confirm(wait, repeated_in, deadline)
             .map_err(|e| not_durable(&e, ids, None))?;
+
+        for (partition, id) in routes.partitions.iter().zip(ids) {
+            encoder.record_durable(*partition, *id);
+        }
         result
     }
 

@@ -301,3 +301,60 @@ fn fsync_is_awaited_or_refused_before_storing() {
         unconfirmed(publish(&pair.primary));
     }
 }
+
+/// Connects through `address`, with a durable topic of each name.
+fn open_topics(address: &testing::Relay, topics: &[String], timeout: Duration) -> Streams {
+    let mut settings = Settings::default().url(address.url()).topic_refresh(SHORT);
+    for topic in topics {
+        settings = settings.with_topic(topic, one_replica());
+    }
+    Streams::open(settings.publish_timeout(timeout)).unwrap()
+}
+
+#[test]
+fn failover_reports_only_the_loss_of_confirmed_messages() {
+    let old = Replicated::start();
+    let new = Replicated::start();
+    let address = testing::Relay::to(&old.primary).unwrap();
+    let apis = publish_apis(
+        &open_durable(&old.primary, one_replica(), WAIT_TIMEOUT),
+        "t",
+    )
+    .len();
+    let topics: Vec<_> = (0..2 * apis).map(|_| unique_topic()).collect();
+    let (confirmed, resent) = topics.split_at(apis);
+    let streams = open_topics(&address, &topics, TOO_LONG);
+    let _handles: Vec<_> = topics
+        .iter()
+        .map(|t| streams.publisher(t).unwrap())
+        .collect();
+    let publish = |api: usize, topic: &str| publish_apis(&streams, topic)[api].1(message(""));
+    for (api, topic) in confirmed.iter().enumerate() {
+        publish(api, topic).unwrap();
+    }
+
+    old.stall();
+    thread::scope(|s| {
+        for (api, topic) in resent.iter().enumerate() {
+            // The message is resent, or the caller learns that it is unconfirmed.
+            s.spawn(move || {
+                publish(api, topic).map_err(|e| assert_eq!(e.outcome(), Outcome::Unknown))
+            });
+        }
+        wait_until("the unconfirmed messages", || {
+            resent.iter().all(|t| stream_len(&old.primary, t, 0) == 1)
+        });
+        address.redirect_to(&new.primary).unwrap();
+        old.primary.kill();
+    });
+
+    let report = |topic| format!("event=tail_lost topic={topic} ");
+    for topic in confirmed {
+        wait_for_log(&[&report(topic)]);
+    }
+    thread::sleep(SECOND); // Several checks of the other topics.
+    assert_eq!(stream_len(&new.replica, &resent[0], 0), 1);
+    for topic in resent {
+        assert_eq!(logged(&[&report(topic)]), [""; 0]);
+    }
+}
