@@ -130,8 +130,8 @@ section! {
         /// Whether the oldest dead letters are permanently deleted to make room for new ones.
         /// `dead_letters_max_len` is then approximate.
         dead_letters_evict: bool = false, FLAG;
-        /// Approximate maximum age of dead letters. Older ones are deleted when a new one is added,
-        /// and at least once a minute while the consumer runs. 0 means no age limit.
+        /// Approximate maximum age of dead letters. Older ones are deleted
+        /// at least once a minute while the consumer runs. 0 means no age limit.
         dead_letters_max_age: Duration = ZERO, duration(ZERO, TEN_YEARS);
         /// How partitions are assigned to instances. With `lease`, instances can join and leave. `static 1/3` is
         /// instance 1 of a fixed set of 3, counted from 0. `stateful_set 3` takes that index from the end of

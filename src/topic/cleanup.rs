@@ -5,7 +5,12 @@ use std::{
     time::Duration,
 };
 
-use crate::config::{AckDelete, ConsumerSettings};
+use parking_lot::Mutex;
+
+use crate::{
+    base::LogThrottle,
+    config::{AckDelete, ConsumerSettings},
+};
 
 /// The `ack_delete` and `dead_letters_max_age` of one consumer.
 #[derive(Debug)]
@@ -13,6 +18,7 @@ pub(crate) struct Cleanup {
     pub(crate) consumer: String,
     pub(crate) ack_delete: AckDelete,
     pub(crate) dead_letters_max_age: Option<Duration>,
+    pub(crate) expiry_log: Mutex<LogThrottle>,
     deletes_on_ack: AtomicBool,
     is_delegated: AtomicBool,
     has_read_payloads: AtomicBool,
@@ -29,6 +35,7 @@ impl Cleanup {
                 AckDelete::None
             },
             dead_letters_max_age: Some(settings.dead_letters_max_age).filter(|age| !age.is_zero()),
+            expiry_log: Mutex::default(),
             deletes_on_ack: AtomicBool::new(false),
             is_delegated: AtomicBool::new(false),
             has_read_payloads: AtomicBool::new(false),

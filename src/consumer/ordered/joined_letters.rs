@@ -86,7 +86,6 @@ fn read_room(control: &Control) -> Command {
     read.arg(&control.env().keys.dead_letters)
         .arg(settings.dead_letters_max_len)
         .arg(u32::from(settings.dead_letters_evict))
-        .arg(settings.dead_letters_max_age.as_millis().to_string())
 }
 
 fn parse_room(reply: &Reply) -> usize {

@@ -194,12 +194,18 @@ pub(super) fn expire_dead_letters(
     let key = topic.keys.dead_letters(&topic.name, consumer);
     let cutoff = expiry_cutoff(commands::time().run(c, timeout)?, age);
     let count = delete_before(c, &key, cutoff, timeout).map_err(|e| e.with_key(&key))?;
-    if count > 0 {
-        stats.count(&topic.name, consumer, |counts| counts.trimmed += count);
-        log::info!(
-            "deleted expired dead letters (topic={} consumer={consumer} count={count} \
-             key={key})",
-            topic.name
+    if count == 0 {
+        return Ok(());
+    }
+
+    stats.count(&topic.name, consumer, |counts| counts.trimmed += count);
+    let permit = cleanup.expiry_log.lock().permit_weighted(count);
+    if let Some(suppressed) = permit {
+        log::error!(
+            "expired dead letters were permanently deleted (event=dead_letters_evicted topic={} \
+             consumer={consumer} count={}); replay them sooner, or raise dead_letters_max_age",
+            topic.name,
+            count + suppressed
         );
     }
 

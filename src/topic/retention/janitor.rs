@@ -87,7 +87,10 @@ impl Default for LastRuns {
         Self {
             age: now,
             acknowledged: now,
-            dead_letters: now,
+            // Due at once, whatever the interval, so that a short-lived process also expires them.
+            dead_letters: now
+                .checked_sub(expiry_interval(Duration::MAX))
+                .unwrap_or(now),
             scan_check: now,
         }
     }
@@ -283,7 +286,10 @@ fn stop_deleting_on_ack(topic: &Topic) {
 impl TopicState {
     /// Discards the work in progress and restarts the timers, after the topic's server has failed.
     fn restart(&mut self) {
-        self.last = LastRuns::default();
+        self.last = LastRuns {
+            dead_letters: clock::now(),
+            ..LastRuns::default()
+        };
         self.work = Work::default();
         self.scan_due = None;
         self.settled.clear();

@@ -145,7 +145,6 @@ impl<'a> FailedMessage<'a> {
             since_first_failure: clock::now().duration_since(failures.since),
             since_last_failure: clock::now().duration_since(failures.until),
             max_len: settings.dead_letters_max_len,
-            max_age: settings.dead_letters_max_age,
             evicts: settings.dead_letters_evict,
         }
     }
@@ -159,8 +158,6 @@ pub(crate) struct PendingDeadLetter<'a> {
     pub(crate) since_last_failure: Duration,
     /// The maximum number of dead letters.
     pub(crate) max_len: u64,
-    /// The maximum age of dead letters. Zero means no limit.
-    pub(crate) max_age: Duration,
     /// Whether a full stream deletes its oldest dead letters instead of rejecting this one.
     pub(crate) evicts: bool,
 }
@@ -184,7 +181,6 @@ impl PendingDeadLetter<'_> {
         let mut args = vec![
             self.max_len.to_string(),
             u8::from(self.evicts).to_string(),
-            self.max_age.as_millis().to_string(),
             self.since_first_failure.as_millis().to_string(),
             self.since_last_failure.as_millis().to_string(),
             self.metadata.metadata_count().to_string(),

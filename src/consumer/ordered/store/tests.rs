@@ -291,7 +291,6 @@ fn dead_letter(
         since_first_failure: Duration::from_secs(2),
         since_last_failure: Duration::from_secs(1),
         max_len: 1000,
-        max_age: Duration::ZERO,
         evicts: false,
     };
 
@@ -462,7 +461,6 @@ fn dead_letter_checks_lease_and_reset_marker() {
         since_first_failure: Duration::ZERO,
         since_last_failure: Duration::ZERO,
         max_len: 1000,
-        max_age: Duration::ZERO,
         evicts: false,
     };
     let rejected =

@@ -1,6 +1,6 @@
 -- Requires `clock` and `memory`.
 --
--- The arguments of a dead letter: maximum length, `1` to evict or else `0`, maximum age in ms (or 0), ms since
+-- The arguments of a dead letter: maximum length, `1` to evict or else `0`, ms since
 -- the first failure, ms since the last failure, number of metadata fields, the metadata fields, the
 -- message fields.
 
@@ -17,28 +17,26 @@ local function ago(now, ms) return string.format('%.0f', now - ms) end
 
 -- Adds the dead letter in ARGV from index `first` to `last`, and evicts those beyond `max_len`.
 --
--- Calls `on_added(id)` directly after XADD, so that a failed XTRIM cannot cause a duplicate.
+-- Calls `on_added(id)` directly after XADD, so that a later failure cannot cause a duplicate.
 -- Returns `<id>`, or `<id> <count>` if dead letters were evicted.
 local function add_dead_letter(key, first, last, max_len, on_added)
-  local max_age, first_failure, last_failure, field_count = unpack(ARGV, first + 2, first + 5)
+  local first_failure, last_failure, field_count = unpack(ARGV, first + 2, first + 4)
   local now = now_ms()
   local old_len = redis.call('XLEN', key)
   -- Redis 7.2.4 would pass 100000000 as `1e+8`.
   max_len = string.format('%.0f', max_len)
   local id = redis.call('XADD', key, 'MAXLEN', '~', max_len, '*', '!', field_count,
-    '!since', ago(now, first_failure), '!until', ago(now, last_failure), unpack(ARGV, first + 6, last))
+    '!since', ago(now, first_failure), '!until', ago(now, last_failure), unpack(ARGV, first + 5, last))
   on_added(id)
   local trimmed = old_len + 1 - redis.call('XLEN', key)
-  if max_age ~= '0' then redis.call('XTRIM', key, 'MINID', '~', ago(now, max_age)) end
   return trimmed > 0 and id .. ' ' .. trimmed or id
 end
 
 -- Like `add_dead_letter`, for the rest of ARGV. Returns an error reply if the stream is full.
 local function append_dead_letter(key, first, on_added)
-  local evicts, max_age = unpack(ARGV, first + 1, first + 2)
+  local evicts = ARGV[first + 1]
   local max_len, remedy = dead_letter_limit(key, ARGV[first], evicts)
-  if evicts == '0' and redis.call('XLEN', key) >= max_len then
-    if max_age ~= '0' then redis.call('XTRIM', key, 'MINID', ago(now_ms(), max_age)) end
+  if evicts == '0' then
     local len = redis.call('XLEN', key)
     if len >= max_len then
       return redis.error_reply('DEADLETTERSFULL the consumer has ' .. len ..

@@ -321,7 +321,9 @@ fn dead_letters_are_trimmed_by_count_and_age() {
             consumer.partitions()[0].dead_lettered == 150
         });
 
-        std::thread::sleep(age + age / 8);
+        wait_until("the dead letters to expire", || {
+            age.is_zero() || read_dead_letters(&streams, topic).is_empty()
+        });
         publish(&streams, topic, 150..300);
         wait_until("the dead letters", || {
             consumer.partitions()[0].dead_lettered == 300
@@ -337,7 +339,7 @@ fn dead_letters_are_trimmed_by_count_and_age() {
             "the newest is kept"
         );
 
-        // Only trimming by count is reported as a loss.
+        // The lane reports only trimming by count.
         let displaced = consumer.partitions()[0].dead_letters_trimmed as usize;
         assert_eq!(displaced, if max_len == 100 { 300 - kept.len() } else { 0 });
         let lines = logged(&["ERROR", topic, "event=dead_letters_evicted", "max_len"]);

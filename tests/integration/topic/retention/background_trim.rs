@@ -609,3 +609,25 @@ fn xdel_and_trim_leave_loadable_rdb() {
         [""; 0]
     );
 }
+
+fn expired_dead_letters_are_logged_and_counted(mode: Mode) {
+    // In the second case, the old dead letters leave no room for the new one.
+    for max_len in [1000, 3] {
+        let case = case::Case::new(mode, 1);
+        case.redis("CONFIG SET stream-node-max-entries 1");
+        for id in 1..=3 {
+            case.redis(&format!("XADD re:d:{{{}}}:c {id}-0 b old", case.topic));
+        }
+        case.publish(0, &["dead"]);
+
+        let instance = case.start(|b| b.dead_letters_max_len(max_len).dead_letters_max_age(HOUR));
+        wait_for_log(&[&format!(
+            "event=dead_letters_evicted topic={} consumer=c count=3)",
+            case.topic
+        )]);
+        assert_eq!(instance.metric("streams.dead.trimmed"), 3);
+        instance.finish();
+        assert_eq!(case.dead_letters().len(), 1);
+    }
+}
+in_modes!(expired_dead_letters_are_logged_and_counted: ordered, work_queue, transactional);
