@@ -488,6 +488,14 @@ impl Error {
         self.server_error_kind() == Some(ServerErrorKind::WrongType)
     }
 
+    /// Returns `true` for an error reply that shows neither an outage nor a fault of the setup. The command's arguments,
+    /// or the script that it runs, can be the cause.
+    pub(crate) fn is_command_error(&self) -> bool {
+        self.kind() == ErrorKind::Server
+            && self.server_error_kind() == Some(ServerErrorKind::Other)
+            && self.server_code() != Some("CROSSSLOT")
+    }
+
     /// Returns `true` if one cluster node failed, and the connection still serves the others.
     pub(crate) fn is_node_failure(&self) -> bool {
         self.0.is_node_failure

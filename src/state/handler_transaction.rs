@@ -137,6 +137,9 @@ impl<'a> HandlerTransaction<'a> {
     ///
     /// Fails like [`Outbox::read`](super::Outbox::read), except that any key is allowed outside a cluster. Keys of
     /// a [`KeyedState`] are refused.
+    ///
+    /// If an argument comes from the message, use [`or_dead_letter`](crate::OrAction::or_dead_letter), because with `?` a
+    /// rejected command can block the partition. An outage or a missing permission blocks it in either case.
     pub fn read(&mut self, command: &Command) -> Result<Reply> {
         command.check_read_only()?;
         command.check_watchable()?;

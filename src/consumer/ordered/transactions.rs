@@ -477,7 +477,12 @@ impl TransactionBackend for Attempt<'_> {
         for key in command.keys() {
             self.lane.reserve(key);
         }
-        self.with_transaction(|t| t.read(command))
+
+        self.with_transaction(|t| match t.read(command) {
+            // The arguments can come from the message, so the handler chooses the action.
+            Err(e) if e.is_command_error() && !BatchTransaction::is_broken_by(&e) => Ok(Err(e)),
+            reply => reply.map(Ok),
+        })?
     }
 
     fn command(&mut self, command: &Command) -> Result<()> {

@@ -243,3 +243,26 @@ fn dead_letter_that_fails_inside_exec_stops_the_partition() {
         );
     }
 }
+
+#[test]
+fn handler_chooses_the_action_for_an_invalid_read_but_not_for_a_denied_one() {
+    let server = server();
+    let bank = Bank::open(&server.url());
+    let invalid = ["GETBIT -1", "ZRANGE 0 1 SIDEWAYS", "GETBIT x"];
+    let ids = bank.order(&[&["GETBIT 1"], &invalid[..], &["GETBIT 2"]].concat());
+    let _consumer = bank.start(|m, tx| {
+        book(m, tx)?;
+        let body = body_text(m);
+        let (name, args) = body.split_once(' ').unwrap();
+        let read = Command::new(name).key("flags");
+        tx.read(&args.split(' ').fold(read, Command::arg))
+            .or_dead_letter()?;
+        Ok(())
+    });
+    bank.assert_booked(&["GETBIT 1", "GETBIT 2"]);
+
+    run_command(&server, &["ACL", "SETUSER", "default", "-getbit"]);
+    bank.order(&["GETBIT 3"]);
+    assert_contains(&bank.wait_for_state(LaneState::Blocked), &["NOPERM"]);
+    assert_eq!(dead_lettered(&bank), ids[1..4]);
+}
