@@ -21,6 +21,10 @@ fn doctor_passes_a_well_configured_server() {
         .start()
         .unwrap();
     query(&server, "CONFIG SET maxmemory 500mb");
+    let text = run(&server, &["doctor"]).stdout(0);
+    assert!(text.contains("aof-load-truncated no"), "{text}");
+
+    query(&server, "CONFIG SET aof-load-truncated no");
     let before = query(&server, "INFO keyspace").text();
     let findings = run(&server, &["doctor", "--json"]).objects(0);
     let info = query(&server, "INFO server").text();

@@ -182,6 +182,19 @@ fn persistence(facts: &ServerFacts) -> Vec<Finding> {
             .with_fix("grant +config|get"),
     });
 
+    // Redis truncates only the torn command, and leaves the transaction's `MULTI` before all later writes.
+    if aof == Some(true) && facts.config("aof-load-truncated") == Some("yes") {
+        let message = "after a crash inside a transaction, the second restart can lose every write since the \
+                       first, even with appendfsync always (aof-load-truncated yes)";
+        let fix = "aof-load-truncated no; after such a crash, Redis then starts only once an operator has run \
+                   redis-check-aof --fix";
+        found.push(
+            CheckStatus::Warn
+                .finding("persistence", message)
+                .with_fix(fix),
+        );
+    }
+
     for (field, message) in [
         ("rdb_last_bgsave_status", "the last snapshot failed"),
         ("aof_last_write_status", "the last AOF write failed"),
