@@ -17,6 +17,7 @@ use super::{
     url::{Address, ConnectOptions, ConnectionString},
 };
 use crate::{
+    base::log,
     error::{Error, Result},
     wire::DEFAULT_PREFIX,
 };
@@ -218,18 +219,7 @@ impl Settings {
     ///
     /// Fails if there is no `name` and several entries read the topic, or if an entry misspells the topic or name.
     pub(crate) fn consumer_for(&self, topic: &str, name: Option<&str>) -> Result<ConsumerSettings> {
-        let has_name = |c: &&ConsumerSettings| name.is_none_or(|name| self.name_of(c) == name);
-        let named = || self.consumers.iter().filter(has_name);
-        if let Some(c) = named().find(|c| are_lookalikes(&c.topic, topic))
-            && named().all(|c| c.topic != topic)
-        {
-            return Err(Error::config(format!(
-                "the entry of consumer {:?} reads {:?} and does not apply to topic {topic:?}, which is spelled \
-                 differently; correct the spelling, or give {topic:?} an entry of its own",
-                self.name_of(c),
-                c.topic
-            )));
-        }
+        self.check_ignored_entries(topic, name)?;
 
         let entries: Vec<_> = self.consumers.iter().filter(|c| c.topic == topic).collect();
         let names: Vec<_> = entries.iter().map(|c| self.name_of(c)).collect();
@@ -248,6 +238,37 @@ impl Settings {
             Some(i) => Ok(entries[i].clone()),
             None => Ok(ConsumerSettings::new(topic).name(name)),
         }
+    }
+
+    /// Fails or warns if entries may be meant for this consumer, but all of them read other topics.
+    fn check_ignored_entries(&self, topic: &str, name: Option<&str>) -> Result<()> {
+        let has_name = |c: &&ConsumerSettings| name.is_none_or(|name| self.name_of(c) == name);
+        let named: Vec<_> = self.consumers.iter().filter(has_name).collect();
+        if named.is_empty() || named.iter().any(|c| c.topic == topic) {
+            return Ok(());
+        }
+
+        let lookalike = named.iter().find(|c| are_lookalikes(&c.topic, topic));
+        let entry = lookalike.unwrap_or(&named[0]);
+        let problem = format!(
+            "the entry of consumer {:?} reads {:?} and does not apply to topic {topic:?}",
+            self.name_of(entry),
+            entry.topic
+        );
+        let remedy = format!("correct the spelling, or give {topic:?} an entry of its own");
+
+        // The default name is meant for several topics, and a topic that the settings know is no typo.
+        let has_own_name = name.is_some_and(|name| name != self.default_consumer_name());
+        let is_known =
+            self.topics.contains_key(topic) || self.consumers.iter().any(|c| c.topic == topic);
+        if lookalike.is_some() || has_own_name && !is_known {
+            return Err(Error::config(format!(
+                "{problem}, which is spelled differently; {remedy}"
+            )));
+        }
+
+        log::warn!("{problem} (event=consumer_entry_ignored topic={topic}); {remedy}");
+        Ok(())
     }
 
     /// Returns the publisher entry for `topic`, or the defaults.

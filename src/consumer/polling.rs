@@ -157,7 +157,7 @@ impl fmt::Debug for PollingConsumer {
 /// Messages of one partition, in stream order, borrowed from the lane's receive buffer.
 ///
 /// The partition delivers nothing else until the batch is committed, failed or dropped. After a drop, a later poll
-/// returns the same messages. That does not count as a failed attempt.
+/// returns the same messages. That does not count as a failed attempt, but repeated drops log a warning.
 #[must_use = "a batch that is dropped without `commit` is redelivered"]
 pub struct PolledBatch<'a> {
     /// `None` only while the batch is being consumed.
@@ -278,6 +278,9 @@ impl PolledBatch<'_> {
 
 impl Drop for PolledBatch<'_> {
     fn drop(&mut self) {
+        if let Some(loan) = &mut self.loan {
+            loan.count_drop();
+        }
         self.give_back(0, None);
     }
 }

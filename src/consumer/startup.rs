@@ -46,6 +46,12 @@ pub(super) fn start(
     let consumer = &*env.name;
     let name_guard = NameGuard::acquire(context, topic, consumer)?;
     warn_of_short_takeover(&env);
+    if !env.is_live() && !context.settings.has_explicit_name(entry) {
+        log::warn!(
+            "the consumer is named after the executable, so any other program of that name takes a share of its \
+             messages (event=consumer_unnamed {env}); set a name, which must be {consumer:?} to keep the progress"
+        );
+    }
 
     // A reader that is started again has a new name, but must replace the report of its failed start.
     let name = if env.is_live() { "reader" } else { consumer };

@@ -129,6 +129,7 @@ impl ConsumerState {
             since_gap: stats.since_gap_ms().map(Duration::from_millis),
             since_payload_missing: stats.since_payload_missing_ms().map(Duration::from_millis),
             since_skip: stats.since_skip_ms().map(Duration::from_millis),
+            filter_difference: self.env.filter_difference.lock().clone(),
             handler_elapsed: stats.in_call_ms().map(Duration::from_millis),
             attempt: stats.attempt(),
             topic: Arc::clone(&self.env.topic),

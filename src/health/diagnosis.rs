@@ -52,6 +52,9 @@ pub fn diagnose(partition: &PartitionStatus) -> Vec<Problem> {
     check_failures(partition, &mut degrade);
     check_losses(partition, &mut degrade);
     check_dead_letters(partition, &mut degrade);
+    if let Some(difference) = &partition.filter_difference {
+        degrade(Cause::Misconfigured, difference.clone());
+    }
 
     for problem in &mut found {
         problem.subject = partition.to_string();

@@ -4,12 +4,15 @@ use std::time::UNIX_EPOCH;
 
 use super::{
     group_lag::{parse_group, parse_pending},
-    lane_report::{LaneReport, encode_report, parse_report},
+    lane_report::{LaneReport, encode_report, parse_filter, parse_report},
 };
 use crate::{topic::Member, wire::fuzzing::round_trip};
 
 pub(crate) fn value(data: &[u8]) {
-    round_trip(data, parse_without_times, |lanes| encode_report(lanes, 0));
+    let filter = parse_filter(data).unwrap_or_default();
+    round_trip(data, parse_without_times, |lanes| {
+        encode_report(lanes, &filter, 0)
+    });
 }
 
 /// Encoding converts the times to the server's clock, so they do not round-trip.

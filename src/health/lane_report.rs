@@ -2,10 +2,10 @@
 //!
 //! An instance has one field in its consumer's state hash. The value is a JSON object with the server time `at` and
 //! the `lanes` that have something to report. A lane has the fields of its first problem, and lists the `others`.
-//! Times are in Unix milliseconds. Unknown fields are ignored.
+//! An instance with a `filter` also lists its types. Times are in Unix milliseconds. Unknown fields are ignored.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     iter, mem,
     time::{Duration, SystemTime},
 };
@@ -124,12 +124,21 @@ impl LaneReport {
     }
 }
 
-fn truncate(text: &str) -> String {
+pub(crate) fn truncate(text: &str) -> String {
     text.chars().take(MAX_TEXT_CHARS).collect()
 }
 
+/// Returns the field of an instance in the state hash.
+pub(crate) fn report_field(member: &Member) -> String {
+    format!("{}|{}#{}", member.instance, member.pod, member.epoch)
+}
+
 /// Encodes the lanes of an instance, converting their times from the local clock to the server's.
-pub(crate) fn encode_report(lanes: &[(u32, LaneReport)], server_ms: u64) -> String {
+pub(crate) fn encode_report(
+    lanes: &[(u32, LaneReport)],
+    filter: &BTreeSet<String>,
+    server_ms: u64,
+) -> String {
     let local_ms = clock::unix_ms(clock::wall());
     let ms = |time| (clock::unix_ms(time) + server_ms).saturating_sub(local_ms);
     let encode_problem = |problem: &Problem, since| {
@@ -159,7 +168,19 @@ pub(crate) fn encode_report(lanes: &[(u32, LaneReport)], server_ms: u64) -> Stri
         fields["lost"] = json!(lane.lost);
         fields
     });
-    json!({ "at": server_ms, "lanes": lanes.collect::<Value>() }).to_string()
+
+    let mut report = json!({ "at": server_ms, "lanes": lanes.collect::<Value>() });
+    if !filter.is_empty() {
+        report["filter"] = json!(filter);
+    }
+    report.to_string()
+}
+
+/// Returns the types in the filter of a report, or `None` if it is corrupt.
+pub(crate) fn parse_filter(bytes: &[u8]) -> Option<BTreeSet<String>> {
+    let report: Value = serde_json::from_slice(bytes).ok()?;
+    let types = report["filter"].as_array().into_iter().flatten();
+    types.map(|t| t.as_str().map(String::from)).collect()
 }
 
 /// Returns the time of a report and its lanes by partition, or `None` if it is corrupt.
@@ -235,7 +256,7 @@ mod tests {
         for status in [PartitionStatus::default(), blocked_after_a_gap(1)] {
             let mut report = LaneReport::new(Member::default());
             report.update(&status, false);
-            let stored = encode_report(&[(0, report)], 1 << 40);
+            let stored = encode_report(&[(0, report)], &BTreeSet::new(), 1 << 40);
             let (_, mut lanes) = parse_report(&Member::default(), stored.as_bytes()).unwrap();
 
             let (_, lane) = lanes.remove(0);

@@ -3,9 +3,12 @@
 
 mod packed;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::Relaxed},
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+    },
 };
 
 pub(crate) use self::packed::UnpackOptions;
@@ -76,6 +79,12 @@ pub(crate) enum BodyLocation {
     Missing,
 }
 
+/// A filter that skips this many messages before its first match is probably misspelled. It is one default batch.
+const MAX_SKIPS_WITHOUT_MATCH: u32 = 100;
+
+/// Limits a message type in a log record, because a publisher chooses its length.
+pub(crate) const MAX_LOGGED_TYPE_BYTES: usize = 200;
+
 /// Selects the entries to deliver, and the fields that make up their messages.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Filter {
@@ -84,7 +93,10 @@ pub(crate) struct Filter {
     /// `None` for the standard entry format.
     fields: Option<FieldMap>,
     topic: Box<str>,
+    consumer: Box<str>,
     logged: Arc<LoggedFields>,
+    /// The messages that all lanes have skipped. A match sets it to [`MAX_SKIPS_WITHOUT_MATCH`], which ends the count.
+    first_skips: Arc<AtomicU32>,
 }
 
 /// Whether an entry that lacks the field was already logged.
@@ -110,12 +122,24 @@ impl Filter {
         }
     }
 
-    pub(crate) fn with_fields(self, topic: &str, fields: Option<FieldMap>) -> Self {
+    pub(crate) fn for_consumer(
+        self,
+        topic: &str,
+        consumer: &str,
+        fields: Option<FieldMap>,
+    ) -> Self {
         Self {
             fields,
             topic: topic.into(),
+            consumer: consumer.into(),
             ..self
         }
+    }
+
+    /// Returns the message types to deliver, or none if all are delivered.
+    pub(crate) fn types(&self) -> BTreeSet<String> {
+        let types = self.types.iter();
+        types.map(|t| String::from_utf8_lossy(t).into()).collect()
     }
 
     /// Logs the first entry that lacks the field that `setting` names.
@@ -130,8 +154,39 @@ impl Filter {
         }
     }
 
+    #[inline]
     fn matches(&self, first_type: Option<&[u8]>) -> bool {
-        self.types.is_empty() || first_type.is_some_and(|t| self.types.iter().any(|w| **w == *t))
+        if self.types.is_empty() {
+            return true;
+        }
+
+        let is_match = first_type.is_some_and(|t| self.types.iter().any(|w| **w == *t));
+        if self.first_skips.load(Relaxed) < MAX_SKIPS_WITHOUT_MATCH {
+            self.check_first_messages(is_match, first_type.unwrap_or_default());
+        }
+        is_match
+    }
+
+    /// Logs one warning if none of the first messages matches.
+    #[cold]
+    fn check_first_messages(&self, is_match: bool, message_type: &[u8]) {
+        if is_match {
+            self.first_skips.store(MAX_SKIPS_WITHOUT_MATCH, Relaxed);
+            return;
+        }
+
+        let skipped = self.first_skips.fetch_add(1, Relaxed) + 1;
+        if skipped == MAX_SKIPS_WITHOUT_MATCH {
+            let shown = &message_type[..message_type.len().min(MAX_LOGGED_TYPE_BYTES)];
+            log::warn!(
+                "the filter {:?} has skipped all of the first {skipped} messages, the last of type \"{}\" \
+                 (event=filter_unmatched topic={} consumer={}); check its spelling",
+                self.types(),
+                shown.escape_ascii(),
+                self.topic,
+                self.consumer
+            );
+        }
     }
 }
 

@@ -42,7 +42,10 @@ pub(crate) use self::{
     arena::{Arena, ArenaPool},
     cancellation::{Cancellation, SeenCancellation},
     forward_log::{ForwardCall, ForwardLog},
-    index::{BodyLocation, Filter, Index, IndexEntry, ParseProgress, SkipReason, UnpackOptions},
+    index::{
+        BodyLocation, Filter, Index, IndexEntry, MAX_LOGGED_TYPE_BYTES, ParseProgress, SkipReason,
+        UnpackOptions,
+    },
     message_type::MessageType,
     scratch::{decode_owned, is_too_deep, recycle_vec},
     source_id::SourceId,

@@ -59,6 +59,8 @@ causes! {
     Lagging = "lagging",
     /// A backlog or the server's memory is at or near its limit.
     Full = "full",
+    /// Settings disagree in a way that can lose messages.
+    Misconfigured = "misconfigured",
     /// Messages were deleted or skipped before they were processed.
     Lost = "lost",
     /// Dead letters need a replay, or are at or near their limit.

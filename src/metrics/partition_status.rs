@@ -115,6 +115,8 @@ pub struct PartitionStatus {
     pub(crate) since_payload_missing: Option<Duration>,
     /// The time since a message was last [skipped](Self::skipped).
     pub(crate) since_skip: Option<Duration>,
+    /// Describes how the `filter` of another running instance differs, if one does.
+    pub(crate) filter_difference: Option<String>,
     /// The duration of the current handler call, if any.
     pub handler_elapsed: Option<Duration>,
     /// The current or latest local attempt at the in-flight message, starting at 1. It is 0 if no

@@ -6,6 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
+
 use crate::{
     base::clock,
     config::{Commit, ConsumerSettings, Delivery, ResolvedSettings, Settings, TopicSettings},
@@ -36,6 +38,8 @@ pub(crate) struct ConsumerEnv {
     pub(crate) detects_outages: bool,
     pub(crate) topic_settings: TopicSettings,
     pub(crate) filter: Filter,
+    /// Describes how the filter of another running instance differs, if one does.
+    pub(crate) filter_difference: Mutex<Option<String>>,
     /// The time limit for connecting, and for one request of a background task.
     pub(crate) timeout: Duration,
     pub(crate) max_entry_bytes: usize,
@@ -74,6 +78,7 @@ impl ConsumerEnv {
         let name = client.name_of(&settings);
         let topic_settings = client.topic(topic);
         let fields = topic_settings.existing_streams().map(|e| e.fields);
+        let filter = Filter::new(&settings.filter).for_consumer(topic, &name, fields);
 
         Self {
             topic: topic.into(),
@@ -86,7 +91,8 @@ impl ConsumerEnv {
             } else {
                 holder.pod().into()
             },
-            filter: Filter::new(&settings.filter).with_fields(topic, fields),
+            filter,
+            filter_difference: Mutex::default(),
             settings,
             detects_outages: !client.has_redis_events_defaults,
             topic_settings,

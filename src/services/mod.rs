@@ -16,6 +16,7 @@ mod consumer_env;
 mod consumers;
 mod counters;
 mod durability_check;
+mod filter_check;
 mod isolation;
 mod registrations;
 mod reservations;

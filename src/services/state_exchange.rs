@@ -11,14 +11,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::consumers::{ConsumerSet, RunningConsumer};
+use super::{
+    consumers::{ConsumerSet, RunningConsumer},
+    filter_check::FilterCheck,
+};
 use crate::{
     background::{Round, Service},
     base::{LogThrottle, OutageLog, clock, log},
     error::{Error, ErrorKind, Result},
     health::{
         Sampler,
-        lane_report::{LaneReport, REPORT_INTERVAL, encode_report, parse_report},
+        lane_report::{LaneReport, REPORT_INTERVAL, encode_report, parse_report, report_field},
     },
     net::{
         Connection, Target,
@@ -51,12 +54,14 @@ struct InstanceReport {
     lanes: BTreeMap<u32, LaneReport>,
     /// The lanes that were last stored. `None` before the first write.
     stored: Option<Vec<(u32, LaneReport)>>,
+    filters: FilterCheck,
 }
 
 /// A consumer during one round.
 struct Participant {
     consumer: Arc<dyn RunningConsumer>,
     id: (String, Member),
+    members: Vec<Member>,
     report: InstanceReport,
 }
 
@@ -139,7 +144,8 @@ impl StateExchange {
         let mut participants = Vec::new();
         for consumer in self.consumers.all() {
             let status = consumer.status();
-            let Some(me) = status.ownership().me else {
+            let ownership = status.ownership();
+            let Some(me) = ownership.me else {
                 continue;
             };
 
@@ -154,6 +160,7 @@ impl StateExchange {
             participants.push(Participant {
                 consumer,
                 id,
+                members: ownership.members,
                 report,
             });
         }
@@ -201,6 +208,9 @@ impl StateExchange {
 
                 let mut server_ms = None;
                 for p in all {
+                    let compared = p.compare_filters(c, is_refresh, timeout);
+                    check(&*p.consumer, compared)?;
+
                     let stored = p.store_report(c, is_refresh, &mut server_ms, timeout);
                     check(&*p.consumer, stored)?;
                 }
@@ -212,6 +222,22 @@ impl StateExchange {
 }
 
 impl Participant {
+    fn compare_filters(
+        &mut self,
+        c: &mut Connection,
+        is_refresh: bool,
+        timeout: Duration,
+    ) -> Result<()> {
+        let is_new = self.report.stored.is_none();
+        let filters = &mut self.report.filters;
+        if !filters.is_due(&self.members, is_refresh || is_new) {
+            return Ok(());
+        }
+
+        let (_, me) = &self.id;
+        filters.compare(c, self.consumer.status().env(), me, &self.members, timeout)
+    }
+
     /// Stores the report if it has changed or is to be refreshed. `server_ms` caches the server time for a round.
     fn store_report(
         &mut self,
@@ -250,8 +276,8 @@ impl Participant {
             Some(ms) => ms,
             None => *server_ms.insert(commands::time().run(c, timeout)?),
         };
-        let field = format!("{}|{}#{}", me.instance, me.pod, me.epoch);
-        let write = commands::hset(key, (field, encode_report(&lanes, now_ms))).into_cmd();
+        let encoded = encode_report(&lanes, &status.env().filter.types(), now_ms);
+        let write = commands::hset(key, (report_field(me), encoded)).into_cmd();
         write_despite_oom(c, key.as_bytes(), &[write], timeout)?;
 
         let is_first_write = report.stored.is_none();

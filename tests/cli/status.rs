@@ -537,3 +537,23 @@ fn only_an_unregistered_consumer_is_not_found() {
         assert_eq!(out.contains("not found"), !is_known, "{out}");
     }
 }
+
+#[test]
+fn status_warns_of_different_filters() {
+    for delivery in [Delivery::Ordered, Delivery::WorkQueue] {
+        let server = server();
+        topic(&server, "t", 1);
+        let _instances = [("a", &["Mail"][..]), ("b", &[])].map(|(pod, types)| {
+            let settings = Settings::default().url(server.url()).instance_name(pod);
+            let streams = Streams::open(settings).unwrap();
+            let builder = streams.consumer("t").name("billing").delivery(delivery);
+            let builder = builder.filter(types.iter().copied());
+            (builder.handler(noop).start().unwrap(), streams)
+        });
+
+        let output = || run(&server, &["status", "t"]);
+        let is_named = || output().out.contains("only b handles types other than");
+        assert!(eventually(TIMEOUT, is_named), "{:?}", output());
+        assert_eq!(causes(&status(&server, "t", 0)[0]), ["misconfigured"]);
+    }
+}

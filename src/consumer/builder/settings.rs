@@ -27,13 +27,15 @@ impl ConsumerBuilder {
     /// Sets the consumer name, under which positions are stored, and selects the `consumers` entry with that name.
     ///
     /// Default: the name of the topic's only entry, then `consumer_name`, then the name of the executable.
-    /// A [transactional handler](Self::transactional_handler) refuses the last of these.
+    /// A [transactional handler](Self::transactional_handler) refuses the last of these, and other consumers log a warning.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
     }
 
     /// Delivers only messages of these types and skips the rest. Default: all types.
+    ///
+    /// A skipped message reaches no other instance of the consumer, so health is Degraded while their filters differ.
     ///
     /// Each item is one type, even if it has a comma. Starting fails if an item has brackets, quotes or spaces around it.
     pub fn filter(self, types: impl IntoIterator<Item = impl Into<String>>) -> Self {

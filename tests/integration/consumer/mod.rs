@@ -20,3 +20,4 @@ mod rebalance_hooks;
 mod round_trips;
 mod sharing;
 mod stop_errors;
+mod wrong_setup;

@@ -663,6 +663,7 @@ fn lane_problem(progress: &ConsumerProgress, p: &PartitionProgress, cause: Cause
         }
         (Cause::Migrating, _) => problem,
         (Cause::Unreachable | Cause::Refused, _) => problem.suggest("doctor {T}"),
+        (Cause::Misconfigured, _) => problem.suggest("consumers list {T}"),
         (Cause::Full, _) => problem.suggest("topics list"),
         (Cause::Failing, _) if progress.retries > 0 && progress.kind == ConsumerKind::Group => {
             problem.suggest("retries list {T} {C}")
@@ -694,7 +695,7 @@ fn reported_problem(
     found: &health::Problem,
 ) -> Problem {
     let is_processing = match found.cause {
-        Cause::Lagging | Cause::Lost => true,
+        Cause::Lagging | Cause::Misconfigured | Cause::Lost => true,
         Cause::DeadLetters => found.status == Status::Degraded,
         _ => false,
     };

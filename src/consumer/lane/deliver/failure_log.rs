@@ -9,12 +9,10 @@ use crate::consumer::lane::control::Control;
 use crate::{
     base::{LogThrottle, Suppressed, log, unwind},
     handler::{Failure, NextAction},
-    message::IndexEntry,
+    message::{IndexEntry, MAX_LOGGED_TYPE_BYTES},
     metrics::{ErrorAction, LaneCounter},
     wire::DeadLetterReason,
 };
-
-const MAX_LOGGED_TYPE_BYTES: usize = 200;
 
 /// The workers of a lane share its throttles.
 pub(crate) type SharedFailureLog = Arc<Mutex<FailureLog>>;

@@ -30,6 +30,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a poll waits for an announced message. After that, a later poll returns it.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// A loop may drop a batch now and then. After this many drops without progress, it has probably forgotten to commit.
+const DROPS_BEFORE_WARNING: u32 = 3;
+
 /// The batches that are ready to be polled, oldest first. Each lane has at most one.
 #[derive(Default)]
 pub(crate) struct LoanQueue {
@@ -41,6 +44,7 @@ pub(crate) struct LoanQueue {
     was_polled: AtomicBool,
     on_ready: Mutex<Option<Arc<dyn Fn() + Send + Sync>>>,
     panic_throttle: Mutex<LogThrottle>,
+    drop_throttle: Mutex<LogThrottle>,
 }
 
 impl LoanQueue {
@@ -161,6 +165,8 @@ pub(crate) struct Loan {
     slot: Arc<ReturnSlot>,
     /// Whether a poll took this empty loan.
     is_requested: bool,
+    /// How often the application has dropped the lane's batch since its last commit or failure.
+    drops: u32,
     processed: usize,
     failure: Option<Failure>,
 }
@@ -181,6 +187,11 @@ impl Loan {
     #[inline]
     pub(crate) fn start_timeout(&self) {
         self.context.start_timeout(self.records[0].id);
+    }
+
+    /// Records that the application has neither committed nor failed the batch.
+    pub(crate) fn count_drop(&mut self) {
+        self.drops = self.drops.saturating_add(1);
     }
 
     /// Returns the arena to the lane, with the number of processed messages and the failure of the next one.
@@ -259,6 +270,7 @@ impl Lender {
                 signals,
                 slot: Arc::default(),
                 is_requested: false,
+                drops: 0,
                 processed: 0,
                 failure: None,
             })
@@ -290,8 +302,29 @@ impl Lender {
 
         std::mem::swap(arena, &mut loan.arena);
         context.cancellation.record(loan.context.cancellation.get());
+        self.check_drops(&mut loan);
+
         let result = loan.take_result();
         self.spare = Some(loan);
         result
+    }
+
+    /// Warns of repeated drops. The lane does this, so that the polling thread never waits for the logger.
+    fn check_drops(&self, loan: &mut Loan) {
+        if loan.processed > 0 || loan.failure.is_some() {
+            loan.drops = 0;
+        }
+
+        if loan.drops >= DROPS_BEFORE_WARNING {
+            log::warn_throttled!(
+                self.queue.drop_throttle.lock(),
+                "a polled batch was dropped {} times in a row, so its messages repeat (event=batch_not_committed \
+                 topic={} partition={} consumer={}){suppressed}; call `commit` after processing it",
+                loan.drops,
+                loan.context.topic,
+                loan.context.partition,
+                loan.context.consumer
+            );
+        }
     }
 }

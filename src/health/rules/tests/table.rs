@@ -621,6 +621,12 @@ pub(super) fn progress_cases() -> Vec<Row> {
             Unhealthy,
             Cause::DeadLetters,
         ),
+        (
+            vec![with(Running, |p| p.filter_difference = Some("why".into()))],
+            one(),
+            Degraded,
+            Cause::Misconfigured,
+        ),
         // Idle consumer: more than 60 s in all partitions.
         (
             vec![idle_partition(0, 60_000)],

@@ -1,0 +1,133 @@
+//! A mistake in a consumer's setup is refused or reported.
+
+use streamlane::{
+    config::ConsumerSettings,
+    consumer::ConsumerBuilder,
+    health::{Cause, Status},
+    *,
+};
+
+use crate::support::{
+    case::{Case, assert_contains},
+    *,
+};
+
+fn different_filters_are_reported_while_both_run(mode: Mode) {
+    let case = Case::new(mode, 2);
+    let start = |pod, types: &[&str]| {
+        let configure = |b: ConsumerBuilder| b.filter(types.iter().copied());
+        case.start_as(pod, configure, case.handler()).unwrap()
+    };
+    let old = start("old", &["Mail", "Push"]);
+    let new = start("new", &["Push", "Sms"]);
+
+    let difference = [
+        r#"only old handles {"Mail"}"#,
+        r#"only new handles {"Sms"}"#,
+    ];
+    for instance in [&old, &new] {
+        wait_until("the difference to degrade health", || {
+            let health = instance.streams.health();
+            let is_named = |text: &&str| health.description.contains(*text);
+            health.status == Status::Degraded
+                && health.is_ready()
+                && difference.iter().all(is_named)
+        });
+    }
+
+    // The deployment ends. Neither the order of the types nor a repeated one is a difference.
+    let _ = old.stop();
+    let next = start("next", &["Sms", "Push", "Sms"]);
+    new.wait_for_cause(Cause::Healthy);
+    next.wait_for_cause(Cause::Healthy);
+    let lines = case.logged(&["WARN", "event=filters_differ"]);
+    assert_eq!(lines.len(), 2, "{lines:#?}");
+    assert_contains(&lines[0], &difference);
+}
+in_modes!(different_filters_are_reported_while_both_run: ordered, work_queue, leased_queue);
+
+fn filter_that_matches_nothing_is_logged_once(mode: Mode) {
+    for (wanted, warnings) in [("OrderPlacd", 1), ("Rare", 0)] {
+        let case = Case::new(mode, 1);
+        case.publish(0, &["Rare"]);
+        case.publish(0, &["OrderPlaced"; 250]);
+        case.consume(|b| b.filter([wanted]), case.handler());
+
+        let lines = case.logged(&["WARN", "event=filter_unmatched", wanted, "OrderPlaced"]);
+        assert_eq!(lines.len(), warnings, "{lines:#?}");
+    }
+}
+in_modes!(filter_that_matches_nothing_is_logged_once: ordered, work_queue, packed, double);
+
+fn consumer_with_the_name_of_the_executable_is_logged(mode: Mode) {
+    let case = Case::new(mode, 2);
+    let consumer = |streams: &Streams| streams.consumer(&case.topic).delivery(mode.delivery);
+    let service = Streams::open(case.settings.clone().consumer_name("service")).unwrap();
+    for builder in [
+        consumer(&case.streams),
+        consumer(&case.streams).name("c"),
+        consumer(&service),
+        case.streams.reader(&case.topic),
+    ] {
+        let _ = builder.handler(case.handler()).start().unwrap().stop();
+    }
+
+    let line = case.only_line(&["WARN", "event=consumer_unnamed"]);
+    assert_contains(&line, &[&case.settings.default_consumer_name()]);
+}
+in_modes!(consumer_with_the_name_of_the_executable_is_logged: ordered, work_queue);
+
+fn entry_for_another_topic_is_refused_or_logged(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let entry = |topic| ConsumerSettings::new(topic).delivery(mode.delivery);
+    let settings = case.settings.clone().consumer_name("service");
+    let settings = settings.with_consumer(entry("orders").name("billing"));
+    let streams = Streams::open(settings.with_consumer(entry("refunds"))).unwrap();
+    let start = |builder: ConsumerBuilder| builder.handler(case.handler()).start();
+
+    let e = start(streams.consumer("order").name("billing")).unwrap_err();
+    assert_eq!(e.kind(), ErrorKind::Config);
+    assert_contains(&e.to_string(), &["billing", "\"orders\"", "\"order\""]);
+    assert!(!exists(&case.server, &stream_key("order", 0)));
+
+    for (topic, name, warnings) in [
+        (case.topic.clone(), Some("billing"), 1), // The settings list this topic.
+        (unique_topic(), Some("service"), 1),
+        (unique_topic(), None, 1),
+        (unique_topic(), Some("audit"), 0),
+    ] {
+        let builder = match name {
+            Some(name) => streams.consumer(&topic).name(name),
+            None => streams.consumer(&topic),
+        };
+        let _ = start(builder).unwrap().stop();
+
+        let lines = logged(&[
+            "WARN",
+            &format!("event=consumer_entry_ignored topic={topic})"),
+        ]);
+        assert_eq!(lines.len(), warnings, "{name:?}");
+    }
+}
+in_modes!(entry_for_another_topic_is_refused_or_logged: ordered, work_queue);
+
+fn polling_without_a_commit_is_logged(mode: Mode) {
+    let case = Case::new(mode, 1);
+    case.publish(0, &["a"; 11]);
+    let builder = mode.configure(case.streams.consumer(&case.topic));
+    let mut consumer = builder.start_polling().unwrap();
+
+    // A loop that makes progress may drop a batch.
+    for _ in 0..10 {
+        drop(consumer.poll(WAIT_TIMEOUT).unwrap().unwrap());
+        let batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();
+        batch.commit_first(1);
+    }
+    assert_eq!(case.logged(&["event=batch_not_committed"]), [""; 0]);
+
+    for _ in 0..20 {
+        drop(consumer.poll(WAIT_TIMEOUT).unwrap().unwrap());
+    }
+    case.only_line(&["WARN", "event=batch_not_committed"]);
+}
+in_modes!(polling_without_a_commit_is_logged: ordered, work_queue, leased_queue);
