@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{
-    context::{AdminContext, MemoryCache, ScanExtent, ScanResult},
+    context::{AdminContext, MemoryCache, ScanResult},
     paging::{INITIAL_COUNT, fields_size, next_count},
 };
 use crate::{
@@ -23,7 +23,7 @@ use crate::{
     metrics::Backlog,
     net::{
         Connection, Interrupt,
-        commands::{self, GroupInfo, MemoryInfo, Request, StreamInfo},
+        commands::{self, GroupInfo, MemoryInfo, Request, StreamInfo, Work},
     },
     topic::{
         ClientRole, CommitMode, ConsumerScan, Registry, RetentionLimits, RetentionRecord,
@@ -39,10 +39,6 @@ use crate::{
 
 /// How long a cached keyspace scan stays valid.
 pub(super) const MAX_SCAN_AGE: Duration = Duration::from_mins(1);
-/// Requests per round trip.
-pub(super) const PIPELINE_SIZE: usize = 64;
-/// Requests per round trip if the server reads whole entries for them.
-pub(super) const ENTRY_PIPELINE_SIZE: usize = 32;
 
 /// The layout of a topic as stored in Redis.
 pub(super) struct StoredLayout {
@@ -132,13 +128,8 @@ impl<'a> TopicClient<'a> {
         items: &'i [I],
         request: impl Fn(&'i I) -> Request<T>,
     ) -> Result<Vec<Result<T>>> {
-        let mut replies = Vec::with_capacity(items.len());
-        for chunk in items.chunks(PIPELINE_SIZE) {
-            let requests = chunk.iter().map(&request);
-            let deadline = self.deadline();
-            replies.extend(commands::run_each(self.connection, requests, deadline)?);
-        }
-        Ok(replies)
+        let deadline = self.deadline();
+        commands::run_each(self.connection, items.iter().map(request), deadline)
     }
 
     /// Like [`run_each`](Self::run_each), but fails if any request fails.
@@ -302,7 +293,7 @@ impl<'a> TopicClient<'a> {
     /// Runs `XINFO STREAM`. Returns `None` for each stream that does not exist.
     pub(super) fn stream_infos(&mut self, streams: &[String]) -> Result<Vec<Option<StreamInfo>>> {
         let mut infos = Vec::with_capacity(streams.len());
-        for chunk in streams.chunks(ENTRY_PIPELINE_SIZE) {
+        for chunk in streams.chunks(Work::SCRIPT.per_round_trip()) {
             let timeout = self.timeout();
             infos.extend(StreamInfo::all_without_bodies(
                 self.connection,
@@ -392,8 +383,8 @@ impl<'a> TopicClient<'a> {
 
         let count = streams.len() as u64;
         let mut backlogs = Vec::new();
-        let chunks = locations.chunks(ENTRY_PIPELINE_SIZE);
-        for (locations, servers) in chunks.zip(servers.chunks(ENTRY_PIPELINE_SIZE)) {
+        let chunks = locations.chunks(Work::SCRIPT.per_round_trip());
+        for (locations, servers) in chunks.zip(servers.chunks(Work::SCRIPT.per_round_trip())) {
             let by = self.deadline();
             let c = &mut *self.connection;
             let partitions = read_partitions(c, self.keys, locations, registry, by.remaining())?;
@@ -517,12 +508,12 @@ impl<'a> TopicClient<'a> {
     /// Finds the consumers that have positions or leases with a throttled `SCAN`. `hint` is
     /// appended to the timeout error.
     pub(super) fn scan_consumers(&mut self, hint: &str) -> Result<BTreeSet<String>> {
-        let mut found = self.scan(Some(self.topic), ScanExtent::Complete, hint)?;
+        let mut found = self.scan(Some(self.topic), hint)?;
         Ok(found.remove(self.topic).unwrap_or_default())
     }
 
     /// Finds the consumers of one topic, or of all topics on this server.
-    fn scan(&mut self, topic: Option<&str>, extent: ScanExtent, hint: &str) -> Result<ScanResult> {
+    fn scan(&mut self, topic: Option<&str>, hint: &str) -> Result<ScanResult> {
         let mut names = ScanResult::new();
         let mut scan = ConsumerScan::new(self.keys, topic);
         while !scan.done {
@@ -543,48 +534,44 @@ impl<'a> TopicClient<'a> {
             for (topic, consumer) in found {
                 names.entry(topic).or_default().insert(consumer);
             }
-            if extent == ScanExtent::OneStep {
-                break;
-            }
         }
 
         Ok(names)
     }
 
-    /// Returns the RedisEvents consumers for a listing. Waits for a complete scan only if the topic is known to be
-    /// shared with RedisEvents, for example because a background scan has found such a consumer.
+    /// Returns the RedisEvents consumers for a listing. Scans only on request, or if the topic is known to be shared.
     pub(super) fn discover_consumers(&mut self, registry: &Registry) -> Result<BTreeSet<String>> {
         let record = self.run(&ScanRecord::request(self.keys, self.topic))?;
-        if record.with_registry(registry).is_shared
-            || self.context.settings.has_redis_events_defaults
-        {
-            return self.scan_for_listing(ScanExtent::Complete);
+        let is_shared = record.with_registry(registry).is_shared
+            || self.context.settings.has_redis_events_defaults;
+        if is_shared || self.context.require_complete_scan {
+            return self.scan_for_listing();
         }
-        self.scan_for_listing(ScanExtent::OneStep)
+        Ok(BTreeSet::new())
     }
 
     /// Like [`scan_consumers`](Self::scan_consumers), for listings. By default, a denied or slow
     /// scan logs an error and returns no names.
-    pub(super) fn scan_for_listing(&mut self, extent: ScanExtent) -> Result<BTreeSet<String>> {
+    pub(super) fn scan_for_listing(&mut self) -> Result<BTreeSet<String>> {
         let context = self.context;
         let topic = self.topic;
         if context.require_complete_scan {
             return self.scan_consumers("");
         }
         let Some(cache) = &context.cache else {
-            let mut found = self.scan_or_log(Some(topic), extent)?;
+            let mut found = self.scan_or_log(Some(topic))?;
             return Ok(found.remove(topic).unwrap_or_default());
         };
 
-        let key = (self.connection.endpoint().to_owned(), extent);
+        let key = self.connection.endpoint().to_owned();
         let found = cache.scans.get_or_load(key, self.deadline(), || {
-            self.scan_or_log(None, extent).map(Arc::new)
+            self.scan_or_log(None).map(Arc::new)
         })?;
 
         Ok(found.get(topic).cloned().unwrap_or_default())
     }
 
-    fn scan_or_log(&mut self, only: Option<&str>, extent: ScanExtent) -> Result<ScanResult> {
+    fn scan_or_log(&mut self, only: Option<&str>) -> Result<ScanResult> {
         let context = self.context;
         let topic = self.topic;
 
@@ -593,7 +580,7 @@ impl<'a> TopicClient<'a> {
         let half = Deadline::after(self.timeout() / 2);
         let mut client = TopicClient::new(context, topic, &mut connection, half, false);
 
-        Ok(client.scan(only, extent, "").unwrap_or_else(|e| {
+        Ok(client.scan(only, "").unwrap_or_else(|e| {
             log::error!(
                 "RedisEvents consumers may be missing from the result: {e} \
                  (event=consumer_scan_failed topic={topic}); grant +scan, or query the consumer \

@@ -46,7 +46,7 @@ pub(super) struct AdminContext {
 pub(super) struct MonitoringCache {
     pub(super) pool: Arc<Pool>,
     /// The consumers that the last scan of each server found.
-    pub(super) scans: Cache<(String, ScanExtent), Arc<ScanResult>>,
+    pub(super) scans: Cache<String, Arc<ScanResult>>,
 }
 
 /// The memory of each cluster node, or of the only server. A value is `None` if it is unavailable.
@@ -128,12 +128,4 @@ impl AdminContext {
             cache.pool.put(connection, clock::coarse_ms());
         }
     }
-}
-
-/// How much of the keyspace a scan for consumers covers.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(super) enum ScanExtent {
-    /// About 10,000 keys or 100 ms, which is all of a small server.
-    OneStep,
-    Complete,
 }

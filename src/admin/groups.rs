@@ -5,12 +5,18 @@
 use std::{fmt, time::Duration};
 
 use super::{Admin, Page, client::TopicClient, operation::Operation};
-use crate::{base::Escaped, error::Result, metrics::LaneId, net::commands, wire::StreamId};
+use crate::{
+    base::Escaped,
+    error::Result,
+    metrics::LaneId,
+    net::commands::{self, Work},
+    wire::StreamId,
+};
 
 /// Entries per `XPENDING`.
-const XPENDING_COUNT: usize = 500;
+const XPENDING_COUNT: usize = Work::COMMAND.per_round_trip();
 /// Maximum `XPENDING` calls per page.
-const MAX_REQUESTS_PER_PAGE: usize = 200;
+const MAX_REQUESTS_PER_PAGE: usize = 400;
 const MAX_PAGE_LEN: usize = 10_000;
 
 impl Admin {
@@ -48,7 +54,7 @@ impl Admin {
 
 /// A query for the pending messages of a group, created by [`Admin::pending`].
 ///
-/// Each call opens its own connection. Each round trip requests at most 500 entries and has its own
+/// Each call opens its own connection. Each round trip requests at most 250 entries and has its own
 /// [timeout](Admin::with_timeout).
 #[derive(Clone, Debug)]
 #[must_use = "this query does nothing until `page` or `count` is called"]
@@ -124,7 +130,7 @@ impl PendingMessages {
     /// Returns up to `limit` matching messages, sorted by partition and then by ID.
     ///
     /// `from` is the previous page's `next`, or `None` for the first page. `limit` is clamped to
-    /// `1..=10_000`. Blocks for one round trip per 500 entries examined and stops after 200 round
+    /// `1..=10_000`. Blocks for one round trip per 250 entries examined and stops after 400 round
     /// trips, so a short or empty page may still have a `next`.
     ///
     /// # Errors

@@ -1,6 +1,6 @@
 //! Pages, and the size limits that keep admin reads from blocking the server or exhausting memory.
 
-use crate::wire::StreamId;
+use crate::{net::commands::Work, wire::StreamId};
 
 /// A part of a listing, with a cursor of type `C` for the rest.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -18,7 +18,7 @@ pub(super) const MAX_PAGE_BYTES: usize = 16 << 20;
 pub(super) const REPLY_BYTES: usize = 1 << 20;
 /// The `COUNT` of the first read, when the entry size is unknown.
 pub(super) const INITIAL_COUNT: usize = 16;
-const MAX_COUNT: usize = 1000;
+const MAX_COUNT: usize = Work::COMMAND.per_round_trip();
 
 /// Returns the `COUNT` of the next read, after a reply with this many bytes and entries.
 pub(super) fn next_count(bytes: usize, entries: usize) -> usize {

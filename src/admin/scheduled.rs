@@ -14,7 +14,10 @@ use super::{
 use crate::{
     base::log,
     error::Result,
-    net::{commands, scripts::CANCEL_SCHEDULED},
+    net::{
+        commands::{self, Work},
+        scripts::CANCEL_SCHEDULED,
+    },
     topic::delay::item,
     wire::{FieldMap, PartitionStream, StreamId, decimal, topic::parse_partition},
 };
@@ -103,7 +106,10 @@ impl Schedule {
             let first = if queues.len() == 1 { from } else { 0 };
             let start = first.cast_signed();
             let end = (from + limit as u64).cast_signed();
-            let heads = client.run_all(queues, |q| commands::zrange_by_rank(&q.ids, start, end))?;
+            let work = Work::KEY.times((from - first) as usize + limit);
+            let heads = client.run_all(queues, |q| {
+                commands::zrange_by_rank(&q.ids, start, end).with_work(work)
+            })?;
             let mut heads: Vec<_> = queues
                 .iter()
                 .zip(heads)

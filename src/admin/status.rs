@@ -117,7 +117,7 @@ impl TopicReader<'_> {
         })
     }
 
-    /// Like [`Admin::backlogs`]. Blocks for a few round trips, at most the [timeout](Admin::with_timeout).
+    /// Like [`Admin::backlogs`]. Blocks for at most the [timeout](Admin::with_timeout).
     ///
     /// # Errors
     ///

@@ -423,11 +423,11 @@ choices! {
         None = "none",
         /// Delete each message on acknowledgement. Use only if the topic has no other consumers.
         ///
-        /// Acts as `all_groups`, with a warning, once a periodic `SCAN` finds a `RedisEvents` consumer on the topic.
+        /// Acts as `all_groups`, with a warning, once a periodic `SCAN` finds a `RedisEvents` consumer on a shared topic.
         Immediate = "immediate",
         /// Entries are deleted a second or two after every known consumer of the topic has processed
-        /// them: those of this library, `RedisEvents` consumers, and all groups. Each deletion follows a `SCAN` for
-        /// consumers, so it is less frequent on a server with many keys (about once a minute for a million).
+        /// them: those of this library, `RedisEvents` consumers, and all groups. On a
+        /// [shared topic](crate::guide::interoperability), a periodic `SCAN` finds the `RedisEvents` consumers.
         AllGroups = "all_groups",
     }
 }

@@ -14,7 +14,7 @@ use crate::{
     metrics::{LaneId, LaneStats, Loss, report_loss},
     net::{
         Connection, Target,
-        commands::{StreamInfo, is_group_missing},
+        commands::{StreamInfo, Work, is_group_missing},
     },
     wire::{
         Position,
@@ -26,7 +26,7 @@ use crate::{
 const TICK: Duration = Duration::from_secs(1);
 /// The maximum and initial number of streams per round trip. For each, the server copies two
 /// entries, which can be large.
-const MAX_PIPELINE: usize = 64;
+const MAX_PIPELINE: usize = Work::SCRIPT.times(2).per_round_trip();
 const INITIAL_PIPELINE: usize = 4;
 /// Round-trip times that halve or double the number of streams per round trip.
 const SLOW_MS: u64 = 250;

@@ -117,7 +117,7 @@ pub(crate) fn reply(value: &Value) {
     commands::time().parse(value.clone());
     commands::info().parse(value.clone());
     commands::server_memory(b"s").parse(value.clone());
-    commands::scan_page(0, "*", 1).parse(value.clone());
+    commands::scan_page(0, "*").parse(value.clone());
     routing::fuzzing::slots(value);
 }
 

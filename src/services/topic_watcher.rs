@@ -18,7 +18,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         Connection, Pool,
-        commands::{self, run_each},
+        commands::{self, Work, run_each},
     },
     topic::{
         ServedTopic, Topic, TopicStates, count_streams, has_more_streams, inspect_topic,
@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// A probe looks up 64 keys, so a long pipeline of them would delay other clients.
-const MAX_PIPELINED_PROBES: usize = 4;
+const MAX_PIPELINED_PROBES: usize = Work::KEY.times(64).per_round_trip();
 
 /// The streams of a topic that this process neither consumes nor publishes to are checked at every nth refresh.
 const IDLE_CHECK_PERIOD: u64 = 6;

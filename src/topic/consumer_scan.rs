@@ -1,5 +1,7 @@
 //! Finds consumers of other RedisEvents implementations, which do not register, by scanning for
 //! their position keys. Also has the record of a topic's scans.
+//!
+//! A scan visits the keys of every application on the server, so services scan only for a topic that is known to be shared.
 
 use std::time::{Duration, Instant};
 
@@ -8,11 +10,9 @@ use crate::{
     base::clock,
     error::Result,
     net::{Connection, commands, scripts::write_despite_oom},
-    wire::{Keys, decimal, position_owner, topic::field},
+    wire::{ExistingStreams, Keys, decimal, position_owner, topic::field},
 };
 
-/// The `COUNT` of one `SCAN` call.
-const SCAN_COUNT: u32 = 500;
 /// A step ends after this many `SCAN` calls or after [`MAX_STEP_TIME`].
 const MAX_CALLS_PER_STEP: u32 = 20;
 const MAX_STEP_TIME: Duration = Duration::from_millis(100);
@@ -62,7 +62,7 @@ impl ConsumerScan {
         let began = clock::now();
         let mut found = Vec::new();
         for _ in 0..MAX_CALLS_PER_STEP {
-            let request = commands::scan_page(self.cursor, &self.pattern, SCAN_COUNT);
+            let request = commands::scan_page(self.cursor, &self.pattern);
             let (cursor, page) = request.run(connection, timeout)?;
             self.done = cursor == 0;
             self.cursor = cursor;
@@ -83,23 +83,12 @@ impl ConsumerScan {
     }
 }
 
-/// Whether a topic's registry can be trusted to list its RedisEvents consumers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ScanState {
-    /// The topic was scanned, and recently if it is shared.
-    Sufficient,
-    /// The topic was never scanned, but nothing suggests that RedisEvents uses it.
-    Pending,
-    /// The topic is shared with RedisEvents, and has no recent scan.
-    Required,
-}
-
 /// The scans of a topic by any process. Times are Unix milliseconds.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct ScanRecord {
     pub(crate) scanned_ms: Option<u64>,
     pub(crate) next_ms: u64,
-    /// Whether RedisEvents has created the topic, or one of its consumers is registered. Derived, not stored.
+    /// Whether the topic is marked as shared, RedisEvents has created it, or one of its consumers is registered.
     pub(crate) is_shared: bool,
 }
 
@@ -124,16 +113,19 @@ impl ScanRecord {
         let fields = [
             field::SCANNED,
             field::NEXT_SCAN,
+            field::SHARED,
+            // Only this library writes the remaining fields.
             field::PARTITIONER,
             field::PARTITIONER_OPEN,
+            ExistingStreams::FIELDS[0],
         ];
         commands::hmget(keys.topic_meta(topic), fields).map(|values| {
             let time = |i: usize| decimal::parse(values[i].as_deref()?);
-            let has_foreign_metadata = values[2..].iter().all(Option::is_none);
+            let has_foreign_metadata = values[3..].iter().all(Option::is_none);
             Self {
                 scanned_ms: time(0),
                 next_ms: time(1).unwrap_or(0),
-                is_shared: has_foreign_metadata,
+                is_shared: values[2].is_some() || has_foreign_metadata,
             }
         })
     }
@@ -163,15 +155,10 @@ impl ScanRecord {
         wait_ms == 0 || wait_ms > clock::ceil_ms(Self::MAX_AGE)
     }
 
-    pub(crate) fn state(self) -> ScanState {
+    /// Returns whether the topic's registry can be trusted to list its consumers.
+    pub(crate) fn knows_consumers(self) -> bool {
         let now_ms = clock::unix_ms(clock::wall());
-        match self.scanned_ms {
-            Some(ms) if now_ms.abs_diff(ms) < clock::ceil_ms(Self::MAX_AGE) => {
-                ScanState::Sufficient
-            }
-            _ if self.is_shared => ScanState::Required,
-            Some(_) => ScanState::Sufficient,
-            None => ScanState::Pending,
-        }
+        let is_recent = |ms| now_ms.abs_diff(ms) < clock::ceil_ms(Self::MAX_AGE);
+        !self.is_shared || self.scanned_ms.is_some_and(is_recent)
     }
 }

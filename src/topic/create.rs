@@ -16,7 +16,7 @@ use crate::{
     error::{Error, Result},
     net::{
         Connection,
-        commands::{self, StreamInfo},
+        commands::{self, StreamInfo, Work},
         scripts::RAISE_PARTITIONS,
     },
     wire::{
@@ -482,8 +482,9 @@ fn create_streams(
     let group = format!("__streamlane-ensure-{}", InstanceId::random());
     let mut requests = Vec::new();
     for (key, _) in streams.iter().zip(exists).filter(|(_, exists)| !exists) {
-        requests.push(commands::xgroup_create(key, &group, "$"));
-        requests.push(commands::xgroup_destroy(key, &group));
+        requests.push(commands::xgroup_create(key, &group, "$").with_work(Work::COMMAND.times(2)));
+        // A group that a failure between two round trips left behind would stop all trimming.
+        requests.push(commands::xgroup_destroy(key, &group).with_work(Work::NONE));
     }
 
     for result in commands::run_each(connection, requests, deadline)? {

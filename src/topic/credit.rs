@@ -120,6 +120,8 @@ pub(crate) struct PartitionCredit {
 struct Renewals {
     /// The number of attempts that have ended.
     count: u64,
+    /// The number of callers that wait for the next attempt.
+    waiting: usize,
     /// Set if the last attempt failed.
     failure: Option<FailedRenewal>,
     latest: Option<Measurement>,
@@ -184,8 +186,12 @@ impl PartitionCredit {
         self.signal.interrupt.set(WAKE);
     }
 
-    pub(crate) fn take_renewal_request(&self) -> bool {
-        self.is_renewal_requested.swap(false, Relaxed)
+    pub(crate) fn is_renewal_requested(&self) -> bool {
+        self.is_renewal_requested.load(Relaxed)
+    }
+
+    pub(crate) fn clear_renewal_request(&self) {
+        self.is_renewal_requested.store(false, Relaxed);
     }
 
     /// Stores a measurement and replaces the credit; see [`Credit::renew`].
@@ -247,15 +253,23 @@ impl PartitionCredit {
         since: Instant,
         timeout: Duration,
     ) -> Option<Error> {
+        self.renewals.lock().waiting += 1;
         self.request_renewal();
+
         let until = clock::after(timeout);
         let mut renewals = self.renewals.lock();
         while renewals.count == seen && clock::now() < until {
             self.renewed.wait_until(&mut renewals, until);
         }
+        renewals.waiting -= 1;
 
         let failure = renewals.failure.as_ref()?;
         (failure.started >= since).then(|| failure.error.clone())
+    }
+
+    /// Returns whether a caller waits for a renewal.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.renewals.lock().waiting > 0
     }
 
     pub(crate) fn latest(&self) -> Option<Measurement> {

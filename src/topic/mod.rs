@@ -39,7 +39,7 @@ pub(crate) use self::{
     active::{ActiveTopics, ServedTopic, TopicStates},
     cleanup::Cleanup,
     consumer_registry::{CommitMode, Registry, register_found},
-    consumer_scan::{ConsumerScan, ScanRecord, ScanState},
+    consumer_scan::{ConsumerScan, ScanRecord},
     create::{ensure_topic, infer_partition_count, inspect_topic, restore_metadata},
     credit::{HandlerScope, Measurement, PartitionCredit, RenewalSignal, Size, TopicId},
     existing::{

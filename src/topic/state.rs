@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::{
     cleanup::Cleanup,
-    consumer_scan::{ScanRecord, ScanState},
+    consumer_scan::ScanRecord,
     credit::{Measurement, PartitionCredit, RenewalSignal, TopicId},
     limits::LimitsCache,
     metadata::TopicRef,
@@ -426,13 +426,13 @@ impl Topic {
         self.shared.trims.for_partition(&self.name, partition)
     }
 
-    /// Returns the partitions of `signal` that have become low on credit since the last call.
-    pub(crate) fn take_renewal_requests(&self, signal: &Arc<RenewalSignal>) -> Vec<u32> {
+    /// Returns the partitions of `signal` that need a renewal, and whether a caller waits for each.
+    pub(crate) fn renewal_requests(&self, signal: &Arc<RenewalSignal>) -> Vec<(u32, bool)> {
         let credits = self.credits.lock();
         let mut low = Vec::new();
         for (partition, credit) in (0..).zip(&*credits) {
-            if Arc::ptr_eq(&credit.signal, signal) && credit.take_renewal_request() {
-                low.push(partition);
+            if Arc::ptr_eq(&credit.signal, signal) && credit.is_renewal_requested() {
+                low.push((partition, credit.is_awaited()));
             }
         }
         low
@@ -458,8 +458,8 @@ impl Topic {
         *self.scan.lock() = record;
     }
 
-    pub(crate) fn scan_state(&self) -> ScanState {
-        self.scan().state()
+    pub(crate) fn knows_consumers(&self) -> bool {
+        self.scan().knows_consumers()
     }
 
     /// Reads the record of scans, which other processes also write. Blocks for two round trips.

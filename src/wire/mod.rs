@@ -57,7 +57,10 @@ pub(crate) use self::{
     },
     lease::{LeaseHolder, PRESENCE, PROCESS, STAMP, SUMMARY},
     partitioner::{CustomPartitioner, RoundRobin, XXH3, hash_of, partition_of, partition_of_hash},
-    payload::{MAX_REFERENCE_BYTES, PAYLOAD_TOTAL, PayloadKeys, PayloadRef, indexed_payload_id},
+    payload::{
+        MAX_REFERENCE_BYTES, PAYLOAD_TOTAL, PayloadKeys, PayloadRef, indexed_payload_bytes,
+        indexed_payload_id,
+    },
     position_value::{MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker},
 };
 

@@ -41,6 +41,12 @@ pub(crate) fn indexed_payload_id(member: &str) -> Option<&str> {
     member.split(' ').nth(1).filter(|id| is_id(id.as_bytes()))
 }
 
+/// Returns the size in an index member, or 0 if it is invalid.
+pub(crate) fn indexed_payload_bytes(member: &str) -> usize {
+    let bytes = member.split(' ').nth(2);
+    bytes.and_then(|bytes| bytes.parse().ok()).unwrap_or(0)
+}
+
 fn is_id(id: &[u8]) -> bool {
     id.len() == ID_DIGITS && id.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
 }

@@ -39,6 +39,8 @@ pub(crate) mod field {
     pub(crate) const PARTITIONER_OPEN: &str = "partitionerOpen";
     /// A random decimal number, by which forwarders identify the topic. Its first consumer writes it.
     pub(crate) const SOURCE_ID: &str = "sourceId";
+    /// Present if an operator has marked the topic as shared with RedisEvents.
+    pub(crate) const SHARED: &str = "shared";
     /// When the last scan for RedisEvents consumers ended, in Unix milliseconds.
     pub(crate) const SCANNED: &str = "scannedMs";
     /// When processed messages were last deleted to free memory, in Unix milliseconds. Informational only.

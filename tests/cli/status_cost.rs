@@ -39,7 +39,7 @@ fn cost(server: &PrivateServer, counter: &str, args: &[&str]) -> u64 {
 }
 
 #[test]
-fn round_trips_do_not_depend_on_the_number_of_partitions() {
+fn short_partitions_share_their_round_trips() {
     // The server writes once per round trip, if the requests fit into its 16 KiB buffer.
     const WRITES: &str = "total_writes_processed:";
 
@@ -59,6 +59,7 @@ fn memory_and_keyspace_are_read_once_per_server_and_the_registry_once_per_topic(
     let server = server();
     for n in 0..TOPICS {
         create_with_backlog(&server, &format!("t{n}"), 2);
+        run(&server, &["topics", "share", &format!("t{n}")]).stdout(0);
     }
     let mut monitor = server.client().unwrap();
     monitor.command(&["MONITOR"]).unwrap();

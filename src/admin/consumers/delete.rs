@@ -13,13 +13,13 @@ use crate::{
     },
     base::{Deadline, Escaped, log},
     error::Result,
-    net::commands,
+    net::commands::{self, Work},
     topic::{CommitMode, Member, leave_streams},
     wire::{Keys, StreamId},
 };
 
 /// Pending entries per `XACK`.
-const ACK_CHUNK: usize = 500;
+const ACK_CHUNK: usize = Work::COMMAND.per_round_trip();
 /// Maximum unread entries to count per partition, if the stored counters do not give their number.
 const COUNT_LIMIT: u64 = 10_000;
 

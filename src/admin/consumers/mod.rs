@@ -24,7 +24,6 @@ pub use self::{
 use super::{
     Admin,
     client::TopicClient,
-    context::ScanExtent,
     members::{Leases, MAX_LISTED_MEMBERS, active_foreign_members},
     operation::Operation,
 };
@@ -62,8 +61,8 @@ impl Admin {
     /// Returns the sorted names of a topic's registered consumers, consumer groups and `RedisEvents` consumers.
     /// [`progress`](Self::progress) describes each of them.
     ///
-    /// `RedisEvents` consumers are found by a paced `SCAN`, which ends after about 10,000 keys unless the topic is
-    /// [known to be shared](crate::guide::interoperability#limits). If it is denied or takes half of the timeout, they are
+    /// `RedisEvents` consumers are found by a paced `SCAN`, but only if the topic is
+    /// [known to be shared](Self::share). If it is denied or takes half of the timeout, they are
     /// omitted and an error is logged. Changes nothing. Blocks for at most the [timeout](Admin::with_timeout).
     ///
     /// # Errors
@@ -76,8 +75,19 @@ impl Admin {
         })
     }
 
-    /// Returns an `Admin` whose listings fail if the scan for `RedisEvents` consumers is denied or
-    /// times out, instead of omitting those consumers.
+    /// Like [`consumers`](Self::consumers), but scans for any topic, because a change must not overlook a consumer.
+    pub(super) fn consumers_with_scan(&self, topic: &str) -> Result<BTreeSet<String>> {
+        // A shared topic would be scanned twice without the cache.
+        Operation::new(&self.for_monitoring(), topic).run("list consumers", |client| {
+            let streams = client.streams()?;
+            let mut names = client.scan_for_listing()?;
+            names.extend(ConsumerList::read(client, &streams)?.names);
+            Ok(names)
+        })
+    }
+
+    /// Returns an `Admin` whose listings scan for the `RedisEvents` consumers of any topic, and fail if that is denied or
+    /// times out.
     ///
     /// Applies to [`consumers`](Self::consumers), [`backlogs`](Self::backlogs) and
     /// [`foreign_members`](Self::foreign_members).
@@ -98,7 +108,7 @@ impl Admin {
     pub fn foreign_members(&self, topic: impl AsRef<str>) -> Result<Vec<String>> {
         Operation::new(self, topic.as_ref()).run("list foreign members", |client| {
             let streams = client.streams()?;
-            let mut names = client.scan_for_listing(ScanExtent::Complete)?;
+            let mut names = client.scan_for_listing()?;
             names.extend(client.registered()?.into_keys());
             let mut members = BTreeSet::new();
             for name in names {

@@ -8,7 +8,7 @@ use std::{
 use crate::{
     admin::{
         Admin,
-        client::{ENTRY_PIPELINE_SIZE, StoredLayout, TopicClient},
+        client::{StoredLayout, TopicClient},
         consumer_state::{ConsumerLoader, ConsumerState, StoredProgress},
         members::{MAX_LISTED_MEMBERS, MAX_MEMBER_IDLE},
         operation::Operation,
@@ -496,20 +496,18 @@ fn find_oldest(
     let is_behind = |p: &&mut PartitionProgress| {
         p.position.is_some() && (p.pending > Some(0) || p.position < p.tail)
     };
-    let mut behind: Vec<_> = partitions.iter_mut().filter(is_behind).collect();
-    for chunk in behind.chunks_mut(ENTRY_PIPELINE_SIZE) {
-        let replies = client.run_each(chunk, |p| {
-            let stream = &streams[p.partition as usize];
-            if p.pending > Some(0) {
-                commands::xpending(stream, consumer, StreamId::MIN..=StreamId::MAX, 1, None)
-                    .map(|pending| Some(pending.first()?.id))
-            } else {
-                commands::first_id(stream, p.position.unwrap_or_default().next(), StreamId::MAX)
-            }
-        })?;
-        for (partition, reply) in chunk.iter_mut().zip(replies) {
-            partition.oldest = reply.ok().flatten();
+    let behind: Vec<_> = partitions.iter_mut().filter(is_behind).collect();
+    let replies = client.run_each(&behind, |p| {
+        let stream = &streams[p.partition as usize];
+        if p.pending > Some(0) {
+            commands::xpending(stream, consumer, StreamId::MIN..=StreamId::MAX, 1, None)
+                .map(|pending| Some(pending.first()?.id))
+        } else {
+            commands::first_id(stream, p.position.unwrap_or_default().next(), StreamId::MAX)
         }
+    })?;
+    for (partition, reply) in behind.into_iter().zip(replies) {
+        partition.oldest = reply.ok().flatten();
     }
 
     Ok(())

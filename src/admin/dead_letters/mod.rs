@@ -30,14 +30,16 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         Interrupt,
-        commands::{self, StreamEntry},
+        commands::{self, StreamEntry, Work},
     },
     topic::read_existing,
     wire::{ExistingStreams, FieldMap, ParsedDeadLetter, StreamId},
 };
 
 const INITIAL_COUNT: usize = 4;
-const MAX_COUNT: usize = 500;
+/// A dead letter has about three times the fields of a message.
+const MAX_COUNT: usize = Work::COMMAND.times(3).per_round_trip();
+const DELETE_CHUNK: usize = Work::COMMAND.per_round_trip();
 
 impl Admin {
     /// Returns a handle to the dead letters of a consumer, initially unfiltered.
@@ -440,7 +442,7 @@ impl DeadLetters {
 
     /// Permanently deletes dead letters by ID, ignoring filters, and returns the number deleted.
     ///
-    /// Blocks for two round trips per 500 IDs.
+    /// Blocks for two round trips per 250 IDs.
     ///
     /// # Errors
     ///
@@ -448,7 +450,7 @@ impl DeadLetters {
     pub fn delete(&self, ids: &[StreamId]) -> Result<u64> {
         self.operation.run("delete dead letters", |client| {
             let mut deleted = 0;
-            for chunk in ids.chunks(MAX_COUNT) {
+            for chunk in ids.chunks(DELETE_CHUNK) {
                 deleted += self.delete_chunk(client, chunk)?;
             }
             Ok(deleted)
@@ -466,7 +468,7 @@ impl DeadLetters {
         self.operation.run("delete dead letters", |client| {
             let mut cursor = self.bounded_cursor(client)?;
             let mut n = 0;
-            let mut ids = Vec::with_capacity(MAX_COUNT);
+            let mut ids = Vec::with_capacity(DELETE_CHUNK);
             loop {
                 let letter = cursor.next(client)?;
                 if !client.context.report_progress(n) {
@@ -475,7 +477,7 @@ impl DeadLetters {
 
                 let at_end = letter.is_none();
                 ids.extend(letter.map(|letter| letter.id));
-                if ids.len() == MAX_COUNT || at_end && !ids.is_empty() {
+                if ids.len() == DELETE_CHUNK || at_end && !ids.is_empty() {
                     n += self.delete_chunk(client, &ids)?;
                     ids.clear();
                 }

@@ -6,7 +6,7 @@ use crate::{
     consumer::{GroupCheckpoint, GroupStart, LaneId, checkpoint_fields, create_group},
     error::Result,
     net::{
-        commands::{self, is_group_missing},
+        commands::{self, Work, is_group_missing},
         scripts::RESET_GROUP,
     },
 };
@@ -21,7 +21,7 @@ pub(super) enum PendingPolicy {
 }
 
 /// Entries acknowledged per script call.
-const ACK_CHUNK: u64 = 500;
+const ACK_CHUNK: u64 = Work::SCRIPT_READ.per_round_trip() as u64;
 
 /// Maximum entries to count when computing `ENTRIESREAD`.
 const COUNT_LIMIT: u64 = 10_000;
@@ -32,14 +32,14 @@ pub(super) fn reset_group(
     group: &str,
     reset: &super::PartitionReset,
     pending: Option<PendingPolicy>,
+    count_until: Deadline,
 ) -> Result<()> {
     let key = &*reset.key;
     let id = reset.target;
     let stream = &reset.stream;
 
     // Without the ordinal, trimming of the next unread entries cannot be detected.
-    let half = Deadline::after(client.timeout() / 2);
-    let (unread, exact) = client.count(key, id, stream.last, stream, COUNT_LIMIT, half)?;
+    let (unread, exact) = client.count(key, id, stream.last, stream, COUNT_LIMIT, count_until)?;
     let ordinal = exact.then(|| stream.added - unread);
     let entries_read = ordinal.map_or(-1, u64::cast_signed);
 

@@ -552,22 +552,29 @@ impl Reset {
         client: &mut TopicClient<'_>,
         resets: &[PartitionReset],
     ) -> Result<usize> {
+        // Counting takes many round trips, and must leave time to move every partition.
+        let count_until = Deadline::after(client.timeout() / 2);
         for (i, reset) in resets.iter().enumerate() {
             if !client.context.report_progress(i as u64) {
                 return Ok(i);
             }
 
-            group::reset_group(client, self.operation.consumer(), reset, self.pending).map_err(
-                |e| {
-                    let moved: Vec<_> = resets[..i].iter().map(|p| p.partition).collect();
-                    let text = format!(
-                        "failed to reset partition {} after resetting partitions {moved:?}: {}",
-                        reset.partition,
-                        e.message()
-                    );
-                    e.with_message(text)
-                },
-            )?;
+            group::reset_group(
+                client,
+                self.operation.consumer(),
+                reset,
+                self.pending,
+                count_until,
+            )
+            .map_err(|e| {
+                let moved: Vec<_> = resets[..i].iter().map(|p| p.partition).collect();
+                let text = format!(
+                    "failed to reset partition {} after resetting partitions {moved:?}: {}",
+                    reset.partition,
+                    e.message()
+                );
+                e.with_message(text)
+            })?;
         }
 
         Ok(resets.len())

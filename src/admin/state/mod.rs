@@ -28,7 +28,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         Connection,
-        commands::{self, Pipeline},
+        commands::{self, Pipeline, Work},
     },
     state::{INVALID_NAME, is_valid_name, key_hash},
     wire::escape_glob,
@@ -36,7 +36,7 @@ use crate::{
 
 const DELETE: &str = "delete a state table";
 /// Keys per round trip.
-const CHUNK: usize = 250;
+const CHUNK: usize = Work::COMMAND.per_round_trip();
 
 /// The size of a table. It is approximate while keys are added or deleted on the server.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -184,7 +184,7 @@ fn list_tables(context: &AdminContext) -> Result<Vec<StateTable>> {
     Ok(tables.into_values().collect())
 }
 
-/// Reads the values and expiry times of Redis keys in one round trip, and omits the missing ones.
+/// Reads the values and expiry times of Redis keys, and omits the missing ones.
 fn read_entries(
     connection: &mut Connection,
     keys: &[&Vec<u8>],

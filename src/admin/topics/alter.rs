@@ -342,6 +342,8 @@ impl AlterTopic {
             if let Some(age) = age {
                 require_time_ids(keys, plan.stream.as_bytes(), &plan.info)?;
                 let expired = count_up_to(expiry_cutoff(now, age).before(), length)?;
+                // A count that has timed out must not hide unprocessed messages.
+                let expired = if exact { expired } else { length };
                 excess = excess.max(deletable_by_age(&after, length, processed, expired));
             }
 

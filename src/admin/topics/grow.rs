@@ -124,7 +124,7 @@ impl GrowTopic {
         }
 
         let Operation { admin, topic, .. } = &self.operation;
-        for consumer in admin.consumers(topic)? {
+        for consumer in admin.consumers_with_scan(topic)? {
             if has_ordered_backlog(&admin.progress(topic, &consumer)?) {
                 preview.reordered.push(consumer);
             }

@@ -16,7 +16,7 @@ pub use self::{
 };
 use super::{
     Admin, Page,
-    client::{PIPELINE_SIZE, StoredLayout, TopicClient},
+    client::{StoredLayout, TopicClient},
     consumers::ConsumerList,
     context::MemoryCache,
     operation::Operation,
@@ -30,9 +30,10 @@ use crate::{
     net::{
         Connection,
         commands::{self, Request},
+        scripts::write_despite_oom,
     },
     topic::{ClientRole, RetentionRecord, TopicRef, ensure_topic, retention::with_payload_bytes},
-    wire::{KeyKind, Keys, PartitionStream, StreamId, check_topic, escape_glob},
+    wire::{KeyKind, Keys, PartitionStream, StreamId, check_topic, escape_glob, topic::field},
 };
 
 const MAX_PAGE_LEN: usize = 1000;
@@ -145,7 +146,7 @@ impl Admin {
 
     /// Describes a topic, or returns `None` if it has neither metadata nor a stream.
     ///
-    /// Blocks for at most the [timeout](Admin::with_timeout), usually for a few round trips for every 64 partitions.
+    /// Blocks for at most the [timeout](Admin::with_timeout), usually for a round trip for every 16 partitions and a few more.
     ///
     /// # Errors
     ///
@@ -160,7 +161,7 @@ impl Admin {
     /// Measures the backlog of each partition of a topic.
     ///
     /// The result is empty if the topic does not exist or does not [reject](crate::config::WhenFull::Reject) messages
-    /// when it is full. Blocks for a few round trips for every 32 partitions, and a `SCAN` for [consumers](Self::consumers).
+    /// when it is full. Blocks for up to a few round trips per partition, and to list the [consumers](Self::consumers).
     ///
     /// # Errors
     ///
@@ -212,6 +213,28 @@ impl Admin {
 
             client.run_on_registry(&register_topic(client.keys, topic))?;
             Ok(is_new)
+        })
+    }
+
+    /// Marks a topic as [shared with RedisEvents](crate::guide::interoperability), whose consumers do not register.
+    ///
+    /// Services then look for those consumers with a periodic `SCAN`, and keep the messages that they have not processed.
+    /// A topic that RedisEvents has created needs no mark. Blocks for a few round trips, at most the
+    /// [timeout](Admin::with_timeout).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the topic does not exist, or if Redis is unreachable or returns an error. Safe to retry.
+    pub fn share(&self, topic: impl AsRef<str>) -> Result<()> {
+        Operation::new(self, topic.as_ref()).run("share a topic", |client| {
+            client.require_layout()?;
+
+            // The server may be full because the topic's only consumer is unknown.
+            let meta = client.keys.topic_meta(client.topic);
+            let mark = commands::hset(&meta, (field::SHARED, 1)).into_cmd();
+            let timeout = client.timeout();
+            write_despite_oom(client.connection, meta.as_bytes(), &[mark], timeout)?;
+            Ok(())
         })
     }
 
@@ -285,19 +308,9 @@ fn partition_memory(
         });
     }
 
-    let mut memory = Vec::new();
-    for chunk in locations.chunks(PIPELINE_SIZE) {
-        let by = client.deadline();
-        let measure = |key: &[u8]| commands::memory_usage(key);
-        memory.extend(with_payload_bytes(
-            client.connection,
-            client.keys,
-            chunk,
-            measure,
-            by,
-        )?);
-    }
-    Ok(memory)
+    let by = client.deadline();
+    let sizes = layout.streams.iter().map(commands::memory_usage).collect();
+    with_payload_bytes(client.connection, client.keys, &locations, sizes, by)
 }
 
 pub(super) fn describe(

@@ -18,12 +18,13 @@ use crate::{
     error::Result,
     message::IndexEntry,
     metrics::Loss,
-    net::{Connection, commands, scripts::SET_PENDING_COUNTS},
+    net::{
+        Connection,
+        commands::{self, Work},
+        scripts::SET_PENDING_COUNTS,
+    },
     wire::StreamId,
 };
-
-/// Limits how long one script call blocks the server.
-const MAX_ENTRIES_PER_CALL: usize = 500;
 
 /// The delivery count to store for a pending entry.
 #[derive(Clone, Copy, Debug)]
@@ -405,7 +406,7 @@ impl Deliveries {
         counts: &[PendingUpdate],
         is_unread: bool,
     ) -> Result<()> {
-        for chunk in counts.chunks(MAX_ENTRIES_PER_CALL) {
+        for chunk in counts.chunks(Work::SCRIPT_READ.per_round_trip()) {
             let env = control.env();
             let encode = |update: &PendingUpdate| {
                 let owner = update

@@ -5,13 +5,14 @@ use crate::{
     error::{Error, Result},
     net::{
         Connection,
+        commands::Work,
         scripts::{CLAIM, with_eval_fallback},
     },
     wire::StreamId,
 };
 
 /// The maximum number of entries per request, to avoid blocking the server.
-const MAX_CLAIMS_PER_REQUEST: u64 = 200;
+const MAX_CLAIMS_PER_REQUEST: u64 = Work::SCRIPT_READ.per_round_trip() as u64;
 
 #[derive(Debug, Default)]
 pub(super) struct ClaimedEntries {

@@ -2,7 +2,10 @@
 
 use redis::{ToRedisArgs, Value};
 
-use super::request::{Request, request};
+use super::{
+    request::{Request, request},
+    work::Work,
+};
 
 /// Returns whether any of the keys exists.
 pub(crate) fn exists(keys: impl ToRedisArgs) -> Request<bool> {
@@ -62,7 +65,9 @@ pub(crate) fn memory_usage(key: impl AsRef<[u8]>) -> Request<u64> {
 
 /// Like [`memory_usage`], with more samples, because sizes vary. Returns 0 for a missing key.
 pub(crate) fn sampled_memory_usage(key: impl AsRef<[u8]>) -> Request<u64> {
-    request("MEMORY", ("USAGE", key.as_ref(), "SAMPLES", 200)).map(Option::unwrap_or_default)
+    request("MEMORY", ("USAGE", key.as_ref(), "SAMPLES", 200))
+        .map(Option::unwrap_or_default)
+        .with_work(Work::SCRIPT)
 }
 
 /// `TYPE`. The reply is `none` for a missing key.

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::request::{Request, request};
+use super::request::{Request, eval};
 use crate::{
     base::clock,
     net::scripts::{ACQUIRE_LOCK, RELEASE_LOCK},
@@ -13,12 +13,12 @@ use crate::{
 /// pipelined.
 pub(crate) fn acquire(key: &str, token: &str, ttl: Duration) -> Request<bool> {
     let ttl_ms = clock::ceil_ms(ttl);
-    request("EVAL", (ACQUIRE_LOCK.text, 1, key, token, ttl_ms))
+    eval((ACQUIRE_LOCK.text, 1, key, token, ttl_ms))
 }
 
 /// Deletes a lock if `token` holds it.
 pub(crate) fn release(key: &str, token: &str) -> Request<()> {
-    request("EVAL", (RELEASE_LOCK.text, 1, key, token))
+    eval((RELEASE_LOCK.text, 1, key, token))
 }
 
 #[cfg(all(test, not(loom)))]

@@ -4,7 +4,7 @@
 //! parse the reply: `commands::xlen(key).run(connection, timeout)?`. Requests allocate, so the hot
 //! paths encode their commands with `wire::resp` and call `Connection::request` instead.
 //!
-//! - `request`: runs requests, alone or in a pipeline.
+//! - `request`: runs requests, alone or in a pipeline. `work` limits how long a round trip holds the server.
 //! - `keys`, `hash`, `sorted_set`, `stream`, `group`, `server`: the commands, grouped as in the
 //!   Redis command reference.
 //! - `xinfo`: `XINFO GROUPS` and `XINFO CONSUMERS`. `stream_info`: `XINFO STREAM`.
@@ -27,6 +27,7 @@ mod server;
 mod sorted_set;
 mod stream;
 mod stream_info;
+mod work;
 mod xinfo;
 mod xtrim;
 
@@ -45,7 +46,7 @@ pub(crate) use self::{
         set, set_nx_get, strlen, unlink,
     },
     packed::{count_packed, length, read_packed, trim_packed},
-    payloads::{UnusedPayloads, find_unused_payloads, payload_bytes},
+    payloads::{find_unused_payloads, payload_bytes},
     request::{Pipeline, Request, is_group_missing, run_all, run_each, script},
     scan::{require_stable_slot, scan, scan_page},
     server::{
@@ -54,10 +55,11 @@ pub(crate) use self::{
     },
     sorted_set::{zadd, zadd_lower, zcard, zmscore, zrange_by_lex, zrange_by_rank, zrem, zscore},
     stream::{
-        RangeSize, StreamEntry, first_id, id_args, last_id, measure_range, measure_stream, xdel,
-        xlen, xrange, xrange_ids, xread, xrevrange,
+        StreamEntry, first_id, id_args, last_id, measure_range, measure_stream, xdel, xlen, xrange,
+        xrange_ids, xread, xrevrange,
     },
     stream_info::{StreamInfo, has_reached},
+    work::Work,
     xinfo::{GroupInfo, MemberInfo, parse_groups, xinfo_consumers, xinfo_groups},
     xtrim::{TrimOptions, TrimStrategy, trim, trim_oldest},
 };

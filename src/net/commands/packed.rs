@@ -3,7 +3,7 @@
 use std::{ops::RangeInclusive, time::Duration};
 
 use super::{
-    request::{Request, request},
+    request::{Request, eval},
     stream::{StreamEntry, first_entry_without_body, first_packed_id, xlen, xrange, xrevrange},
     stream_info::StreamInfo,
 };
@@ -23,7 +23,7 @@ const MAX_PAGE_LEN: usize = 32;
 /// Returns the number of messages in a stream.
 pub(crate) fn length(key: impl AsRef<[u8]>, is_packed: bool) -> Request<u64> {
     if is_packed {
-        request("EVAL", (PACKED_LENGTH.text, 1, key.as_ref()))
+        eval((PACKED_LENGTH.text, 1, key.as_ref()))
     } else {
         xlen(key)
     }

@@ -1,8 +1,9 @@
 //! Reads the index of a partition's external payloads.
 
 use super::{
-    request::{Request, request},
+    request::{Request, eval},
     sorted_set::zscore,
+    work::Work,
 };
 use crate::{
     net::scripts::FIND_UNUSED_PAYLOADS,
@@ -25,8 +26,9 @@ pub(crate) fn find_unused_payloads(
     count: u64,
 ) -> Request<UnusedPayloads> {
     let script = FIND_UNUSED_PAYLOADS.text;
-    request("EVAL", (script, 2, &keys.stream, &keys.index, skip, count))
+    eval((script, 2, &keys.stream, &keys.index, skip, count))
         .map(|(has_more, members)| UnusedPayloads { members, has_more })
+        .with_work(Work::SCRIPT_WRITE.times(count as usize))
 }
 
 /// Returns the memory of a partition's payloads in bytes, including those that wait for their deletion.

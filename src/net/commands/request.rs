@@ -4,9 +4,10 @@ use std::ops::Deref;
 
 use redis::{Cmd, FromRedisValue, ToRedisArgs, Value};
 
+use super::work::Work;
 use crate::{
     base::Deadline,
-    error::{Error, Result},
+    error::{Error, Outcome, Result},
     net::{Connection, scripts::Script},
 };
 
@@ -21,6 +22,7 @@ pub(crate) struct Request<T> {
     fallback: Option<Cmd>,
     parse: Box<dyn Fn(Value) -> Parsed<T>>,
     if_missing: Option<fn() -> T>,
+    work: Work,
 }
 
 /// Builds a request. Tuples and slices in `args` are flattened, and `None` is omitted.
@@ -30,6 +32,15 @@ pub(super) fn request<T: FromRedisValue>(name: &str, args: impl ToRedisArgs) -> 
         fallback: None,
         parse: Box::new(|reply| redis::from_redis_value(reply).map_err(|e| e.to_string())),
         if_missing: None,
+        work: Work::COMMAND,
+    }
+}
+
+/// Builds an `EVAL`.
+pub(super) fn eval<T: FromRedisValue>(args: impl ToRedisArgs) -> Request<T> {
+    Request {
+        work: Work::SCRIPT,
+        ..request("EVAL", args)
     }
 }
 
@@ -39,7 +50,7 @@ pub(crate) fn script<T: FromRedisValue>(
     key: impl AsRef<[u8]>,
     args: impl ToRedisArgs,
 ) -> Request<T> {
-    request("EVAL", (script.text, 1, key.as_ref(), args))
+    eval((script.text, 1, key.as_ref(), args))
 }
 
 impl<T: 'static> Request<T> {
@@ -55,6 +66,7 @@ impl<T: 'static> Request<T> {
         Self {
             cmd: script.cmd,
             fallback: Some(self.cmd),
+            work: script.work,
             ..self
         }
     }
@@ -81,7 +93,13 @@ impl<T: 'static> Request<T> {
             fallback: self.fallback,
             parse: Box::new(move |reply| f((self.parse)(reply)?)),
             if_missing: None,
+            work: self.work,
         }
+    }
+
+    /// Replaces the estimate by which pipelines are split.
+    pub(crate) fn with_work(self, work: Work) -> Self {
+        Self { work, ..self }
     }
 
     pub(super) fn arg(mut self, arg: impl ToRedisArgs) -> Self {
@@ -121,19 +139,37 @@ impl<T> Deref for Request<T> {
     }
 }
 
-/// Runs requests in one round trip and returns the result of each. The outer error is a connection
-/// failure.
+/// Sends commands in as few round trips as their [`Work`] allows.
+fn send_in_parts(
+    c: &mut Connection,
+    commands: &[(&Cmd, Work)],
+    deadline: impl Into<Deadline> + Copy,
+) -> Result<Vec<Result<Value>>> {
+    let mut replies = Vec::with_capacity(commands.len());
+    for part in Work::split(commands, |(_, work)| *work) {
+        let cmds: Vec<_> = part.iter().map(|(cmd, _)| (*cmd).clone()).collect();
+        match c.pipeline(&cmds, deadline) {
+            Ok(more) => replies.extend(more),
+            Err(e) if replies.is_empty() => return Err(e),
+            // The earlier parts have run.
+            Err(e) => return Err(e.with_outcome(Outcome::Unknown)),
+        }
+    }
+    Ok(replies)
+}
+
+/// Runs requests in as few round trips as their [`Work`] allows, and returns the result of each. The outer error is a
+/// connection failure. A `Duration` limits each round trip, and a [`Deadline`] all of them.
 pub(crate) fn run_each<T: 'static>(
     c: &mut Connection,
     requests: impl IntoIterator<Item = Request<T>>,
-    deadline: impl Into<Deadline>,
+    deadline: impl Into<Deadline> + Copy,
 ) -> Result<Vec<Result<T>>> {
-    let deadline = deadline.into();
     let requests: Vec<_> = requests.into_iter().collect();
-    let cmds: Vec<_> = requests.iter().map(|r| r.cmd.clone()).collect();
-    let replies = requests.iter().zip(c.pipeline(&cmds, deadline)?);
+    let cmds: Vec<_> = requests.iter().map(|r| (&r.cmd, r.work)).collect();
+    let replies = requests.iter().zip(send_in_parts(c, &cmds, deadline)?);
     Ok(replies
-        .map(|(r, reply)| r.finish(c, reply, deadline))
+        .map(|(r, reply)| r.finish(c, reply, deadline.into()))
         .collect())
 }
 
@@ -141,7 +177,7 @@ pub(crate) fn run_each<T: 'static>(
 pub(crate) fn run_all<T: 'static>(
     c: &mut Connection,
     requests: impl IntoIterator<Item = Request<T>>,
-    deadline: impl Into<Deadline>,
+    deadline: impl Into<Deadline> + Copy,
 ) -> Result<Vec<T>> {
     run_each(c, requests, deadline)?.into_iter().collect()
 }
@@ -150,9 +186,10 @@ pub(crate) fn run_all<T: 'static>(
 pub(crate) trait Pipeline {
     type Replies;
 
-    /// Runs the requests in one round trip. Fails if any of them fails. Lists instead have a result for each request,
-    /// as in [`run_each`].
-    fn run(self, c: &mut Connection, deadline: impl Into<Deadline>) -> Result<Self::Replies>;
+    /// Runs the requests in one round trip. Fails if any of them fails. Lists are instead split, and have a result for
+    /// each request, as in [`run_each`].
+    fn run(self, c: &mut Connection, deadline: impl Into<Deadline> + Copy)
+    -> Result<Self::Replies>;
 }
 
 macro_rules! impl_pipeline {
@@ -160,7 +197,7 @@ macro_rules! impl_pipeline {
         impl<$($T: 'static),+> Pipeline for ($(Request<$T>,)+) {
             type Replies = ($($T,)+);
 
-            fn run(self, c: &mut Connection, deadline: impl Into<Deadline>) -> Result<Self::Replies> {
+            fn run(self, c: &mut Connection, deadline: impl Into<Deadline> + Copy) -> Result<Self::Replies> {
                 let deadline = deadline.into();
                 let cmds = [$(self.$i.cmd.clone()),+];
                 let mut replies = c.pipeline(&cmds, deadline)?.into_iter();
@@ -171,12 +208,11 @@ macro_rules! impl_pipeline {
         impl<$($T: 'static),+> Pipeline for ($(Vec<Request<$T>>,)+) {
             type Replies = ($(Vec<Result<$T>>,)+);
 
-            fn run(self, c: &mut Connection, deadline: impl Into<Deadline>) -> Result<Self::Replies> {
-                let deadline = deadline.into();
+            fn run(self, c: &mut Connection, deadline: impl Into<Deadline> + Copy) -> Result<Self::Replies> {
                 let mut cmds = Vec::new();
-                $(cmds.extend(self.$i.iter().map(|r| r.cmd.clone()));)+
-                let mut replies = c.pipeline(&cmds, deadline)?.into_iter();
-                Ok(($(self.$i.iter().zip(&mut replies).map(|(r, reply)| r.finish(c, reply, deadline)).collect(),)+))
+                $(cmds.extend(self.$i.iter().map(|r| (&r.cmd, r.work)));)+
+                let mut replies = send_in_parts(c, &cmds, deadline)?.into_iter();
+                Ok(($(self.$i.iter().zip(&mut replies).map(|(r, reply)| r.finish(c, reply, deadline.into())).collect(),)+))
             }
         }
     };

@@ -3,19 +3,30 @@
 
 use std::time::Duration;
 
-use super::request::{Request, request};
+use super::{
+    request::{Request, request},
+    work::Work,
+};
 use crate::{
     base::clock,
     error::Result,
     net::{Connection, Interrupt},
 };
 
-const SCAN_COUNT: u32 = 1000;
 const MAX_PAUSE: Duration = Duration::from_millis(50);
 
 /// One `SCAN` call. Returns the next cursor, which is 0 at the end, and the keys found.
-pub(crate) fn scan_page(cursor: u64, pattern: &str, count: u32) -> Request<(u64, Vec<Vec<u8>>)> {
-    request("SCAN", (cursor, "MATCH", pattern, "COUNT", count))
+pub(crate) fn scan_page(cursor: u64, pattern: &str) -> Request<(u64, Vec<Vec<u8>>)> {
+    request(
+        "SCAN",
+        (
+            cursor,
+            "MATCH",
+            pattern,
+            "COUNT",
+            Work::KEY.per_round_trip(),
+        ),
+    )
 }
 
 /// Fails with `TRYAGAIN` while the cluster slot of `key`, which must have a hash tag, is migrating.
@@ -40,7 +51,7 @@ pub(crate) fn scan(
     let mut cursor = 0;
     loop {
         let started = clock::now();
-        let (next, keys) = scan_page(cursor, pattern, SCAN_COUNT).run(c, timeout)?;
+        let (next, keys) = scan_page(cursor, pattern).run(c, timeout)?;
         let took = started.elapsed().min(MAX_PAUSE);
         if !visit(c, keys)? {
             return Ok(false);

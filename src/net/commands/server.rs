@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::request::{Request, request};
+use super::request::{Request, eval, request};
 use crate::net::scripts::SERVER_MEMORY;
 
 const NO_ARGS: Option<&str> = None;
@@ -51,7 +51,7 @@ pub(crate) struct MemoryInfo {
 
 /// Returns the memory of the node that has `key`.
 pub(crate) fn server_memory(key: &[u8]) -> Request<MemoryInfo> {
-    request("EVAL", (SERVER_MEMORY.text, 1, key)).map(|(used, limit, evicts)| MemoryInfo {
+    eval((SERVER_MEMORY.text, 1, key)).map(|(used, limit, evicts)| MemoryInfo {
         used,
         limit,
         evicts,

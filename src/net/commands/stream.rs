@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use super::request::{Parsed, Request, request};
+use super::{
+    request::{Parsed, Request, eval, request},
+    work::Work,
+};
 use crate::{
     base::clock,
     net::scripts::{MEASURE_RANGE, MEASURE_STREAM, RANGE_IDS},
@@ -38,8 +41,9 @@ pub(crate) fn xrange_ids(
     count: usize,
 ) -> Request<Vec<StreamEntry>> {
     let key = key.as_ref();
+    let count = count.min(Work::SCRIPT_READ.per_round_trip());
     let args = (RANGE_IDS.text, 1, key, bound(min), bound(max), count);
-    xrange(key, min, max, count).prefer(request("EVAL", args))
+    xrange(key, min, max, count).prefer(eval(args))
 }
 
 pub(crate) fn xrevrange(
@@ -101,9 +105,9 @@ pub(super) fn first_packed_id(entry: &StreamEntry) -> Option<StreamId> {
     packed::first_id(*id, name, value)
 }
 
-/// Estimates the size of a stream in bytes.
-pub(crate) fn measure_stream(key: impl AsRef<[u8]>) -> Request<u64> {
-    request("EVAL", (MEASURE_STREAM.text, 1, key.as_ref()))
+/// Estimates the size of a stream in bytes. Its approximate `length` decides how many of these share a round trip.
+pub(crate) fn measure_stream(key: impl AsRef<[u8]>, length: u64) -> Request<u64> {
+    eval((MEASURE_STREAM.text, 1, key.as_ref())).with_work(Work::of_measuring(length))
 }
 
 /// The size of the first entries of a range.
@@ -115,7 +119,7 @@ pub(crate) struct RangeSize {
     pub(crate) is_complete: bool,
 }
 
-/// Measures about `count` entries with `command`, which is `XRANGE` or `XREVRANGE`.
+/// Measures up to `count` entries with `command`, which is `XRANGE` or `XREVRANGE`.
 pub(crate) fn measure_range(
     key: &[u8],
     command: &str,
@@ -124,13 +128,13 @@ pub(crate) fn measure_range(
     count: u32,
 ) -> Request<RangeSize> {
     let args = (command, from.to_string(), to.to_string(), count);
-    request("EVAL", (MEASURE_RANGE.text, 1, key, args)).map(|(messages, bytes, is_complete)| {
-        RangeSize {
+    eval((MEASURE_RANGE.text, 1, key, args))
+        .with_work(Work::MAX)
+        .map(|(messages, bytes, is_complete)| RangeSize {
             messages,
             bytes,
             is_complete,
-        }
-    })
+        })
 }
 
 /// Returns the ID of the newest entry.

@@ -2,6 +2,7 @@
 
 use std::{fmt, time::Duration};
 
+use super::work::Work;
 use crate::{
     error::{Error, ErrorKind, Result},
     net::{
@@ -13,9 +14,6 @@ use crate::{
         resp::{self, Cursor, Head, ParseError},
     },
 };
-
-/// The maximum number of streams per round trip. For each, the server copies two entries, which can be large.
-const MAX_PIPELINE: usize = 64;
 
 /// A snapshot of a stream's bounds and counters. The default describes a stream that never had
 /// entries. In a packed stream, all of them refer to messages instead of entries.
@@ -291,7 +289,7 @@ impl StreamInfo {
         infos.or_else(|_| Self::fetch_all(connection, keys, timeout))
     }
 
-    /// Like [`Self::without_bodies`], with one round trip per [`MAX_PIPELINE`] streams. The outer error is a connection
+    /// Like [`Self::without_bodies`], for any number of streams. The outer error is a connection
     /// failure.
     pub(crate) fn each_without_bodies<K: AsRef<[u8]>>(
         connection: &mut Connection,
@@ -299,7 +297,7 @@ impl StreamInfo {
         timeout: Duration,
     ) -> Result<Vec<Result<Self>>> {
         let mut all = Vec::with_capacity(keys.len());
-        for keys in keys.chunks(MAX_PIPELINE) {
+        for keys in keys.chunks(Work::SCRIPT.per_round_trip()) {
             let infos = Self::run_scripts(connection, keys, timeout)?;
             for (key, info) in keys.iter().zip(infos) {
                 let info = info.map(Option::unwrap_or_default);

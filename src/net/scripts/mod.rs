@@ -71,8 +71,8 @@ scripts! {
     ENSURE_SOURCE_ID = "ensure_source_id", "allow-oom", [];
     IS_STREAM = "is_stream", "no-writes", [];
     REGISTER_CONSUMER = "register_consumer", "allow-oom", [];
-    MEASURE_RANGE = "measure_range", "no-writes", [];
-    RANGE_IDS = "range_ids", "no-writes", [];
+    MEASURE_RANGE = "measure_range", "no-writes", ["work", "range"];
+    RANGE_IDS = "range_ids", "no-writes", ["work", "range"];
     MEASURE_STREAM = "measure_stream", "no-writes", [];
     SERVER_MEMORY = "server_memory", "no-writes", ["memory"];
     TRIM_PROCESSED = "trim_processed", "allow-oom", [];
@@ -86,7 +86,7 @@ scripts! {
     CANCEL_SCHEDULED = "cancel_scheduled", "allow-oom", ["permission"];
     CHECK_DELAYS = "check_delays", "allow-oom", ["permission"];
     UPDATE_DELAYS = "update_delays", ["delay"];
-    PUBLISH_DUE = "publish_due", "allow-oom", ["clock", "permission"];
+    PUBLISH_DUE = "publish_due", "allow-oom", ["work", "clock", "permission"];
 
     // Ordered consumers
     COMMIT_POSITIONS = "commit_positions", "allow-oom", ["clock", "stream_id", "position"];

@@ -1,4 +1,4 @@
--- Publishes due items, ordered by due time and then by ID. Safe to retry. Stops after 1 MiB
+-- Publishes due items, ordered by due time and then by ID. Safe to retry. Stops after MAX_BYTES
 -- to avoid blocking the server.
 --
 -- A failed item is dead-lettered or postponed by a minute. An item with an unknown target is
@@ -84,10 +84,14 @@ end
 
 -- Fail now if ZREM is denied, because every retry would publish the same item again.
 check_permission('ZREM', KEYS[1], '')
-local first = redis.call('ZRANGE', KEYS[1], skipped, skipped + ARGV[1] - 1, 'WITHSCORES')
+
+-- Skipping an item takes a third of the time of publishing it, and the other targets wait until all are skipped.
+local limit = tonumber(ARGV[1])
+local count = string.find(ARGV[4], '1', 1, true) and 3 * limit or limit
+local first = redis.call('ZRANGE', KEYS[1], skipped, skipped + count - 1, 'WITHSCORES')
 for i = 1, #first, 2 do
   local id = first[i]
-  if bytes >= 1048576 or tonumber(first[i + 1]) > now then break end
+  if published >= limit or bytes >= MAX_BYTES or tonumber(first[i + 1]) > now then break end
   local item = redis.call('HGET', KEYS[2], id)
   if not item then
     remove(id)

@@ -8,8 +8,15 @@ local length = redis.call('XLEN', KEYS[1])
 local surplus = length - tonumber(ARGV[2])
 if surplus <= 0 then return 0 end
 
--- A node that is larger than the limit is not deleted.
-for _, limit in ipairs({math.min(surplus, 500), surplus}) do
+-- Freeing 8 MiB takes about a millisecond. The default sample is of the oldest nodes, which are deleted next.
+local bytes = tonumber(redis.pcall('MEMORY', 'USAGE', KEYS[1])) or 1
+local step = math.min(surplus, 500, math.ceil(8388608 * length / bytes))
+
+-- A node that is larger than the limit is not deleted. By default, it has up to 100 entries.
+local limits = {step}
+if step < 100 and surplus > 100 then limits[2] = 100 end
+if step < surplus then limits[#limits + 1] = surplus end
+for _, limit in ipairs(limits) do
   local deleted = redis.call('XTRIM', KEYS[1], 'MINID', '~', ARGV[1], 'LIMIT', limit)
   if deleted > 0 then return deleted end
 end

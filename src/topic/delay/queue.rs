@@ -8,7 +8,7 @@ use crate::{
     base::Escaped,
     config::Trim,
     error::{Error, Outcome, Result},
-    net::{Connection, scripts::PUBLISH_DUE},
+    net::{Connection, commands::Work, scripts::PUBLISH_DUE},
     wire::{Keys, resp},
 };
 
@@ -80,8 +80,6 @@ pub(crate) struct PublishDueResult {
     pub(crate) error: Option<Error>,
 }
 
-const MAX_ITEMS_PER_CALL: u32 = 100;
-
 impl<K: AsRef<[u8]>> DelayQueue<'_, K> {
     /// Publishes one batch of due items. Blocks for one round trip, or two if the script is not
     /// cached. Safe to retry. Also works at `maxmemory`, because only processing the items frees their memory.
@@ -106,7 +104,7 @@ impl<K: AsRef<[u8]>> DelayQueue<'_, K> {
         let flag = |is_full: &bool| if *is_full { '1' } else { '0' };
         let full: String = self.skip.is_full.iter().map(flag).collect();
         let args = (
-            MAX_ITEMS_PER_CALL,
+            Work::SCRIPT_WRITE.per_round_trip(),
             limit,
             &full,
             &self.skip.last,

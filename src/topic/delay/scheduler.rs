@@ -75,6 +75,8 @@ struct QueueState {
     next: Option<Instant>,
     suspended_until: Option<Instant>,
     skip: Skip,
+    /// Whether the last call has left due items.
+    is_draining: bool,
     next_rescan: Instant,
 }
 
@@ -89,6 +91,7 @@ impl QueueState {
             next: None,
             suspended_until: None,
             skip: Skip::default(),
+            is_draining: false,
             next_rescan: clock::now(),
         }
     }
@@ -143,6 +146,7 @@ impl QueueState {
 
     fn forget_lock(&mut self) {
         self.lock.forget();
+        self.is_draining = false;
         self.next = None;
     }
 }
@@ -448,7 +452,12 @@ fn publish_due_items(
         };
 
         let mut publish = || {
-            let limits = topic.limits.load(c, streams.len() as u32, deadline)?;
+            // Calls are short, so a second round trip for each would halve the throughput. The topic watcher refreshes
+            // the limits during a long run.
+            if !queue.is_draining {
+                topic.limits.load(c, streams.len() as u32, deadline)?;
+            }
+            let limits = topic.limits.current();
             queue.update_skip(c, topic, targets.clone(), deadline)?;
             let due = DelayQueue {
                 queue: queue.keys.queue.as_bytes(),
@@ -485,6 +494,7 @@ fn publish_due_items(
         };
 
         let next_due = publish();
+        queue.is_draining = matches!(next_due, Ok(Some(Duration::ZERO)));
         let should_release = match next_due {
             Ok(wait) => {
                 queue.next = wait.map(|wait| clock::now() + wait);

@@ -162,25 +162,25 @@ fn due_items_are_published_by_time_then_id() {
 fn script_call_is_limited_by_count_and_bytes() {
     let mut fixture = fixture();
     let now = fixture.now_ms();
-    for n in 0..250 {
+    for n in 0..80 {
         fixture.add_at(&format!("{n:03}"), now, &item(0, n.to_string().as_bytes()));
     }
 
     let moved: Vec<_> = (0..3).map(|_| fixture.run(1, None).unwrap()).collect();
     let counts: Vec<_> = moved.iter().map(|m| m.published).collect();
-    assert_eq!(counts, [100, 100, 50]);
+    assert_eq!(counts, [33, 33, 14]);
     assert_eq!(
         moved[0].next,
         Some(Duration::ZERO),
         "more items are already due"
     );
     assert_eq!(moved[2].next, None);
-    let all: Vec<_> = (0..250).map(|n| n.to_string()).collect();
+    let all: Vec<_> = (0..80).map(|n| n.to_string()).collect();
     assert_eq!(fixture.texts(0), all);
     assert_eq!(fixture.command(&["EXISTS", QUEUE, ITEMS]).int(), Some(0));
 
     for n in 0..5 {
-        fixture.add(&n.to_string(), -1000, &item(0, &vec![b'x'; 600_000]));
+        fixture.add(&n.to_string(), -1000, &item(0, &vec![b'x'; 80_000]));
     }
 
     let counts: Vec<_> = (0..3)

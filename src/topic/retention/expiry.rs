@@ -19,7 +19,7 @@ use crate::{
         Connection,
         commands::{self, TrimOptions, TrimStrategy, run_all, trim},
     },
-    topic::{Cleanup, RetentionLimits, ScanState, Topic, read_partition_count},
+    topic::{Cleanup, RetentionLimits, Topic, read_partition_count},
     wire::StreamId,
 };
 
@@ -108,8 +108,8 @@ fn delete_before(c: &mut Connection, key: &str, id: StreamId, timeout: Duration)
     )
 }
 
-/// Lets a starting consumer with [`AckDelete::Immediate`] delete as it acknowledges, if one step of a scan finds no
-/// other consumer. Otherwise, the janitor decides.
+/// Lets a starting consumer with [`AckDelete::Immediate`] delete as it acknowledges, if the topic has no other
+/// consumer. The janitor decides later if a shared topic needs more than one step of a scan.
 pub(crate) fn start_deleting_on_ack(
     c: &mut Connection,
     topic: &Topic,
@@ -119,13 +119,15 @@ pub(crate) fn start_deleting_on_ack(
     let mut errors = RoundErrors::default();
     let mut discovery = Discovery::default();
     errors.check(topic.load_scan(c, timeout))?;
-    errors.check(discovery.step(c, &topic.keys, timeout))?;
-    let is_complete = discovery.next_step().is_none();
-    if is_complete && errors.check(discovery.apply(c, topic, timeout))?.is_none() {
-        return Ok(());
+    if topic.scan().is_shared {
+        errors.check(discovery.step(c, &topic.keys, timeout))?;
+        let is_complete = discovery.next_step().is_none();
+        if is_complete && errors.check(discovery.apply(c, topic, timeout))?.is_none() {
+            return Ok(());
+        }
     }
 
-    if topic.scan_state() == ScanState::Sufficient {
+    if topic.knows_consumers() {
         let other = errors.check(find_other_consumer(c, topic, cleanup, timeout))?;
         // `None` means that the check has failed, which does not rule out another consumer.
         cleanup.set_deletes_on_ack(other == Some(None));

@@ -29,7 +29,7 @@ use crate::{
         Connection,
         commands::{self, StreamInfo, run_each},
     },
-    topic::{ActiveTopics, RetentionLimits, ScanState, ServedTopic, Size, Topic, TopicStates},
+    topic::{ActiveTopics, RetentionLimits, ServedTopic, Size, Topic, TopicStates},
 };
 
 /// How often a topic that has nothing to delete checks whether a scan is due.
@@ -422,11 +422,12 @@ impl TopicState {
         let checks_scan = has_work || self.last.scan_check.elapsed() >= IDLE_SCAN_INTERVAL;
         if checks_scan && self.scan_due.is_none() {
             self.last.scan_check = clock::now();
-            let may_be_outdated =
-                topic.scan().is_due() || topic.scan_state() != ScanState::Sufficient;
+            // A topic that is not shared has no next scan, so this also notices when it is marked.
+            let may_be_outdated = topic.scan().is_due() || !topic.knows_consumers();
             if may_be_outdated && (has_work || topic.count() > 0) {
                 self.errors.check(topic.load_scan(c, timeout))?;
-                self.scan_due = topic.scan().is_due().then(clock::now);
+                let scan = topic.scan();
+                self.scan_due = (scan.is_shared && scan.is_due()).then(clock::now);
             }
         }
 
@@ -473,7 +474,7 @@ impl TopicState {
             }
         }
 
-        let usages = Usage::read(c, topic, &changed, timeout.into())?;
+        let usages = Usage::read(c, topic, &changed, timeout)?;
         for (partition, usage) in changed.into_iter().zip(usages) {
             let is_done =
                 usage.is_ok_and(|u| grant_if_small(topic, &u) && !has_surplus(&u, &limits));
@@ -563,7 +564,7 @@ impl TopicState {
         work: &Work,
         timeout: Duration,
     ) -> Result<()> {
-        let knows_consumers = topic.scan_state() == ScanState::Sufficient;
+        let knows_consumers = topic.knows_consumers();
         let rejects = topic.limits.current().rejects();
         let mut to_measure = Vec::new();
         for (&partition, expiry) in &work.partitions {
@@ -631,7 +632,7 @@ impl TopicState {
         let work = mem::take(&mut self.work);
         if work.checks_immediate {
             let mut is_decided = false;
-            if topic.scan_state() == ScanState::Sufficient {
+            if topic.knows_consumers() {
                 let updated = update_deleting_on_ack(c, topic, &mut self.deferred_log, timeout);
                 is_decided = self.errors.check(updated)?.is_some();
             }

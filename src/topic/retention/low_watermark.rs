@@ -9,7 +9,7 @@ use crate::{
     error::Result,
     net::{
         Connection,
-        commands::{self, GroupInfo, Request, StreamInfo},
+        commands::{self, GroupInfo, Request, StreamInfo, Work},
     },
     topic::{CommitMode, Registry, Topic, read_existing, stream_users},
     wire::{Keys, Ordinal, PartitionStream, PositionValue, StreamId},
@@ -122,7 +122,12 @@ pub(crate) fn read_partitions<'a>(
         .iter()
         .flat_map(ReaderSearch::position_requests)
         .collect();
-    let mut positions = c.pipeline(&requests, timeout)?.into_iter();
+    let mut positions = Vec::new();
+    for part in requests.chunks(Work::COMMAND.per_round_trip()) {
+        positions.extend(c.pipeline(part, timeout)?);
+    }
+    let mut positions = positions.into_iter();
+
     let requests = searches.iter().flat_map(ReaderSearch::pending_requests);
     let mut oldest_pending = commands::run_all(c, requests, timeout)?.into_iter();
     let first_groups = lowest.groups_of_first_partition(c)?;

@@ -10,14 +10,18 @@ use super::{
     payloads::PayloadSweeper,
     plan::{Cut, Facts, Reason, is_final, plan},
     trimmer::Trimmer,
-    usage::{Usage, low_watermark, measure_backlogs},
+    usage::{Purpose, Usage, low_watermark, measure_backlogs},
 };
 use crate::{
     base::{Deadline, clock, log},
     config::WhenFull,
     error::{Error, Result},
     metrics::Backlog,
-    net::{Connection, commands, scripts::write_despite_oom},
+    net::{
+        Connection,
+        commands::{self, Work},
+        scripts::write_despite_oom,
+    },
     topic::{RetentionLimits, Size, Topic},
     wire::{PartitionStream, StreamId, topic::field},
 };
@@ -26,7 +30,7 @@ use crate::{
 const CREDIT_DIVISOR: u64 = 32;
 const MAX_DELAYED_CREDIT: u64 = 8 << 20;
 /// How many partitions share the round trips of a measurement. The server copies two entries of each.
-const MAX_MEASURED_PARTITIONS: usize = 16;
+pub(super) const MAX_MEASURED_PARTITIONS: usize = Work::SCRIPT.per_round_trip();
 /// No trim starts from an older measurement, which may have missed a new consumer or a reset.
 const MAX_MEASUREMENT_AGE: Duration = Duration::from_millis(500);
 
@@ -107,7 +111,7 @@ impl Partition {
         mut f: impl FnMut(&mut Connection, u32, Result<Self>) -> Result<()>,
     ) -> Result<()> {
         while let Some(chunk) = partitions.chunks(MAX_MEASURED_PARTITIONS).next() {
-            let all = Self::measure_all(c, topic, chunk, timeout.into())?;
+            let all = Self::measure_all(c, topic, chunk, timeout)?;
             let outdated = clock::after(MAX_MEASUREMENT_AGE);
 
             // No publisher waits for the trim of another partition.
@@ -127,16 +131,16 @@ impl Partition {
         Ok(())
     }
 
-    /// The partitions share each round trip. The outer error is a connection failure.
+    /// The partitions share most round trips. The outer error is a connection failure.
     fn measure_all(
         c: &mut Connection,
         topic: &Topic,
         partitions: &[u32],
-        by: Deadline,
+        by: impl Into<Deadline> + Copy,
     ) -> Result<Vec<Result<Self>>> {
         let usages = Usage::read(c, topic, partitions, by)?;
         let readable = usages.iter().flatten().copied().collect();
-        let mut completed = match Self::with_readers(c, topic, readable, by.io_timeout()) {
+        let mut completed = match Self::with_readers(c, topic, readable, by.into().io_timeout()) {
             Err(e) if !e.is_connection_reusable() => return Err(e),
             completed => completed.map(Vec::into_iter),
         };
@@ -172,8 +176,7 @@ impl Partition {
         }
 
         let limits = enforced_limits(topic);
-        let is_large = |usage: &Usage| !usage.is_small(&limits);
-        let backlogs = measure_backlogs(c, &read, &usages, &limits, is_large, timeout)?;
+        let backlogs = measure_backlogs(c, &read, &usages, &limits, Purpose::Credit, timeout)?;
 
         let mut all = Vec::new();
         for ((usage, backlog), partition) in usages.into_iter().zip(backlogs).zip(&read) {
@@ -235,7 +238,7 @@ impl Partition {
             limits: self.limits,
             low: self.low,
             now_ms,
-            scan: topic.scan_state(),
+            knows_consumers: topic.knows_consumers(),
             by_ack,
         };
         let cuts = plan(&facts);

@@ -10,15 +10,17 @@ use crate::{
     error::Result,
     net::{
         Connection,
-        commands::{self, Request, UnusedPayloads, run_each},
+        commands::{self, Work, run_each},
         scripts::DELETE_PAYLOADS,
     },
     topic::Topic,
-    wire::{PayloadKeys, indexed_payload_id},
+    wire::{PayloadKeys, indexed_payload_bytes, indexed_payload_id},
 };
 
-/// How many payloads one script call checks or deletes.
-const PAGE: u64 = 128;
+/// How many payloads one script call checks.
+const PAGE: u64 = Work::SCRIPT_READ.per_round_trip() as u64;
+/// How many payloads are checked to find out whether a partition needs a sweep. The oldest can share a millisecond.
+const PROBE: u64 = 3;
 
 /// Deletes the unused payloads of one partition.
 #[derive(Debug)]
@@ -33,11 +35,6 @@ impl PayloadSweeper {
         Self { keys, resume_at: 0 }
     }
 
-    /// Returns the request for the page that follows `skip` payloads.
-    fn search(&self, skip: u64) -> Request<UnusedPayloads> {
-        commands::find_unused_payloads(&self.keys, skip, PAGE)
-    }
-
     /// Deletes the oldest payloads while they are unused, but starts no further page after `until`. Safe to retry.
     pub(crate) fn sweep(
         &mut self,
@@ -45,23 +42,33 @@ impl PayloadSweeper {
         until: Deadline,
         timeout: Duration,
     ) -> Result<()> {
-        let first = self.search(0).run(c, timeout);
-        self.sweep_from(c, first, until, timeout)
+        let swept = self.delete_pages(c, until, timeout);
+        swept.map_err(|e| {
+            e.with_operation("delete external payloads")
+                .with_key(&self.keys.index)
+        })
     }
 
-    /// Like [`Self::sweep`] for several partitions, which share the first round trip. The outer error is a connection
+    /// Like [`Self::sweep`] for several partitions, of which those without work share round trips. The outer error is a connection
     /// failure.
     pub(super) fn sweep_each(
         c: &mut Connection,
         sweepers: Vec<&mut Self>,
         timeout: Duration,
     ) -> Result<Vec<Result<()>>> {
-        let pages = run_each(c, sweepers.iter().map(|s| s.search(0)), timeout)?;
+        let probes = sweepers
+            .iter()
+            .map(|s| commands::find_unused_payloads(&s.keys, 0, PROBE));
+        let probes = run_each(c, probes, timeout)?;
         let until = Deadline::after(timeout);
 
         let mut results = Vec::new();
-        for (sweeper, first) in sweepers.into_iter().zip(pages) {
-            match sweeper.sweep_from(c, first, until, timeout) {
+        for (sweeper, probe) in sweepers.into_iter().zip(probes) {
+            if probe.is_ok_and(|found| found.members.is_empty() && !found.has_more) {
+                continue;
+            }
+
+            match sweeper.sweep(c, until, timeout) {
                 Err(e) if !e.is_connection_reusable() => return Err(e),
                 result => results.push(result),
             }
@@ -69,33 +76,24 @@ impl PayloadSweeper {
         Ok(results)
     }
 
-    fn sweep_from(
-        &mut self,
-        c: &mut Connection,
-        first: Result<UnusedPayloads>,
-        until: Deadline,
-        timeout: Duration,
-    ) -> Result<()> {
-        let swept = first.and_then(|first| self.delete_pages(c, first, until, timeout));
-        swept.map_err(|e| {
-            e.with_operation("delete external payloads")
-                .with_key(&self.keys.index)
-        })
-    }
-
     /// Entries are usually deleted from the start. `XDEL` can also leave unused payloads behind any number of others, so
     /// a sweep that finds a whole page in use jumps to where the last one ended. That bounds its cost.
     fn delete_pages(
         &mut self,
         c: &mut Connection,
-        mut page: UnusedPayloads,
         until: Deadline,
         timeout: Duration,
     ) -> Result<()> {
         let mut resume_at = Some(mem::take(&mut self.resume_at));
         let mut skip = 0;
         loop {
-            let removed = self.delete(c, &page.members, timeout)?;
+            let page = commands::find_unused_payloads(&self.keys, skip, PAGE).run(c, timeout)?;
+            let mut removed = 0;
+            for members in Work::split(&page.members, |m| {
+                Work::of_deleting(indexed_payload_bytes(m))
+            }) {
+                removed += self.delete(c, members, timeout)?;
+            }
             if !page.has_more {
                 return Ok(());
             }
@@ -115,7 +113,6 @@ impl PayloadSweeper {
                 self.resume_at = skip;
                 return Ok(());
             }
-            page = self.search(skip).run(c, timeout)?;
         }
     }
 
@@ -137,7 +134,7 @@ impl PayloadSweeper {
     }
 }
 
-/// Checks in one round trip whether other processes have stored payloads in a topic, and records that.
+/// Checks whether other processes have stored payloads in a topic, and records that.
 pub(super) fn detect_payloads(c: &mut Connection, topic: &Topic, timeout: Duration) -> Result<()> {
     let indexes: Vec<_> = topic
         .reachable_partitions()
@@ -146,11 +143,12 @@ pub(super) fn detect_payloads(c: &mut Connection, topic: &Topic, timeout: Durati
     let per_slot = if topic.is_spread_over_cluster() {
         1
     } else {
-        indexes.len().max(1)
+        Work::KEY.per_round_trip()
     };
 
     // A check that is rejected, as during a slot migration, is repeated later.
-    let replies = run_each(c, indexes.chunks(per_slot).map(commands::exists), timeout)?;
+    let exists = |keys: &[String]| commands::exists(keys).with_work(Work::KEY.times(keys.len()));
+    let replies = run_each(c, indexes.chunks(per_slot).map(exists), timeout)?;
     if replies.iter().any(|exists| matches!(exists, Ok(true))) {
         topic.note_payloads();
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{memory::Memory, usage::Usage};
 use crate::{
     config::{TopicSettings, Trim},
-    topic::{RetentionLimits, ScanState},
+    topic::RetentionLimits,
     wire::StreamId,
 };
 
@@ -27,7 +27,8 @@ pub(super) struct Facts {
     pub(super) low: StreamId,
     /// The server's time.
     pub(super) now_ms: u64,
-    pub(super) scan: ScanState,
+    /// `false` if the topic is shared with RedisEvents, and has no recent scan.
+    pub(super) knows_consumers: bool,
     /// Whether a deletion under `ack_delete` is due.
     pub(super) by_ack: bool,
 }
@@ -77,7 +78,7 @@ pub(super) fn plan(facts: &Facts) -> Vec<Cut> {
         limits,
         low,
         now_ms,
-        scan,
+        knows_consumers,
         by_ack,
     } = *facts;
     let mut cuts = Vec::new();
@@ -92,7 +93,6 @@ pub(super) fn plan(facts: &Facts) -> Vec<Cut> {
     };
 
     // A RedisEvents consumer that no scan has registered yet relies on `max_len`.
-    let knows_consumers = scan == ScanState::Sufficient;
     if by_ack && knows_consumers {
         cut(low.next(), 0, Reason::Ack);
     }
@@ -115,7 +115,7 @@ pub(super) fn plan(facts: &Facts) -> Vec<Cut> {
     }
     cut(low, history.max(window), Reason::Length);
 
-    if let Some(bytes) = bytes_that_fit(&usage).filter(|_| scan != ScanState::Required) {
+    if let Some(bytes) = bytes_that_fit(&usage).filter(|_| knows_consumers) {
         cut(low.next(), bytes / usage.stored.mean(), Reason::Memory);
     }
     cuts
@@ -144,8 +144,7 @@ pub(super) fn is_final(facts: &Facts) -> bool {
     let Facts { usage, limits, .. } = facts;
     let window_start = expiry_cutoff(facts.now_ms, RESEND_WINDOW);
     let is_in_window = window_len(usage, limits) > 0 && usage.newest >= Some(window_start);
-    let can_change =
-        is_in_window || facts.scan != ScanState::Sufficient || bytes_that_fit(usage).is_some();
+    let can_change = is_in_window || !facts.knows_consumers || bytes_that_fit(usage).is_some();
     usage.is_processed(facts.low) && !(can_change && has_surplus(usage, limits))
 }
 
@@ -228,7 +227,7 @@ mod tests {
             limits: RetentionRecord::default().limits(),
             low: id(COUNT),
             now_ms: id(COUNT).ms() + 1,
-            scan: ScanState::Sufficient,
+            knows_consumers: true,
             by_ack: false,
         };
         facts.limits.when_full = WhenFull::Reject;
@@ -243,10 +242,7 @@ mod tests {
             cut.keep.max(newer as u64)
         };
         // The janitor trims by age only once it knows the consumers.
-        let age = facts
-            .limits
-            .age_limit()
-            .filter(|_| facts.scan == ScanState::Sufficient);
+        let age = facts.limits.age_limit().filter(|_| facts.knows_consumers);
         let by_age = age.map(|age| age_cut(facts.low, id(COUNT), expiry_cutoff(facts.now_ms, age)));
         let cuts = by_age.into_iter().chain(plan(&facts));
         cuts.map(kept_by).min().unwrap_or(COUNT)
@@ -262,8 +258,7 @@ mod tests {
         let untrimmed: Change = |f| f.limits.trim = Trim::None;
         let dropping: Change = |f| f.limits.when_full = WhenFull::DropOldest;
         let full: Change = |f| set_memory(f, 90);
-        let unscanned: Change = |f| f.scan = ScanState::Pending;
-        let shared: Change = |f| f.scan = ScanState::Required;
+        let unscanned: Change = |f| f.knows_consumers = false;
 
         let rows: &[(&[Change], u64)] = &[
             // Unprocessed messages.
@@ -306,8 +301,7 @@ mod tests {
             // Consumers may be unknown.
             (&[unscanned, old, large, acked], 10_000),
             (&[unscanned, old, expiring], 10_000),
-            (&[unscanned, full], 1048),
-            (&[shared, old, acked, expiring, full], 10_000),
+            (&[unscanned, old, acked, expiring, full], 10_000),
         ];
         for (row, (changes, expected)) in rows.iter().enumerate() {
             assert_eq!(remaining(changes), *expected, "row {row}");

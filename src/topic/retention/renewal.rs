@@ -10,7 +10,7 @@ use std::{
 
 use super::{
     memory::Memory,
-    partition::{Partition, grant_if_small, server_time},
+    partition::{MAX_MEASURED_PARTITIONS, Partition, grant_if_small, server_time},
     plan::needs_trim_now,
     usage::Usage,
 };
@@ -19,7 +19,7 @@ use crate::{
     base::{Deadline, MIN_SILENCE, clock},
     error::{Error, Result},
     net::{Connection, PooledConnection, STOP},
-    topic::{RenewalSignal, ScanState, Topic},
+    topic::{RenewalSignal, Topic},
 };
 
 /// How long one renewal trims a partition that has used up its reserve.
@@ -29,8 +29,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// A task only works on request, but its wait needs an end.
 const IDLE_TIME: Duration = Duration::from_hours(1);
 
-/// Grants credit for those of the topic's `count` partitions that have none, and starts renewing it. Blocks for one
-/// round trip, and several more if a partition is half full.
+/// Grants credit for those of the topic's `count` partitions that have none, and starts renewing it. Blocks for a few
+/// round trips, and more if the partitions are many, long or half full.
 ///
 /// # Errors
 ///
@@ -53,8 +53,29 @@ pub(crate) fn grant_first_credit(
         }
     }
 
+    // Many partitions on a slow network could use up the time, so the renewer measures the rest.
+    let until = clock::after(by.remaining() / 8);
+    let mut chunks = partitions.chunks(MAX_MEASURED_PARTITIONS);
+    for chunk in &mut chunks {
+        grant_credit(c, topic, chunk, by)?;
+        if clock::now() >= until {
+            break;
+        }
+    }
+    for partition in chunks.flatten() {
+        topic.credit(*partition).request_renewal();
+    }
+    Ok(())
+}
+
+fn grant_credit(
+    c: &mut Connection,
+    topic: &Arc<Topic>,
+    partitions: &[u32],
+    by: Deadline,
+) -> Result<()> {
     // The first publish to a partition requests a renewal, which reports the error.
-    let usages = RoundErrors::default().check(Usage::read(c, topic, &partitions, by))?;
+    let usages = RoundErrors::default().check(Usage::read(c, topic, partitions, by))?;
     let mut large = Vec::new();
     for usage in usages.into_iter().flatten().flatten() {
         if !grant_if_small(topic, &usage) {
@@ -80,6 +101,7 @@ pub(super) fn start_renewer(topic: &Arc<Topic>, partition: u32) -> Result<()> {
         topic: Arc::downgrade(topic),
         signal: Arc::clone(&signal),
         connection: pool.connection(&server, &signal.interrupt),
+        last: u32::MAX,
     };
     pool.spawn(format_args!("topic={}", topic.name), task)?;
     *has_task = true;
@@ -100,6 +122,8 @@ struct CreditRenewer {
     topic: Weak<Topic>,
     signal: Arc<RenewalSignal>,
     connection: PooledConnection,
+    /// The last partition of the previous step.
+    last: u32,
 }
 
 impl Task for CreditRenewer {
@@ -108,7 +132,7 @@ impl Task for CreditRenewer {
 
         // Clear first, so that a request during the step causes another one.
         self.signal.interrupt.clear(WAKE);
-        let partitions = topic.take_renewal_requests(&self.signal);
+        let partitions = self.take_requests(&topic);
         let started = clock::now();
         let failures = self.renew(&topic, &partitions).unwrap_or_else(|mut e| {
             self.connection.on_error(&e);
@@ -133,6 +157,25 @@ impl Task for CreditRenewer {
 }
 
 impl CreditRenewer {
+    /// Returns the partitions of one step. A step is short, so that a caller does not wait for all other partitions.
+    fn take_requests(&mut self, topic: &Topic) -> Vec<u32> {
+        let mut requests = topic.renewal_requests(&self.signal);
+        if requests.len() > MAX_MEASURED_PARTITIONS {
+            // Waiting callers come first. Otherwise the partitions take turns, so that busy ones cannot starve the rest.
+            requests.sort_by_key(|&(partition, is_awaited)| (!is_awaited, partition <= self.last));
+            requests.truncate(MAX_MEASURED_PARTITIONS);
+            self.signal.interrupt.set(WAKE);
+        }
+
+        let mut partitions = Vec::new();
+        for (partition, _) in requests {
+            topic.credit(partition).clear_renewal_request();
+            partitions.push(partition);
+            self.last = partition;
+        }
+        partitions
+    }
+
     /// Returns the errors that affect only one partition.
     fn renew(&mut self, topic: &Arc<Topic>, partitions: &[u32]) -> Result<Vec<(u32, Error)>> {
         let mut failures = Vec::new();
@@ -176,14 +219,14 @@ impl CreditRenewer {
         timeout: Duration,
     ) -> Result<Vec<Result<Usage>>> {
         if let Some(c) = self.connection.get() {
-            match Usage::read(c, topic, partitions, timeout.min(MIN_SILENCE).into()) {
+            match Usage::read(c, topic, partitions, timeout.min(MIN_SILENCE)) {
                 Err(e) if !e.is_connection_reusable() => self.connection.close(),
                 usages => return usages,
             }
         }
 
         let c = self.connection.get_or_connect(timeout)?;
-        Usage::read(c, topic, partitions, timeout.into())
+        Usage::read(c, topic, partitions, timeout)
     }
 }
 
@@ -199,7 +242,7 @@ fn renew_large(
     let is_on_full_server = |usage: &Usage| usage.memory.is_some_and(Memory::is_full);
     let mut trim_time = None;
     if large.iter().any(is_on_full_server) {
-        if topic.scan_state() != ScanState::Sufficient {
+        if !topic.knows_consumers() {
             topic.load_scan(c, timeout)?;
         }
         trim_time = Some(server_time(c, timeout)?);

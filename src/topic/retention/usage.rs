@@ -3,8 +3,6 @@
 //! Redis reports the size of a whole stream, but not of a range. If the backlog or the part before it is short, that
 //! part is read. Otherwise the backlog is estimated from stored entry counts and the size of the newest messages.
 
-use std::time::Duration;
-
 use super::{
     low_watermark::{PartitionReader, ReadPartition, ReaderProgress, slowest},
     memory::Memory,
@@ -16,9 +14,7 @@ use crate::{
     metrics::Backlog,
     net::{
         Connection,
-        commands::{
-            self, MemoryInfo, Pipeline, RangeSize, Request, StreamInfo, if_available, run_all,
-        },
+        commands::{self, MemoryInfo, Pipeline, Request, StreamInfo, Work, if_available, run_each},
     },
     topic::{RetentionLimits, Size, Topic},
     wire::{Keys, PartitionStream, StreamId},
@@ -47,12 +43,12 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    /// Measures partitions in one round trip. The outer error is a connection failure.
+    /// Measures partitions. One or two take a single round trip. The outer error is a connection failure.
     pub(super) fn read(
         c: &mut Connection,
         topic: &Topic,
         partitions: &[u32],
-        by: Deadline,
+        by: impl Into<Deadline> + Copy,
     ) -> Result<Vec<Result<Self>>> {
         let unmeasured = |&partition: &u32| Self {
             partition,
@@ -84,7 +80,7 @@ impl Usage {
 
         let requests: (Vec<_>, Vec<_>, Vec<_>, Vec<_>, Vec<_>) = (
             partitions.iter().map(|p| topic.length(*p)).collect(),
-            streams.iter().map(commands::measure_stream).collect(),
+            size_requests(c, &streams, by)?,
             servers.into_iter().map(read_memory).collect(),
             queues.into_iter().map(measure_queue).collect(),
             with_payloads.iter().map(measure_payloads).collect(),
@@ -175,6 +171,26 @@ impl Usage {
     }
 }
 
+/// Returns the requests that measure `streams`. If long streams would not fit into one round trip, it reads their lengths
+/// first, so that many short ones can still share one.
+fn size_requests(
+    c: &mut Connection,
+    streams: &[String],
+    by: impl Into<Deadline> + Copy,
+) -> Result<Vec<Request<u64>>> {
+    let mut lengths = Vec::new();
+    if streams.len() > Work::LONG_STREAM.per_round_trip() {
+        lengths = run_each(c, streams.iter().map(commands::xlen), by)?;
+    }
+
+    let mut lengths = lengths.into_iter();
+    let request = |stream| {
+        let length = lengths.next().and_then(Result::ok);
+        commands::measure_stream(stream, length.unwrap_or(u64::MAX))
+    };
+    Ok(streams.iter().map(request).collect())
+}
+
 /// Returns the first item of each kind, and for every item the index of its kind.
 fn distinct<T>(items: &[T], is_same: impl Fn(&T, &T) -> bool) -> (Vec<&T>, Vec<usize>) {
     let mut kinds: Vec<&T> = Vec::new();
@@ -203,34 +219,51 @@ struct UnprocessedPart<'a> {
 }
 
 impl UnprocessedPart<'_> {
-    fn measure_newest(&self) -> Request<RangeSize> {
-        commands::measure_range(
-            self.stream,
-            "XREVRANGE",
-            self.info.last,
-            self.low.next(),
-            SHORT_RANGE,
-        )
+    /// Returns the number of messages according to the stored entry counts.
+    fn count(&self) -> Option<u64> {
+        let ordinal = self
+            .readers
+            .iter()
+            .find_map(|reader| match reader.progress {
+                ReaderProgress::At(id, ordinal) if id == self.low => ordinal,
+                _ => None,
+            });
+        self.info.entries_after(self.low, ordinal)
     }
 
-    fn measure_processed(&self) -> Request<RangeSize> {
-        commands::measure_range(self.stream, "XRANGE", StreamId::MIN, self.low, SHORT_RANGE)
+    /// Assumes that the messages have the same mean size as `sample`.
+    fn extrapolate(&self, sample: Size) -> Size {
+        let messages = self.count().unwrap_or(self.stored.messages);
+        let bytes = messages
+            .saturating_mul(sample.mean())
+            .min(self.stored.bytes);
+        Size { messages, bytes }
     }
 
-    /// `processed` is only measured if `newest` is incomplete.
-    fn size(&self, newest: RangeSize, processed: Option<RangeSize>) -> Size {
-        let newest = Size {
+    /// Reads entries at one or both ends of the partition, in a round trip each.
+    fn measure(&self, c: &mut Connection, by: impl Into<Deadline> + Copy) -> Result<Size> {
+        let mut read = |command, from, to| {
+            commands::measure_range(self.stream, command, from, to, SHORT_RANGE).run(c, by)
+        };
+
+        let newest = read("XREVRANGE", self.info.last, self.low.next())?;
+        let mut size = Size {
             messages: newest.messages,
             bytes: newest.bytes,
         };
-        let mut size = match processed {
-            None => newest,
-            Some(processed) if processed.is_complete => Size {
-                messages: self.stored.messages.saturating_sub(processed.messages),
-                bytes: self.stored.bytes.saturating_sub(processed.bytes),
-            },
-            Some(_) => self.extrapolate(newest),
-        };
+        if !newest.is_complete {
+            size = self.extrapolate(size);
+
+            // The processed part is of use only if all of it can be read.
+            let skipped = self.stored.messages.saturating_sub(size.messages);
+            if self.info.is_packed || skipped <= u64::from(SHORT_RANGE) {
+                let processed = read("XRANGE", StreamId::MIN, self.low)?;
+                if processed.is_complete {
+                    size.messages = self.stored.messages.saturating_sub(processed.messages);
+                    size.bytes = self.stored.bytes.saturating_sub(processed.bytes);
+                }
+            }
+        }
 
         if self.info.is_packed {
             // The ranges consist of whole entries, but `low` can be within one.
@@ -239,72 +272,23 @@ impl UnprocessedPart<'_> {
                 .entries_after(self.low, None)
                 .unwrap_or(size.messages);
         }
-        size
-    }
-
-    fn extrapolate(&self, newest: Size) -> Size {
-        let ordinal = self
-            .readers
-            .iter()
-            .find_map(|reader| match reader.progress {
-                ReaderProgress::At(id, ordinal) if id == self.low => ordinal,
-                _ => None,
-            });
-        let messages = self
-            .info
-            .entries_after(self.low, ordinal)
-            .unwrap_or(self.stored.messages);
-        let bytes = messages
-            .saturating_mul(newest.mean())
-            .min(self.stored.bytes);
-        Size { messages, bytes }
+        Ok(size)
     }
 }
 
-/// Returns the size of each part, in up to two round trips.
-fn measure_parts(
-    c: &mut Connection,
-    parts: &[UnprocessedPart<'_>],
-    timeout: Duration,
-) -> Result<Vec<Size>> {
-    let newest = run_all(
-        c,
-        parts.iter().map(UnprocessedPart::measure_newest),
-        timeout,
-    )?;
-
-    let long = parts
-        .iter()
-        .zip(&newest)
-        .filter(|(_, newest)| !newest.is_complete);
-    let requests = long.map(|(part, _)| part.measure_processed());
-    let mut replies = run_all(c, requests, timeout)?.into_iter();
-
-    let mut sizes = Vec::new();
-    for (part, newest) in parts.iter().zip(newest) {
-        let processed = if newest.is_complete {
-            None
-        } else {
-            replies.next()
-        };
-        sizes.push(part.size(newest, processed));
-    }
-    Ok(sizes)
-}
-
-/// Measures each partition's stream with `measure`, and adds its external payloads, in one round trip. The outer error is
+/// Measures each partition's stream with its request in `sizes`, and adds its external payloads. The outer error is
 /// a connection failure.
 pub(crate) fn with_payload_bytes(
     c: &mut Connection,
     keys: &Keys,
     locations: &[PartitionStream<'_>],
-    measure: impl Fn(&[u8]) -> Request<u64>,
+    sizes: Vec<Request<u64>>,
     by: Deadline,
 ) -> Result<Vec<Result<u64>>> {
     // Either all partitions are existing streams, which have no payloads, or none is.
     let payloads = locations.iter().filter_map(|l| keys.payloads_of(l));
     let requests: (Vec<_>, Vec<_>) = (
-        locations.iter().map(|l| measure(l.key)).collect(),
+        sizes,
         payloads
             .map(|keys| commands::payload_bytes(&keys))
             .collect(),
@@ -319,7 +303,7 @@ pub(crate) fn with_payload_bytes(
     Ok(streams.into_iter().map(add).collect())
 }
 
-/// Measures the backlogs of some of a topic's `count` partitions, in up to three round trips. `servers` has the memory of
+/// Measures the backlogs of some of a topic's `count` partitions. `servers` has the memory of
 /// the server of each.
 pub(crate) fn measure(
     c: &mut Connection,
@@ -331,7 +315,10 @@ pub(crate) fn measure(
     by: Deadline,
 ) -> Result<Vec<Backlog>> {
     let locations: Vec<_> = partitions.iter().map(|p| p.location).collect();
-    let sizes = with_payload_bytes(c, keys, &locations, |key| commands::measure_stream(key), by)?;
+    let sizes = partitions
+        .iter()
+        .map(|p| commands::measure_stream(p.location.key, p.info.entries));
+    let sizes = with_payload_bytes(c, keys, &locations, sizes.collect(), by)?;
 
     let mut usages = Vec::new();
     for ((p, server), bytes) in partitions.iter().zip(servers).zip(sizes) {
@@ -346,41 +333,46 @@ pub(crate) fn measure(
         });
     }
 
-    measure_backlogs(c, partitions, &usages, limits, |_| true, by.remaining())
+    measure_backlogs(c, partitions, &usages, limits, Purpose::Report, by)
 }
 
-/// Returns the backlog of each partition, in up to two round trips. Unless it `needs_precision`, all messages of a
-/// partly processed partition count.
+/// Decides how the backlog of a [small](Usage::is_small) partition is estimated without reading its entries.
+#[derive(Clone, Copy)]
+pub(super) enum Purpose {
+    /// All its messages count, because an upper bound is enough.
+    Credit,
+    /// The unprocessed messages count with the mean size of all, if their number is known.
+    Report,
+}
+
+/// Returns the backlog of each partition.
 pub(super) fn measure_backlogs(
     c: &mut Connection,
     partitions: &[ReadPartition<'_>],
     usages: &[Usage],
     limits: &RetentionLimits,
-    needs_precision: impl Fn(&Usage) -> bool,
-    timeout: Duration,
+    purpose: Purpose,
+    by: impl Into<Deadline> + Copy,
 ) -> Result<Vec<Backlog>> {
-    let mut known = Vec::new();
-    let mut parts = Vec::new();
-    for (p, usage) in partitions.iter().zip(usages) {
-        let low = low_watermark(&p.readers);
-        let upper_bound = (!needs_precision(usage)).then_some(usage.stored);
-        let size = usage.all_or_nothing(low).or(upper_bound);
-        known.push(size);
-        if size.is_none() {
-            parts.push(UnprocessedPart {
-                stream: p.location.key,
-                info: p.info,
-                stored: usage.stored,
-                readers: &p.readers,
-                low,
-            });
-        }
-    }
-
-    let mut measured = measure_parts(c, &parts, timeout)?.into_iter();
     let mut backlogs = Vec::new();
-    for ((p, usage), known) in partitions.iter().zip(usages).zip(known) {
-        let size = known.or_else(|| measured.next()).unwrap_or(usage.stored);
+    for (p, usage) in partitions.iter().zip(usages) {
+        let part = UnprocessedPart {
+            stream: p.location.key,
+            info: p.info,
+            stored: usage.stored,
+            readers: &p.readers,
+            low: low_watermark(&p.readers),
+        };
+
+        let is_small = usage.is_small(limits);
+        let size = match (usage.all_or_nothing(part.low), purpose) {
+            (Some(size), _) => size,
+            (None, Purpose::Credit) if is_small => usage.stored,
+            (None, Purpose::Report) if is_small && part.count().is_some() => {
+                part.extrapolate(usage.stored)
+            }
+            (None, _) => part.measure(c, by)?,
+        };
         backlogs.push(usage.describe(p.location.topic, size, &p.readers, limits));
     }
     Ok(backlogs)

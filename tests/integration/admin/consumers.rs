@@ -75,7 +75,10 @@ fn all_consumer_kinds_are_listed_with_progress() {
             .all(|c| c.lag() == Some(0) && c.pending() == 0)
     });
     let names = ["foreign", "nothing", "stranger", "through", "work"];
-    assert_eq!(admin.consumers("listed").unwrap(), names);
+    assert_eq!(
+        admin.consumers("listed").unwrap(),
+        ["foreign", "nothing", "through", "work"]
+    );
 
     for (name, kind) in [
         ("through", ConsumerKind::Positions),
@@ -110,6 +113,8 @@ fn all_consumer_kinds_are_listed_with_progress() {
 
     let all = admin.require_complete_scan().consumers("listed").unwrap();
     assert_eq!(all, names);
+    admin.share("listed").unwrap();
+    assert_eq!(admin.consumers("listed").unwrap(), names);
     let c = progress("stranger");
     assert_eq!((c.kind, c.registered), (ConsumerKind::Positions, false));
     assert_eq!((c.committed(), c.lag(), c.last_seen), (None, None, None));

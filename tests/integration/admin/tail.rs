@@ -149,5 +149,5 @@ fn tail_adapts_fetch_size_to_entry_size() {
         largest = largest.max(n);
         left -= n;
     }
-    assert!(largest >= 500, "{largest}");
+    assert_eq!(largest, 250);
 }

@@ -1,7 +1,7 @@
 //! Tests of the `net` module.
 //!
 //! `credentials`, `distance` and `tls` test connection setup, `error_replies` and `reply_formats` unusual
-//! replies, and `outages` and `sockets` failed servers and connections.
+//! replies, and `outages` and `sockets` failed servers and connections. `work` tests the size of background requests.
 
 mod credentials;
 mod distance;
@@ -12,3 +12,4 @@ mod reply_formats;
 mod sockets;
 #[cfg(feature = "tls")]
 mod tls;
+mod work;

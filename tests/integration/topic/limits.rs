@@ -328,6 +328,7 @@ fn trimming_by_age_and_external_bodies_follow_the_record() {
     let topic = "limits-age";
     let ten_years = HOUR * 24 * 3650;
     let admin = create(&server, topic, exact(1000).retention(ten_years));
+    admin.share(topic).unwrap(); // The consumer has not registered.
     add_old_topic(&server, topic, 30);
     set_position(&server, topic, "c", 9);
     let impatient = process(&server.url(), topic, exact(5).retention(HOUR)).admin();

@@ -31,6 +31,12 @@ fn fill(server: &PrivateServer, topic: &str) {
     }
 }
 
+/// Creates the topic with the client's settings, and marks it as shared.
+fn share(streams: &Streams, topic: &str) {
+    streams.publisher(topic).unwrap();
+    streams.admin().share(topic).unwrap();
+}
+
 #[track_caller]
 fn expect_warning(text: &str) {
     wait_until(text, || !warned(text).is_empty());
@@ -103,6 +109,7 @@ fn ack_delete_keeps_entries_that_a_foreign_consumer_has_not_read() {
     for_each("peer-ack", cases, |server, topic, case| {
         let (delivery, policy, [appear, commit], before_start) = case;
         let streams = open(&server.url(), topic, 1);
+        share(&streams, topic);
         let seen = Seen::default();
         if before_start {
             run(server, topic, appear);
@@ -153,6 +160,7 @@ fn ack_delete_and_listings_work_without_scan() {
     run(&server, topic, "ACL SETUSER default -scan");
     fill(&server, topic);
     let streams = open(&server.url(), topic, 1);
+    share(&streams, topic);
     let seen = Seen::default();
     let builder = worker(&streams, topic).ack_delete(AckDelete::AllGroups);
     let _consumer = recording(builder, &seen).start().unwrap();
@@ -175,6 +183,7 @@ fn retention_keeps_entries_for_a_foreign_consumer_that_starts_later() {
     let limits = limits.retention(second).background_trim_interval(second);
     let settings = Settings::default().url(server.url());
     let streams = Streams::open(settings.with_topic(topic, limits)).unwrap();
+    share(&streams, topic);
     run(&server, topic, "XADD re:s:@:0 0-1 b x t T");
 
     let _consumer = recording(worker(&streams, topic), &Seen::default())

@@ -56,7 +56,7 @@ pub(crate) struct List {
     /// Topic name
     topic: String,
 
-    /// Fail if the scan for consumers of other libraries is incomplete
+    /// Scan for RedisEvents consumers even if the topic is not shared
     #[arg(long)]
     all: bool,
 }

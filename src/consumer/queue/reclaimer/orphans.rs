@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// The maximum number of claim requests per member in one round.
-const MAX_CLAIM_ROUNDS: usize = 10;
+const MAX_CLAIM_ROUNDS: usize = 25;
 /// The `COUNT` of `XAUTOCLAIM`.
 const AUTOCLAIM_COUNT: usize = 100;
 /// `XAUTOCLAIM` calls per stream and turn. Each call inspects up to ten times [`AUTOCLAIM_COUNT`] pending entries.

@@ -10,12 +10,9 @@ use crate::{
         queue::{acks::AckSender, in_flight::InFlight},
     },
     error::Result,
-    net::{STOP, scripts::KEEP_ALIVE},
+    net::{STOP, commands::Work, scripts::KEEP_ALIVE},
     wire::StreamId,
 };
-
-/// The maximum number of entries per keep-alive request, to avoid blocking the server.
-const MAX_KEEP_ALIVE_IDS: usize = 2000;
 
 /// Jobs are refreshed at least this often, because `RedisEvents` members claim any entry that has been idle for 30 s.
 const MAX_REFRESH_MS: u64 = 8000;
@@ -85,7 +82,7 @@ pub(super) fn keep_alive(client: &mut ReclaimerClient, in_flight: &InFlight) -> 
 
     let at_ms = clock::coarse_ms();
     let env = Arc::clone(&client.group.env);
-    for jobs in jobs.chunks(MAX_KEEP_ALIVE_IDS) {
+    for jobs in jobs.chunks(Work::SCRIPT_READ.per_round_trip()) {
         let ids: Vec<_> = jobs.iter().map(|job| job.id.to_string()).collect();
         let mut args: Vec<&str> = vec![&env.name, &env.member];
         args.extend(ids.iter().map(String::as_str));

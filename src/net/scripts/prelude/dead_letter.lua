@@ -4,10 +4,11 @@
 -- the first failure, ms since the last failure, number of metadata fields, the metadata fields, the
 -- message fields.
 
--- Returns the maximum length of the stream `key`, and the setting that raises it.
-local function dead_letter_limit(key, max_len, evicts)
+-- Returns the maximum length of the stream `key`, and the setting that raises it. `is_small` is whether the new dead
+-- letters are known to fit into a stream node. Only larger ones can make the oldest nodes too low a sample.
+local function dead_letter_limit(key, max_len, evicts, is_small)
   local len = redis.call('XLEN', key)
-  if len < tonumber(max_len) and exceeds_budget({key}, 10000, evicts == '1') then
+  if len < tonumber(max_len) and exceeds_budget({key}, 10000, evicts == '1', not is_small) then
     return math.max(len, 1), 'maxmemory'
   end
   return tonumber(max_len), 'dead_letters_max_len'
@@ -35,7 +36,10 @@ end
 -- Like `add_dead_letter`, for the rest of ARGV. Returns an error reply if the stream is full.
 local function append_dead_letter(key, first, on_added)
   local evicts = ARGV[first + 1]
-  local max_len, remedy = dead_letter_limit(key, ARGV[first], evicts)
+  local bytes = 0
+  for i = first, #ARGV do bytes = bytes + #ARGV[i] end
+
+  local max_len, remedy = dead_letter_limit(key, ARGV[first], evicts, bytes <= 4096)
   if evicts == '0' then
     local len = redis.call('XLEN', key)
     if len >= max_len then

@@ -11,8 +11,10 @@ end
 
 -- Returns whether the dead letters or retries in `keys` use a tenth of `maxmemory`, or more than is free unless
 -- `ignores_free`. The first 256 KiB always fit, so that a few failures cannot block the consumer that would free memory.
--- The estimate is made from up to `samples` elements, which in a stream are the oldest.
-local function exceeds_budget(keys, samples, ignores_free)
+--
+-- The estimate is made from 200 elements, which in a stream are the oldest. A sample of `samples` elements confirms an
+-- excess, and is always taken if `may_be_uneven`.
+local function exceeds_budget(keys, samples, ignores_free, may_be_uneven)
   local function usage(n)
     local bytes = 0
     for _, key in ipairs(keys) do
@@ -20,7 +22,10 @@ local function exceeds_budget(keys, samples, ignores_free)
     end
     return bytes
   end
-  if usage(200) < 262144 then return false end
+  local estimate = usage(200)
+  if estimate < 262144 then return false end
+
   local used, limit = server_memory()
-  return limit > 0 and usage(samples) >= math.min(limit / 10, ignores_free and limit or limit - used)
+  local budget = math.min(limit / 10, ignores_free and limit or limit - used)
+  return limit > 0 and (may_be_uneven or estimate >= budget) and usage(samples) >= budget
 end

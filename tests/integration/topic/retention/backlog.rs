@@ -43,6 +43,11 @@ impl Fixture {
         }
     }
 
+    fn shared(self) -> Self {
+        self.streams.admin().share(&self.topic).unwrap();
+        self
+    }
+
     fn publish(&self, partition: u32, body: &str) -> Result<StreamId> {
         self.publisher
             .send(&Record::new("T", body).partition(partition))
@@ -139,7 +144,8 @@ fn only_processed_messages_are_trimmed() {
                 .partitions(1)
                 .max_len(50)
                 .trim(trim),
-        );
+        )
+        .shared();
         let ids = fixture.send_batch(1000, "x").unwrap();
         let stream = stream_key(&fixture.topic, 0);
 
@@ -399,6 +405,8 @@ fn process_that_exits_before_its_first_refresh_publishes_and_trims() {
         set_position(&server, "t", "c", LIMIT - 21);
         if is_registered {
             run_command(&server, &["HSET", "re:c:{t}", "c", "positions"]);
+        } else {
+            connect_admin(&server).share("t").unwrap();
         }
 
         let streams = Streams::connect(server.url()).unwrap();
@@ -427,6 +435,7 @@ fn one_scan_serves_all_topics_and_protects_other_processes() {
     };
     for topic in &topics {
         connect_admin(&server).create(topic, of_topic()).unwrap();
+        connect_admin(&server).share(topic).unwrap();
         add_old_entries(&server, topic, 0..LIMIT);
         set_position(&server, topic, "foreign", LIMIT - 21);
     }
@@ -470,7 +479,8 @@ fn foreign_consumer_that_stores_no_position_holds_nothing_back() {
             .partitions(1)
             .max_len(10)
             .trim(Trim::Exact),
-    );
+    )
+    .shared();
     let key = |kind| format!("re:{kind}:{{{}}}", fixture.topic);
     run_command(
         &fixture.server,
@@ -514,7 +524,7 @@ fn measuring_does_not_grow_with_the_backlog() {
 
 #[test]
 fn consumer_scan_completes_when_nothing_is_left_to_trim() {
-    let fixture = Fixture::new(TopicSettings::default().partitions(1).max_len(1));
+    let fixture = Fixture::new(TopicSettings::default().partitions(1).max_len(1)).shared();
     // A scan takes about 23 calls in two steps.
     let populate = "for i = 1, 11000 do redis.call('SET', 'other' .. i, '') end";
     run_command(&fixture.server, &["EVAL", populate, "0"]);

@@ -327,10 +327,9 @@ fn restarted_service_and_listings_do_not_wait_for_a_scan() {
     let streams = Streams::connect(relay.url()).unwrap();
     assert_eq!(streams.admin().consumers("t").unwrap(), ["c"]);
     assert_eq!(streams.admin().backlogs("t").unwrap().len(), 1);
-    assert!(call_count(&server, "scan") <= 40);
 
     send(&streams.publisher("t").unwrap(), 1, 1);
-    assert!(call_count(&server, "scan") < 200);
+    assert_eq!(call_count(&server, "scan"), 0);
 }
 
 #[test]
@@ -339,6 +338,7 @@ fn other_processes_do_not_repeat_a_scan() {
     keep_up(&server);
     run_command(&server, &["DEBUG", "POPULATE", "100000"]);
     run_command(&server, &["HSET", "re:p:{t}:peer", "0", "1-0"]);
+    connect_admin(&server).share("t").unwrap();
     let first = open_fast(&server.url()).publisher("t").unwrap();
     send(&first, 5, 1);
     wait_up_to(3 * WAIT_TIMEOUT, "the scan", || {

@@ -44,6 +44,7 @@ pub(crate) enum Topics {
     Grow(Grow),
     Delete(Delete),
     Adopt(Adopt),
+    Share(Share),
 }
 
 /// List topics with their sizes
@@ -183,6 +184,21 @@ pub(crate) struct Delete {
 #[command(verbatim_doc_comment)]
 pub(crate) struct Adopt {}
 
+/// Mark a topic as read by RedisEvents consumers
+///
+///   streamlane topics share orders
+///
+/// Services then scan the keyspace for those consumers, and keep the messages
+/// that they have not processed.
+///
+/// JSON output: one object with "topic".
+#[derive(Debug, clap::Args)]
+#[command(verbatim_doc_comment)]
+pub(crate) struct Share {
+    /// Topic name
+    topic: String,
+}
+
 impl Topics {
     pub(crate) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?;
@@ -193,6 +209,14 @@ impl Topics {
             Self::Alter(alter) => alter.run(&admin, global, out),
             Self::Grow(grow) => grow.run(&admin, global, out),
             Self::Delete(delete) => delete.run(&admin, global, out),
+            Self::Share(Share { topic }) => {
+                admin.share(topic)?;
+                out.show(
+                    &json!({ "topic": topic }),
+                    format!("Marked {} as shared", escape(topic)),
+                )?;
+                Ok(Exit::Success)
+            }
             Self::Adopt(_) => {
                 let found = progress::with_spinner("scanning keys", || admin.adopt());
                 print_names(&found?, out)
