@@ -51,7 +51,8 @@ section! {
         /// The password. Overrides the one in `url`, which can then be `redis://user:@host`. Never printed.
         password: Option<Secret> = None, Opt(PASSWORD), set(text: impl Into<Secret>) Some(text.into());
         /// The CA certificates that TLS servers are verified with. If unset, the system's root
-        /// certificates are used.
+        /// certificates are used. Certificates must be X.509 version 3, and name the server in a subject alternative
+        /// name. A self-signed certificate in this setting may omit the names.
         tls_ca: Option<PemSource> = None, Opt(PEM), set(pem: impl Into<PemSource>) Some(pem.into());
         /// The client certificate for mutual TLS, followed by any intermediate certificates.
         tls_certificate: Option<PemSource> = None, Opt(PEM), set(pem: impl Into<PemSource>) Some(pem.into());
@@ -73,7 +74,8 @@ section! {
             set(timeout: Duration) Some(timeout);
         /// Total timeout for one publish call. A publisher handle can have its own.
         publish_timeout: Duration = 5 * SECOND, duration(MILLISECOND, HOUR);
-        /// Maximum message size. Larger messages are rejected before sending.
+        /// Maximum message size. Larger messages are rejected before sending. A consumer stops the partition at a
+        /// larger message, until you raise the limit or skip it. Raise the limit before you replay such a message.
         max_message_bytes: u32 = 64 << 20, size(1u32, 512 << 20);
     }
     internal {
@@ -157,6 +159,8 @@ impl Settings {
     /// used until that expires. Its errors are logged, so they must not contain secrets.
     ///
     /// Cannot be combined with a fixed password. See the [security guide](crate::guide::security).
+    ///
+    /// Sentinels do not use the callback.
     #[must_use]
     pub fn credentials_provider<F>(mut self, provider: F) -> Self
     where

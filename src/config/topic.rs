@@ -20,7 +20,8 @@ section! {
             set(n: u32) Some(n);
         /// How messages are stored. `packed` stores many messages per stream entry, and supports only
         /// ordered consumers and live readers. Unset: the topic's recorded format, or `plain` for a new topic. An existing
-        /// topic cannot change between plain and packed.
+        /// topic cannot change between plain and packed. In a packed topic, `max_backlog_bytes` counts compressed
+        /// bytes, and `commit = "batch"` reads an entry several times unless `batch_size` is about 1000.
         format: Option<EntryFormat> = None, Opt(EntryFormat::CODEC),
             set(format: EntryFormat) Some(format);
         /// What happens when consumers fall behind. `reject` keeps every unprocessed message, and fails publishes
@@ -81,7 +82,9 @@ section! {
         claim_check_ttl: Option<Duration> = None, Opt(duration(SECOND, TEN_YEARS)), set(ttl: Duration) Some(ttl);
         /// The keys of existing streams to consume, one per partition. `key_prefix` is not added. Keys
         /// can be appended later, but not removed or reordered. Such a topic has no publishers, and
-        /// is trimmed only on request.
+        /// is trimmed only on request. Topics can share a stream, but their queues need different names. If the IDs are
+        /// not Unix times in milliseconds, you cannot start or reset at a date, trim by age, or replay to all
+        /// consumers.
         stream_keys: Vec<String> = Vec::new(), StringList,
             set(keys: impl IntoIterator<Item = impl Into<String>>)
                 keys.into_iter().map(Into::into).collect();

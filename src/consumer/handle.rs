@@ -114,6 +114,9 @@ impl Consumer {
     ///
     /// It may be called repeatedly and from several threads; the timeout counts from the first call. Inside a handler
     /// it returns immediately, and the consumer stops when the handler returns.
+    ///
+    /// If a call hangs, the processed messages are still committed. Its whole batch is repeated with a transactional
+    /// handler, with polling, and with the batch handler of a queue.
     pub fn stop(&self) -> ShutdownReport {
         self.supervisor.signal_stop();
         self.supervisor.wait_stopped();

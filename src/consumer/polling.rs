@@ -18,6 +18,9 @@ use crate::{
 ///
 /// Created by [`start_polling`](crate::consumer::ConsumerBuilder::start_polling); see the
 /// [guide](crate::guide::polling). Dropping it stops the consumer, which blocks for up to the shutdown timeout.
+///
+/// It is not ready until the first poll. A batch that waits for longer than `degraded_stalled` counts as a stalled
+/// handler.
 #[must_use = "dropping it stops the consumer"]
 pub struct PollingConsumer {
     consumer: Consumer,
@@ -95,6 +98,26 @@ impl PollingConsumer {
     ///
     /// The function can run on any thread, on several at once, and inside the methods of this consumer. It must not
     /// block: write to an `eventfd`, unpark a thread or use `try_send`. A panic is logged.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use std::thread;
+    ///
+    /// use streamlane::consumer::PollingConsumer;
+    ///
+    /// fn run(mut prices: PollingConsumer) -> streamlane::Result<()> {
+    ///     let event_loop = thread::current();
+    ///     prices.on_ready(move || event_loop.unpark()); // Or write to an `eventfd`.
+    ///     loop {
+    ///         thread::park();
+    ///         while let Some(batch) = prices.try_poll()? {
+    ///             println!("{} prices", batch.len());
+    ///             batch.commit();
+    ///         }
+    ///     }
+    /// }
+    /// ```
     pub fn on_ready(&mut self, wake: impl Fn() + Send + Sync + 'static) {
         if self.process.is_forked() {
             wake(); // The poll reports the fork.

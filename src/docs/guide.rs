@@ -1,7 +1,8 @@
 //! The user guide.
 //!
 //! Start with the [tutorial], which builds a complete service, and the [production checklist](checklist). Read the
-//! other pages when you need them. Each gives the main path first, and ends with its limits.
+//! other pages when you need them. Each gives the normal way, and ends with the limits that most users meet. The details
+//! of a method or setting are in its reference entry, and [guarantees] lists every way to lose a message.
 //!
 //! - **Start:** [tutorial], [concepts], [coming from another system](coming_from), [testing],
 //!   [guarantees and limits](guarantees).

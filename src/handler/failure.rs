@@ -48,6 +48,12 @@ pub enum Action {
 /// [`Error`] of this library blocks the message, unless the message can have caused it; see
 /// [outages](crate::guide::error_handling#outages). The error policy applies to all others.
 /// Use [`OrAction`] to set an action explicitly.
+///
+/// An [`Error`] with the outcome [`Applied`](Outcome::Applied) is never retried, because that would repeat its effect.
+/// The policy applies without retries, and `or_block` stops the partition. The policy also applies to an `Error` that a
+/// wrapper does not return from `source`, as with `#[error(transparent)]`.
+///
+/// Logs and reports keep the first 4 KiB of an error, and a dead letter keeps 1 KiB.
 #[derive(Debug)]
 pub struct Failure {
     action: Option<Action>,

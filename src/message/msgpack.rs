@@ -35,6 +35,8 @@ thread_local! {
 /// JavaScript libraries encode large integers as floats, and `undefined` as an extension. A body that does not match
 /// the type is therefore decoded again, with each float that has no fraction as an integer and `undefined` as nil.
 /// `Deserialize` can thus run twice.
+///
+/// A negative number wraps around if it is decoded as a `u128`.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct MessagePack {

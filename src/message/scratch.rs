@@ -30,6 +30,21 @@ use crate::error::Result;
 ///
 /// To limit memory, only `serde_json` decodes a document that has over 1 MiB outside its strings, not counting
 /// whitespace. It cannot borrow a string with escapes, so use `Cow<str>` for such documents.
+///
+/// Values must be nested less than 128 levels deep. Decoding errors never quote the body, so they omit the text of a
+/// custom `Deserialize` error.
+///
+/// # Examples
+///
+/// Create it with `Json::default()`. The [guide](crate::guide::codecs#codecs-and-adapters) passes it to a handler.
+///
+/// ```
+/// use streamlane::message::{Json, Scratch};
+///
+/// let mut scratch = Scratch::default();
+/// assert_eq!(scratch.encode(&Json::default(), &[1, 2])?, b"[1,2]");
+/// # Ok::<(), streamlane::Error>(())
+/// ```
 pub struct Json {
     buffers: Buffers,
     tape: Tape<'static>,

@@ -40,6 +40,10 @@ pub(crate) trait TransactionBackend {
 ///
 /// If a call fails because of a conflict, an outage, a missing permission, a full or unsupported topic, or a key in
 /// another cluster slot, the handler's result is ignored and the message is delivered again without using an attempt.
+///
+/// After three conflicts in a row, a partition gets priority. The consumer's other partitions wait for it, and so do
+/// the transactional handlers of the same `Streams` that write the value, for at most 100 ms plus twice the duration of
+/// the slow transaction. Other writers do not wait.
 pub struct HandlerTransaction<'a> {
     backend: &'a mut dyn TransactionBackend,
     keys: &'a Keys,
@@ -130,7 +134,7 @@ impl<'a> HandlerTransaction<'a> {
     ///
     /// The reply includes the writes of earlier messages, but not those of this message. Blocks for one round trip,
     /// and for a commit if an earlier message of the batch has written the key. Each takes at most `publish_timeout`.
-    /// The commit can also [wait for another handler](crate::guide::exactly_once#shared-values).
+    /// The commit can also [wait for another handler](HandlerTransaction).
     /// Name every key with [`Command::key`], because only those are watched for other writers.
     ///
     /// # Errors

@@ -29,6 +29,9 @@ pub(crate) const INVALID_NAME: &str =
 /// Each value is a Redis string with JSON, at `re:kv:{NAME}:KEY` for the default `key_prefix`. It expires only with a
 /// [`ttl`](Self::ttl). All consumers that use the same name share the values.
 ///
+/// If another client stores a Redis type other than a string at a value's key, `get` returns `None` and `set` replaces
+/// it.
+///
 /// ```
 /// use streamlane::state::{HandlerTransaction, KeyedState};
 /// use streamlane::{HandlerResult, Message};

@@ -64,6 +64,8 @@ use crate::{
 ///
 /// After `fork`, open a new `Streams` in the child. Inherited handles fail with [`ErrorKind::Stopped`](crate::ErrorKind::Stopped), and
 /// dropping them does not affect the parent.
+///
+/// Give the child its own instance name. A lock held during the fork can block the child, so fork first if you can.
 #[derive(Clone)]
 pub struct Streams {
     context: Arc<Context>,
@@ -266,6 +268,9 @@ impl Streams {
     /// It reads all partitions, from the moment that it starts or [after given IDs](ConsumerBuilder::start_after).
     /// It needs no name, stores nothing in Redis and does not keep messages from being trimmed. By default, a failed
     /// message is logged and skipped, and health is Degraded for 10 minutes.
+    ///
+    /// It waits for its topic instead of creating it, and must have the same `co_locate_partitions` and `format`. Only
+    /// its own process can monitor it, as `reader-1`, `reader-2` and so on.
     pub fn reader(&self, topic: impl Into<String>) -> ConsumerBuilder {
         ConsumerBuilder::for_live_reader(&self.context, topic.into())
     }

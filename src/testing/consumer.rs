@@ -231,6 +231,8 @@ impl TestConsumer {
     ///
     /// The clock replaces that of the server. It determines when timers are due, when state expires, and the
     /// [timestamp](crate::Message::timestamp) of each message that has no [explicit ID](TestMessage::with_id).
+    ///
+    /// To test a consumer that is behind, give a message an older ID with `with_id(StreamId::starting_at(time))`.
     pub fn now(&self) -> SystemTime {
         self.shared.lock().transactions.now()
     }

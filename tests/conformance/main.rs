@@ -113,7 +113,7 @@ exceptions! { $
     POLLED_COMMIT: polling_queue,
         "docs/work-queues.md", "The jobs of a polled batch are completed together, when you commit it.";
     RETRIES_CONTINUE: retry_lane pool_retry_lane leased_retry_lane,
-        "docs/work-queues.md", "are reported as blocked. Retries continue.";
+        "consumer/builder/settings.rs", "are reported as blocked. Retries continue.";
     POOL_CONTINUES: pool pool_retry_lane double_pool,
         "docs/work-queues.md", "A job that blocks or is retried in place occupies one worker.";
     NO_WINDOW: ordered transactional polling batch packed leased_queue leased_retry_lane double double_transactional double_leased_batch,
@@ -123,7 +123,7 @@ exceptions! { $
     BATCHES_OF_ONE: keyed double_keyed,
         "docs/concurrency.md", "A batch handler receives one message at a time.";
     BATCHES_ARE_FULL: polling polling_queue batch batch_queue,
-        "docs/work-queues.md", "The consumer has a batch handler or is polled. Only `batch_size` limits its reads";
+        "consumer/builder/settings.rs", "With a batch handler or polling, only this setting limits the reads.";
     ONE_POLLING_THREAD: polling polling_queue,
         "docs/polling.md", "A poll returns a batch of one partition";
     NO_HANDLER: polling polling_queue,
@@ -133,13 +133,13 @@ exceptions! { $
     STOP_WAITS_FOR_A_BATCH: polling polling_queue,
         "docs/polling.md", "`Streams::stop` waits for a batch that you hold";
     SHARED_RETRY_LANE: retry_lane pool_retry_lane leased_retry_lane,
-        "docs/work-queues.md", "A retry that blocks or stops that lane holds up the other retries";
+        "consumer/builder/settings.rs", "A retry that blocks or stops that lane holds up the other retries";
     RETRIES_PAUSE_TOGETHER: retry_lane pool_retry_lane,
         "consumer/handle.rs", "In a `work_queue`, the partition's retries continue";
     ONE_RETRY_LANE: retry_lane leased_retry_lane,
-        "docs/work-queues.md", "Each instance has one more lane for the retries of all partitions";
+        "consumer/builder/settings.rs", "each instance has one more lane for the retries of all partitions";
     RETRY_DELAYS_HANDOVER: leased_retry_lane,
-        "docs/error-handling.md", "A rebalance of a leased queue waits for the call of a scheduled retry, even after its timeout.";
+        "consumer/builder/settings.rs", "A rebalance of a leased queue waits for the call of a scheduled retry, even after its timeout.";
     RETRIES_ARE_NOT_RESET: retry_lane pool_retry_lane leased_retry_lane,
         "admin/reset/mod.rs", "Scheduled retries are not affected.";
     RETRIES_ARE_NOT_COPIED: retry_lane pool_retry_lane leased_retry_lane,

@@ -52,6 +52,9 @@ impl Admin {
 /// instances of other libraries ignore the request.
 ///
 /// The instance reads the message even if it exceeds `max_message_bytes`, so that the dead letter is complete.
+///
+/// A request for a stopped consumer remains if a reset moves past its message, and applies if the message is read
+/// later.
 #[derive(Clone, Debug)]
 #[must_use = "this builder does nothing until `preview` or `apply` is called"]
 pub struct Skip {

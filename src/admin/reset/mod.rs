@@ -209,6 +209,10 @@ impl Reset {
 
     /// Applies the reset even if it rewinds over processed messages, including those that a running consumer processes
     /// before it applies the reset.
+    ///
+    /// Messages can repeat without this in two cases. RedisEvents instances always resume at the target. With
+    /// `concurrency`, an instance that stops before it has applied the reset can repeat the messages that it processed
+    /// after a waiting one.
     pub fn repeat(mut self) -> Self {
         self.operation.repeat = true;
         self

@@ -97,6 +97,8 @@ impl ConsumerBuilder {
     ///
     /// `?` accepts any error, including `anyhow::Error`, so wrap a function with its own error type as
     /// `|message| Ok(audit(message)?)`. See [error handling](crate::guide::error_handling).
+    ///
+    /// `anyhow::bail!` does not convert its error, so it compiles only in such a function, and not in the closure.
     pub fn handler<F>(self, handle: F) -> Self
     where
         F: Fn(&Message<'_>) -> HandlerResult + Send + Sync + 'static,
@@ -191,6 +193,8 @@ impl ConsumerBuilder {
     /// fails if the topic is spread over a cluster, or if neither [`name`](Self::name) nor the settings name the consumer.
     /// Under a new name every retained message takes effect again, so [copy](crate::guide::changes) the
     /// progress before a rename.
+    ///
+    /// All instances of the consumer must use a transactional handler.
     pub fn transactional_handler<F>(self, handle: F) -> Self
     where
         F: Fn(&Message<'_>, &mut HandlerTransaction<'_>) -> HandlerResult + Send + Sync + 'static,
@@ -302,6 +306,30 @@ impl ConsumerBuilder {
     /// It runs on the partition's lane, once for each assignment, after the last handler call or polled batch. With
     /// [`RevokeCause::Released`], the next owner waits for it as it does for a handler. A panic is logged. A
     /// `work_queue` refuses to start with this hook.
+    ///
+    /// A crash does not call it, so do not rely on it to store results.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use streamlane::{Streams, consumer::RevokeCause};
+    ///
+    /// fn main() -> streamlane::Result<()> {
+    ///     let streams = Streams::connect("redis://127.0.0.1:6379")?;
+    ///     let _consumer = streams
+    ///         .consumer("orders")
+    ///         .name("billing")
+    ///         .on_assigned(|partition| println!("loading the cache of {partition}"))
+    ///         .on_revoked(|partition, cause| match cause {
+    ///             RevokeCause::Released => println!("saving the cache of {partition}"),
+    ///             _ => println!("discarding the cache of {partition}"), // It may have a new owner.
+    ///         })
+    ///         .handler(|_order| Ok(()))
+    ///         .start()?;
+    ///
+    ///     streams.wait()
+    /// }
+    /// ```
     pub fn on_revoked(mut self, f: impl Fn(u32, RevokeCause) + Send + Sync + 'static) -> Self {
         self.hooks.rebalance.on_revoked = Some(Arc::new(f));
         self
