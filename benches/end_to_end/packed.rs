@@ -144,7 +144,7 @@ fn buffered(
     topic: &str,
     ticks: &[Tick],
 ) -> BenchResult<Vec<f64>> {
-    let publisher = streams.buffered(topic)?;
+    let mut publisher = streams.buffered(topic)?;
     let records = records(ticks);
     let call = || {
         records.iter().try_for_each(|r| publisher.enqueue(r))?;

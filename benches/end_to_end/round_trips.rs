@@ -447,8 +447,9 @@ fn streamlane_client(url: &str, operation: Operation, timeout: Duration) -> Benc
         Operation::Flush => {
             let buffered = streams.buffered(TOPIC)?;
             boxed(move || {
-                buffered.enqueue(&record())?;
-                buffered.flush(timeout).into_result()
+                let mut own = buffered.clone();
+                own.enqueue(&record())?;
+                own.flush(timeout).into_result()
             })
         }
         Operation::Dedupe | Operation::Burst => {

@@ -236,7 +236,7 @@ fn publish_batches(streams: &Streams, n: u64) -> BenchResult<()> {
 }
 
 fn buffered(streams: &Streams, n: u64) -> BenchResult<()> {
-    let publisher = streams.buffered("plain")?;
+    let mut publisher = streams.buffered("plain")?;
     let message = Record::new(TYPE, PLAIN).key(KEY);
     for i in 1..=n {
         publisher.enqueue(&message)?;

@@ -17,7 +17,7 @@ const LAST_PRICE: u64 = 1000;
 const FRAME: Duration = Duration::from_millis(16);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn run_feed(ticks: &impl Enqueue) -> streamlane::Result<()> {
+fn run_feed(ticks: &mut impl Enqueue) -> streamlane::Result<()> {
     for price in 1..=LAST_PRICE {
         for symbol in SYMBOLS {
             // Copies the tick to a queue, and fails instead of blocking if the queue is full.
@@ -53,8 +53,8 @@ fn main() -> support::Result {
         .consumer(&sandbox.topic)
         .name("board")
         .start_polling()?;
-    let ticks = streams.buffered(&sandbox.topic)?;
-    let feed = thread::spawn(move || run_feed(&ticks));
+    let mut ticks = streams.buffered(&sandbox.topic)?;
+    let feed = thread::spawn(move || run_feed(&mut ticks));
 
     let mut board = Board::default();
     let started = Instant::now();
@@ -81,8 +81,8 @@ mod tests {
 
     #[test]
     fn board_keeps_the_last_valid_price() -> HandlerResult {
-        let ticks = MemoryPublisher::new(2);
-        run_feed(&ticks)?;
+        let mut ticks = MemoryPublisher::new(2);
+        run_feed(&mut ticks)?;
 
         let mut board = Board::default();
         for tick in ticks.messages() {

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    buffered::{BufferedPublisher, FlushReport},
+    buffered::{BufferedPublisher, FlushReport, Receipt},
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
     record::Record,
@@ -77,7 +77,7 @@ pub trait Publish: Send + Sync {
 
 /// A buffered publisher for one topic.
 ///
-/// Take an `impl Enqueue` or store an `Arc<dyn Enqueue>`, so that [unit tests](crate::guide::testing)
+/// Take a `&impl Enqueue` or `&dyn Enqueue`, so that [unit tests](crate::guide::testing)
 /// can pass a `testing::MemoryPublisher` instead of a [`BufferedPublisher`].
 pub trait Enqueue: Send + Sync {
     /// Copies a message into the queue. May block while the queue is full.
@@ -94,8 +94,15 @@ pub trait Enqueue: Send + Sync {
     /// See [`BufferedPublisher::try_enqueue`].
     fn try_enqueue(&self, record: &Record<'_>) -> Result<()>;
 
+    /// Like [`enqueue`](Self::enqueue), but returns a receipt for the message's result.
+    ///
+    /// # Errors
+    ///
+    /// See [`BufferedPublisher::enqueue_tracked`].
+    fn enqueue_tracked(&self, record: &Record<'_>) -> Result<Receipt>;
+
     /// Sends the queued messages, blocking for up to `timeout`. See [`BufferedPublisher::flush`].
-    fn flush(&self, timeout: Duration) -> FlushReport;
+    fn flush(&mut self, timeout: Duration) -> FlushReport;
 }
 
 impl Publish for Publisher {
@@ -133,12 +140,16 @@ impl Enqueue for BufferedPublisher {
         self.try_enqueue(record)
     }
 
-    fn flush(&self, timeout: Duration) -> FlushReport {
+    fn enqueue_tracked(&self, record: &Record<'_>) -> Result<Receipt> {
+        self.enqueue_tracked(record)
+    }
+
+    fn flush(&mut self, timeout: Duration) -> FlushReport {
         self.flush(timeout)
     }
 }
 
-/// Implements both traits for pointers to a `P`.
+/// Implements [`Publish`] for pointers to a `P`.
 macro_rules! forward {
     ($($pointer:ty),+) => {$(
         impl<P: Publish + ?Sized> Publish for $pointer {
@@ -164,20 +175,6 @@ macro_rules! forward {
 
             fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
                 P::send_batch(self, records)
-            }
-        }
-
-        impl<P: Enqueue + ?Sized> Enqueue for $pointer {
-            fn enqueue(&self, record: &Record<'_>) -> Result<()> {
-                P::enqueue(self, record)
-            }
-
-            fn try_enqueue(&self, record: &Record<'_>) -> Result<()> {
-                P::try_enqueue(self, record)
-            }
-
-            fn flush(&self, timeout: Duration) -> FlushReport {
-                P::flush(self, timeout)
             }
         }
     )+};

@@ -15,7 +15,7 @@ use crate::{
     config::{Settings, TopicSettings},
     error::{Error, ErrorKind, Outcome, Result},
     publisher::{
-        DeliveryTime, Enqueue, FlushReport, Publish, PublishAck, Record, ScheduledMessage,
+        DeliveryTime, Enqueue, FlushReport, Publish, PublishAck, Receipt, Record, ScheduledMessage,
         check_marker,
         delayed::{check_name, check_named_record},
         routing::{check_partition, check_routing, route},
@@ -33,7 +33,7 @@ use crate::{
 ///
 /// - Stream IDs increase, and have the same fixed time as those of a [`TestMessage`]. Keyless messages start at
 ///   partition 0.
-/// - Enqueued messages are stored by [`flush`](Enqueue::flush), and delayed messages by
+/// - Enqueued messages are stored by [`flush`](Enqueue::flush) or [`enqueue_tracked`](Enqueue::enqueue_tracked), and delayed messages by
 ///   [`publish_scheduled`](Self::publish_scheduled).
 /// - Dedupe IDs do not expire, messages are not trimmed, and the queue has no limit.
 ///
@@ -242,7 +242,7 @@ impl MemoryPublisher {
     }
 
     /// Makes the next flush of a non-empty queue report `error` and leave the messages queued, as
-    /// during an outage.
+    /// during an outage. [`enqueue_tracked`](Enqueue::enqueue_tracked) counts as a flush, and its receipt reports the error.
     pub fn fail_next_flush(&self, error: Error) {
         self.0.lock().flush_failures.push_back(error);
     }
@@ -346,6 +346,32 @@ impl MemoryTopic {
         id
     }
 
+    fn enqueue(&mut self, record: &Record<'_>) -> Result<()> {
+        if record.message_type.is_empty() || record.dedupe_marker().is_some() {
+            return reject("a buffered message needs a type and cannot have a dedupe id");
+        }
+        let message = self.prepare(record)?;
+        self.take_failure()?;
+        self.queued.push(message);
+        Ok(())
+    }
+
+    /// Stores the queued messages unless a failure was injected, and returns the ID of the last one.
+    fn store_queued(&mut self) -> Result<StreamId> {
+        if let Some(e) = self
+            .flush_failures
+            .pop_front_if(|_| !self.queued.is_empty())
+        {
+            return Err(e);
+        }
+
+        let mut last = StreamId::MIN;
+        for message in mem::take(&mut self.queued) {
+            last = self.store(message);
+        }
+        Ok(last)
+    }
+
     fn marker_key(&self, record: &Record<'_>, partition: u32) -> Option<MarkerKey> {
         let scope = (!self.settings.co_locate_partitions).then_some(partition);
         Some((scope, record.dedupe_marker()?.id.into()))
@@ -426,29 +452,28 @@ impl Publish for MemoryPublisher {
 
 impl Enqueue for MemoryPublisher {
     fn enqueue(&self, record: &Record<'_>) -> Result<()> {
-        if record.message_type.is_empty() || record.dedupe_marker().is_some() {
-            return reject("a buffered message needs a type and cannot have a dedupe id");
-        }
-        let mut topic = self.0.lock();
-        let message = topic.prepare(record)?;
-        topic.take_failure()?;
-        topic.queued.push(message);
-        Ok(())
+        self.0.lock().enqueue(record)
     }
 
     fn try_enqueue(&self, record: &Record<'_>) -> Result<()> {
         self.enqueue(record)
     }
 
-    fn flush(&self, _: Duration) -> FlushReport {
+    fn enqueue_tracked(&self, record: &Record<'_>) -> Result<Receipt> {
+        let mut topic = self.0.lock();
+        topic.enqueue(record)?;
+
+        // No thread could complete the receipt later. After a failure, a flush can still store the message.
+        let result = topic.store_queued();
+        Ok(Receipt::completed(
+            result.map_err(|e| e.with_outcome(Outcome::Unknown)),
+        ))
+    }
+
+    fn flush(&mut self, _: Duration) -> FlushReport {
         let mut topic = self.0.lock();
         let before = topic.queued.len() as u64;
-        let error = topic.flush_failures.pop_front_if(|_| before > 0);
-        if error.is_none() {
-            for message in mem::take(&mut topic.queued) {
-                topic.store(message);
-            }
-        }
+        let error = topic.store_queued().err();
 
         let queued = topic.queued.len() as u64;
         FlushReport {

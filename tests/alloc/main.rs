@@ -418,7 +418,7 @@ fn measure_buffered(
         .clone()
         .with_buffered_publisher("buffered", producer);
     let streams = Streams::open(settings).unwrap();
-    let publisher = streams.buffered("buffered").unwrap();
+    let mut publisher = streams.buffered("buffered").unwrap();
     let large = order().header("text", &LARGE);
     publisher.enqueue(&large).unwrap();
 

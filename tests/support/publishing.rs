@@ -64,6 +64,14 @@ pub fn assert_publish_fails<T: std::fmt::Debug>(
     e
 }
 
+/// Returns the result of a buffered message, which must not be queued after `timeout`.
+#[track_caller]
+pub fn final_result(mut receipt: publisher::Receipt, timeout: Duration) -> Result<StreamId> {
+    let result = receipt.wait(timeout);
+    assert!(receipt.is_final(), "{result:?}");
+    result
+}
+
 /// Returns all messages of a partition.
 pub fn stored_messages(streams: &Streams, topic: &str, partition: u32) -> Result<Vec<StoredEntry>> {
     let entries = streams.admin().entries(topic, partition);
@@ -152,8 +160,8 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
                 let mut receipt = buffered.borrow().enqueue_tracked(&m.outgoing())?;
                 let mut result = None;
                 wait_until("the receipt or a permanent error", || {
-                    let error = buffered.borrow().flush(SHORT).error;
-                    result = receipt.wait(Duration::ZERO);
+                    let error = buffered.borrow_mut().flush(SHORT).error;
+                    result = Some(receipt.wait(Duration::ZERO)).filter(|_| receipt.is_final());
                     if result.is_none()
                         && let Some(e) = error.filter(|e| !e.is_retryable())
                     {

@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn exhausted_credit_causes_one_alert_that_waits_for_the_webhook() -> anyhow::Result<()> {
-        let usage = MemoryPublisher::new(8);
+        let mut usage = MemoryPublisher::new(8);
         add_credit(&usage, "ann", "payment-1")?;
         add_credit(&usage, "ann", "payment-1")?;
         for _ in 0..101 {

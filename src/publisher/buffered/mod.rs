@@ -16,7 +16,10 @@ mod shutdown;
 
 use std::{
     fmt,
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     thread,
     time::Duration,
 };
@@ -58,7 +61,7 @@ use crate::{
 /// use streamlane::Record;
 ///
 /// let streams = Streams::connect("redis://127.0.0.1:6379")?;
-/// let ticks = streams.buffered("ticks")?;
+/// let mut ticks = streams.buffered("ticks")?;
 /// ticks.enqueue(&Record::new("Tick", "101.5").key("EURUSD"))?;
 /// ticks.flush(Duration::from_secs(5)).into_result()?;
 /// # Ok(()) }
@@ -91,8 +94,10 @@ use crate::{
 /// (default 5 s) plus 0.5 s.
 pub struct BufferedPublisher {
     handle: Arc<SenderHandle>,
-    /// The totals at this handle's last report.
-    reported: Mutex<Totals>,
+    /// The totals at which this handle's next report starts.
+    reported: Totals,
+    /// Whether that report covers messages that this handle has enqueued, or its original before it was cloned.
+    has_unreported: AtomicBool,
 }
 
 /// The result of [`BufferedPublisher::close`].
@@ -114,6 +119,8 @@ pub(crate) struct SenderHandle {
     shared: Arc<SharedQueue>,
     thread: Mutex<Option<thread::JoinHandle<()>>>,
     shutdown: Arc<BufferedShutdown>,
+    /// The totals that a flush of any handle has reported.
+    reported: Mutex<Totals>,
 }
 
 impl BufferedPublisher {
@@ -137,14 +144,17 @@ impl BufferedPublisher {
             shared,
             thread: Mutex::new(Some(thread)),
             shutdown: Arc::clone(shutdown),
+            reported: Mutex::default(),
         })))
     }
 
     fn from_handle(handle: Arc<SenderHandle>) -> Self {
-        let reported = handle.shared.accounting.lock().snapshot(0).totals;
+        // Starting at the current totals would hide a loss from a caller that creates a handle only to flush.
+        let reported = *handle.reported.lock();
         Self {
             handle,
-            reported: Mutex::new(reported),
+            reported,
+            has_unreported: AtomicBool::new(false),
         }
     }
 
@@ -186,7 +196,7 @@ impl BufferedPublisher {
     /// - [`ErrorKind::BufferFull`]: the queue stayed full until the timeout.
     /// - [`ErrorKind::Stopped`]: the publisher is closed.
     pub fn enqueue(&self, record: &Record<'_>) -> Result<()> {
-        self.shared()
+        self.queue_for_enqueue()
             .enqueue(record, None, self.shared().overflow_policy())
     }
 
@@ -196,7 +206,8 @@ impl BufferedPublisher {
     ///
     /// See [`enqueue`](Self::enqueue).
     pub fn try_enqueue(&self, record: &Record<'_>) -> Result<()> {
-        self.shared().enqueue(record, None, OverflowPolicy::Fail)
+        self.queue_for_enqueue()
+            .enqueue(record, None, OverflowPolicy::Fail)
     }
 
     /// Like [`enqueue`](Self::enqueue), but blocks for up to `timeout` if the queue is full,
@@ -206,12 +217,15 @@ impl BufferedPublisher {
     ///
     /// See [`enqueue`](Self::enqueue).
     pub fn enqueue_timeout(&self, record: &Record<'_>, timeout: Duration) -> Result<()> {
-        self.shared()
+        self.queue_for_enqueue()
             .enqueue(record, None, OverflowPolicy::Block(timeout))
     }
 
     /// Like [`enqueue`](Self::enqueue), but allocates and returns a [`Receipt`] for the message's
     /// result.
+    ///
+    /// A handler confirms its outputs this way: `publisher.enqueue_tracked(&record)?.wait(timeout)?`. To share a round
+    /// trip, enqueue all of them before the first wait.
     ///
     /// # Errors
     ///
@@ -219,7 +233,8 @@ impl BufferedPublisher {
     pub fn enqueue_tracked(&self, record: &Record<'_>) -> Result<Receipt> {
         let (result_tx, receipt) = Receipt::new();
         let policy = self.shared().overflow_policy();
-        self.shared().enqueue(record, Some(result_tx), policy)?;
+        self.queue_for_enqueue()
+            .enqueue(record, Some(result_tx), policy)?;
         Ok(receipt)
     }
 
@@ -227,13 +242,37 @@ impl BufferedPublisher {
     /// or has failed.
     ///
     /// Concurrent flushes share their round trips. Messages that do not complete in time stay queued. The report
-    /// covers the messages that were enqueued before the call, unless this handle has already reported them. Give
-    /// each flushing thread its own [clone](Clone).
-    pub fn flush(&self, timeout: Duration) -> FlushReport {
+    /// covers the messages that were enqueued before the call, unless this handle has already reported them.
+    ///
+    /// A handle reports each loss once, so its caller needs exclusive access **from the first `enqueue` until the flush**. Give
+    /// each thread its own [clone](Clone), or use [`enqueue_tracked`](Self::enqueue_tracked). Lanes cannot flush a shared handle:
+    ///
+    /// ```compile_fail,E0596
+    /// # use streamlane::{Record, Streams, publisher::BufferedPublisher};
+    /// # fn start(streams: &Streams, mut invoices: BufferedPublisher, timeout: std::time::Duration) {
+    /// let _ = streams.consumer("orders").handler(move |order| {
+    ///     invoices.enqueue(&Record::new("Invoice", order.body()))?;
+    ///     Ok(invoices.flush(timeout).into_result()?) // Another lane could have taken this failure.
+    /// });
+    /// # }
+    /// ```
+    pub fn flush(&mut self, timeout: Duration) -> FlushReport {
         if let Some(report) = self.report_after_fork() {
             return report;
         }
-        self.report(self.shared().flush(timeout))
+
+        let result = self.shared().flush(timeout);
+        let totals = result.totals;
+        let report = self.report(result);
+
+        self.reported = totals;
+        // Messages that are still queued belong to a later report.
+        *self.has_unreported.get_mut() &= report.queued > 0;
+
+        // A concurrent flush of another handle may have reported newer totals.
+        let mut by_any_handle = self.handle.reported.lock();
+        *by_any_handle = totals.max(*by_any_handle);
+        report
     }
 
     /// Removes and returns all queued messages, oldest first, without blocking.
@@ -253,7 +292,7 @@ impl BufferedPublisher {
     /// Rejects new messages and blocked `enqueue` calls, then waits for up to `timeout` for the
     /// queue to drain. After `timeout` it closes the connection, and returns within 0.5 s.
     ///
-    /// A second call reports only what the first did not.
+    /// Only the first call returns the messages. Every call counts them in its report, and so does the next flush.
     pub fn close(&self, timeout: Duration) -> CloseReport {
         if let Some(report) = self.report_after_fork() {
             return CloseReport {
@@ -287,15 +326,18 @@ impl BufferedPublisher {
         &self.handle.shared
     }
 
-    /// Builds a report of the changes since this handle's last report.
-    fn report(&self, result: FlushResult) -> FlushReport {
-        let mut before = self.reported.lock();
-        // A concurrent flush on this handle may have reported newer totals.
-        let totals = result.totals.max(*before);
-        let new = totals - *before;
-        *before = totals;
-        drop(before);
+    #[inline]
+    fn queue_for_enqueue(&self) -> &SharedQueue {
+        // An unconditional store would move the cache line between the threads that share this handle.
+        if !self.has_unreported.load(Relaxed) {
+            self.has_unreported.store(true, Relaxed);
+        }
+        self.shared()
+    }
 
+    /// Builds a report of the changes since this handle's last flush.
+    fn report(&self, result: FlushResult) -> FlushReport {
+        let new = result.totals - self.reported;
         FlushReport::new(self.shared(), result, new)
     }
 }
@@ -304,13 +346,22 @@ fn to_records(messages: Vec<BoxedMessage>) -> Vec<Record<'static>> {
     messages.into_iter().map(|m| m.to_record()).collect()
 }
 
-/// Creates another handle to the same queue. Its first report starts from this handle's last
-/// report.
+/// Creates another handle to the same queue.
+///
+/// Its first report also covers the messages that this handle has enqueued and not flushed. If one of those is lost, each new
+/// clone reports that until this handle is flushed. A thread should therefore enqueue through the clone that it flushes.
 impl Clone for BufferedPublisher {
     fn clone(&self) -> Self {
+        let handle = Arc::clone(&self.handle);
+        // A handle that is only cloned never flushes. Starting at its totals would report an old loss for ever.
+        if !self.has_unreported.load(Relaxed) {
+            return Self::from_handle(handle);
+        }
+
         Self {
-            handle: Arc::clone(&self.handle),
-            reported: Mutex::new(*self.reported.lock()),
+            handle,
+            reported: self.reported,
+            has_unreported: AtomicBool::new(true),
         }
     }
 }
@@ -431,18 +482,19 @@ mod tests {
             shared: Arc::clone(shared),
             thread: Mutex::new(None),
             shutdown: Arc::default(),
+            reported: Mutex::default(),
         }))
     }
 
     #[test]
     fn sender_panic_unblocks_all_waiters() {
         let shared = shared(BufferedPublisherSettings::default());
-        let publisher = handle(&shared);
+        let mut publisher = handle(&shared);
         let m = Record::new("T", "B");
         let mut tracked: Vec<_> = (0..5)
             .map(|_| publisher.enqueue_tracked(&m).unwrap())
             .collect();
-        let others = publisher.clone();
+        let mut others = publisher.clone();
         thread::scope(|s| {
             let flusher = s.spawn(move || others.flush(LONG));
             while !shared.accounting.lock().has_pending_flush() {
@@ -454,10 +506,7 @@ mod tests {
         });
 
         for (i, receipt) in tracked.iter_mut().enumerate() {
-            let e = receipt
-                .wait(LONG)
-                .expect("receipt should have a result")
-                .unwrap_err();
+            let e = receipt.wait(LONG).unwrap_err();
             let outcome = if i < 2 {
                 Outcome::Unknown
             } else {

@@ -171,9 +171,7 @@ impl PublishApi {
                         |body| publisher.enqueue_tracked(&Record::new("T", body).key(KEY));
                     let receipts: Vec<_> = bodies.iter().map(enqueue).collect();
                     let wait = |r: Result<Receipt>| {
-                        r?.wait(WAIT_TIMEOUT)
-                            .expect("receipt should resolve")
-                            .map(newly_stored)
+                        crate::support::final_result(r?, WAIT_TIMEOUT).map(newly_stored)
                     };
                     receipts.into_iter().map(wait).collect()
                 })

@@ -85,7 +85,7 @@ fn replica_of_the_importing_node_does_not_confirm_a_message() {
     let streams = Streams::open(settings).unwrap();
     let buffered = streams.buffered("orders").unwrap();
     let enqueue = || buffered.enqueue_tracked(&Record::new("T", "")).unwrap();
-    enqueue().wait(LONG).unwrap().unwrap();
+    enqueue().wait(LONG).unwrap();
 
     let nodes = cluster.nodes();
     let source = cluster.owner("orders").unwrap();
@@ -100,13 +100,13 @@ fn replica_of_the_importing_node_does_not_confirm_a_message() {
     let replica = &nodes[2 + index];
     replica.kill();
     let mut receipt = enqueue();
-    assert!(receipt.wait(6 * SECOND).is_none());
+    assert!(receipt.wait(6 * SECOND).is_err() && !receipt.is_final());
 
     replica.restart().unwrap();
     for node in [source, target] {
         run_command(node, &["CLUSTER", "SETSLOT", &slot, "STABLE"]);
     }
-    receipt.wait(LONG).unwrap().unwrap();
+    receipt.wait(LONG).unwrap();
     assert_eq!(stream_len(source, "orders", 0), 2);
 }
 

@@ -387,7 +387,7 @@ fn check_isolation(
         consumers.extend(ALL_MODES.iter().map(start));
     }
 
-    let buffered = streams.buffered("orders").unwrap();
+    let mut buffered = streams.buffered("orders").unwrap();
     let waiting = numbers(0..1200);
     for body in &waiting {
         buffered
@@ -531,13 +531,13 @@ fn durable_publish_waits_on_the_node_of_each_partition() {
     let mut waiting = Vec::new();
     for _ in 0..3 {
         let [a, mut b] = [down[0], up[0]].map(|p| buffered.enqueue_tracked(&to(p)).unwrap());
-        b.wait(WAIT_TIMEOUT).unwrap().unwrap();
+        b.wait(WAIT_TIMEOUT).unwrap();
         waiting.push(a);
     }
-    assert!(waiting[0].wait(3 * SECOND).is_none());
+    assert!(waiting[0].wait(3 * SECOND).is_err() && !waiting[0].is_final());
 
     cluster.nodes()[2 + primary].restart().unwrap();
-    let ids = waiting.iter_mut().map(|r| r.wait(LONG).unwrap().unwrap());
+    let ids = waiting.iter_mut().map(|r| r.wait(LONG).unwrap());
     assert!(ids.is_sorted());
 }
 
@@ -739,7 +739,7 @@ fn buffered_messages_in_flight_wait_for_a_paused_node() {
         .url(cluster.url())
         .publish_timeout(SECOND);
     let streams = Streams::open(settings.with_topic("paused", spread())).unwrap();
-    let buffered = streams.buffered("paused").unwrap();
+    let mut buffered = streams.buffered("paused").unwrap();
 
     let enqueue = |bodies| {
         for body in numbers(bodies) {

@@ -122,7 +122,7 @@ fn buffered(peaks: &mut Peaks) {
         .drop_oldest(true);
     let settings = settings(&relay.url(), topic, 1).with_buffered_publisher(topic, buffering);
     let streams = Streams::open(settings).unwrap();
-    let publisher = streams.buffered(topic).unwrap();
+    let mut publisher = streams.buffered(topic).unwrap();
     let message = Record::new("T", "x").key("k");
     publisher.enqueue(&message).unwrap();
     assert!(publisher.flush(WAIT_TIMEOUT).is_clean());

@@ -306,14 +306,14 @@ fn buffered_publisher_resumes_a_partly_written_record() {
     let streams = Streams::open(settings.publish_timeout(Duration::from_secs(1))).unwrap();
     let buffered = streams.buffered("t").unwrap();
     let enqueue = |body: &str| buffered.enqueue_tracked(&Record::new("T", body)).unwrap();
-    enqueue("first").wait(WAIT_TIMEOUT).unwrap().unwrap();
+    enqueue("first").wait(WAIT_TIMEOUT).unwrap();
     server.pause().unwrap();
     let large = "0123456".repeat(MB);
     let mut receipt = enqueue(&large);
-    assert!(receipt.wait(Duration::from_millis(1500)).is_none());
+    assert!(receipt.wait(Duration::from_millis(1500)).is_err() && !receipt.is_final());
 
     server.resume().unwrap();
-    receipt.wait(WAIT_TIMEOUT).unwrap().unwrap();
+    receipt.wait(WAIT_TIMEOUT).unwrap();
     assert!(stored_bodies(&server, "t", 0) == ["first", &large]);
 }
 

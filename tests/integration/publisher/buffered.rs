@@ -67,7 +67,7 @@ fn enqueued_message_is_stored_unchanged() {
         4,
         BufferedPublisherSettings::default(),
     );
-    let orders = streams.buffered("orders").unwrap();
+    let mut orders = streams.buffered("orders").unwrap();
     let key = "order-\u{e9}";
     let mut receipt = {
         // The body is dropped before sending, so enqueue must copy it.
@@ -81,15 +81,9 @@ fn enqueued_message_is_stored_unchanged() {
         orders.enqueue_tracked(&m).unwrap()
     };
 
-    let id = receipt
-        .wait(WAIT_TIMEOUT)
-        .expect("receipt should resolve")
-        .unwrap();
+    let id = receipt.wait(WAIT_TIMEOUT).unwrap();
     assert_eq!(
-        receipt
-            .wait(Duration::ZERO)
-            .expect("receipt should resolve")
-            .unwrap(),
+        receipt.wait(Duration::ZERO).unwrap(),
         id,
         "a receipt can be read twice"
     );
@@ -140,7 +134,7 @@ fn messages_do_not_linger_by_default() {
     wait_until("a message that is stored at once", || {
         let start = Instant::now();
         let mut receipt = orders.enqueue_tracked(&message("0")).unwrap();
-        receipt.wait(WAIT_TIMEOUT).unwrap().unwrap();
+        receipt.wait(WAIT_TIMEOUT).unwrap();
         start.elapsed() < Duration::from_millis(5)
     });
 }
@@ -151,7 +145,7 @@ fn full_batch_is_sent_and_partial_batch_waits() {
     let settings = BufferedPublisherSettings::default()
         .batch_size(4)
         .linger(Duration::from_mins(1));
-    let orders = open_with_publisher(&server.url(), "orders", 1, settings)
+    let mut orders = open_with_publisher(&server.url(), "orders", 1, settings)
         .buffered("orders")
         .unwrap();
     for n in 0..3 {
@@ -197,10 +191,7 @@ fn max_wait_is_measured_from_oldest_message() {
         });
 
         let _stop_guard = StopOnDrop(stop_guard.0);
-        receipt
-            .wait(WAIT_TIMEOUT)
-            .expect("receipt should resolve")
-            .unwrap();
+        receipt.wait(WAIT_TIMEOUT).unwrap();
     });
 }
 
@@ -212,7 +203,7 @@ fn concurrent_enqueues_are_stored_once_in_key_order() {
     let ticks = streams.buffered("ticks").unwrap();
     thread::scope(|s| {
         for t in 0..4u64 {
-            let ticks = ticks.clone();
+            let mut ticks = ticks.clone();
             s.spawn(move || {
                 for n in 0..25_000u64 {
                     let key = format!("{t}-{}", n % 10);
@@ -264,13 +255,13 @@ fn flush_reports_earlier_failures_once_per_handle() {
         .with_buffered_publisher("orders", settings);
     let streams = Streams::open(all).unwrap();
     server.kill();
-    let orders = streams.buffered("orders").unwrap();
+    let mut orders = streams.buffered("orders").unwrap();
     orders.enqueue(&message("a")).unwrap();
 
     let mut bad = orders.enqueue_tracked(&message("b").partition(7)).unwrap();
     server.restart().unwrap();
     wait_until("a connection", || streams.admin().topics(None, 1).is_ok());
-    let other = orders.clone();
+    let mut other = orders.clone();
     orders.enqueue(&message("c")).unwrap();
     let flushed = orders.flush(WAIT_TIMEOUT);
     assert_eq!(report_counts(&flushed), [2, 1, 0, 0, 0, 0]);
@@ -282,10 +273,7 @@ fn flush_reports_earlier_failures_once_per_handle() {
     );
     assert!(e.to_string().contains("partition 7 is out of range"), "{e}");
     assert_eq!(
-        bad.wait(WAIT_TIMEOUT)
-            .expect("receipt should resolve")
-            .unwrap_err()
-            .to_string(),
+        bad.wait(WAIT_TIMEOUT).unwrap_err().to_string(),
         e.to_string()
     );
 
@@ -314,7 +302,7 @@ fn overflow_the_queue() {
 
     // Send only full batches, so that the number in flight is predictable.
     let settings = || {
-        let p = BufferedPublisherSettings::default()
+        let mut p = BufferedPublisherSettings::default()
             .buffer_size(200)
             .batch_size(50);
         p.linger(Duration::from_hours(1))
@@ -324,9 +312,9 @@ fn overflow_the_queue() {
         .with_buffered_publisher("waits", settings())
         .with_buffered_publisher("drops", settings().drop_oldest(true));
     let streams = Streams::open(all).unwrap();
-    let waits = streams.buffered("waits").unwrap();
-    let drops = streams.buffered("drops").unwrap();
-    for p in [&waits, &drops] {
+    let mut waits = streams.buffered("waits").unwrap();
+    let mut drops = streams.buffered("drops").unwrap();
+    for p in [&mut waits, &mut drops] {
         p.enqueue(&message("0")).unwrap();
         assert!(p.flush(WAIT_TIMEOUT).is_clean());
     }
@@ -424,7 +412,7 @@ fn overflow_the_queue() {
 fn assert_stored_or_dropped(receipts: &mut [Receipt]) {
     for e in receipts
         .iter_mut()
-        .filter_map(|r| r.wait(WAIT_TIMEOUT).expect("receipt should resolve").err())
+        .filter_map(|r| r.wait(WAIT_TIMEOUT).err())
     {
         assert!(
             e.kind() == ErrorKind::BufferFull && e.to_string().contains("drop_oldest"),
@@ -454,7 +442,7 @@ fn flush_close_and_drop_time_out_during_outage() {
     server.kill();
 
     for how in ["close", "drop"] {
-        let orders = streams.buffered("alone").unwrap();
+        let mut orders = streams.buffered("alone").unwrap();
         for n in 0..10_000 {
             orders.enqueue(&message(&n.to_string())).unwrap();
         }
@@ -480,7 +468,8 @@ fn flush_close_and_drop_time_out_during_outage() {
             "queued messages can still be stored"
         );
         let yet = receipt.wait(Duration::from_millis(1));
-        assert!(yet.is_none(), "the receipt should be pending: {yet:?}");
+        assert_publish_fails(yet, ErrorKind::Timeout, Outcome::Unknown);
+        assert!(!receipt.is_final());
 
         let start = Instant::now();
         if how == "close" {
@@ -499,7 +488,8 @@ fn flush_close_and_drop_time_out_during_outage() {
                 (ErrorKind::Stopped, Outcome::NotApplied)
             );
             let again = orders.close(WAIT_TIMEOUT);
-            assert!(again.report.is_clean() && again.undelivered.is_empty());
+            assert!(again.report.returned == 10_001 && again.undelivered.is_empty());
+            assert_eq!(orders.flush(WAIT_TIMEOUT).returned, 10_001);
             assert!(orders.flush(WAIT_TIMEOUT).is_clean());
         } else {
             drop(orders);
@@ -513,10 +503,7 @@ fn flush_close_and_drop_time_out_during_outage() {
 
         let took = start.elapsed();
         assert!(took < Duration::from_millis(300) + MARGIN, "{took:?}");
-        let e = receipt
-            .wait(WAIT_TIMEOUT)
-            .expect("receipt should resolve")
-            .unwrap_err();
+        let e = receipt.wait(WAIT_TIMEOUT).unwrap_err();
         assert_eq!(
             (e.kind(), e.outcome()),
             (ErrorKind::Stopped, Outcome::NotApplied)
@@ -531,7 +518,7 @@ fn flush_close_and_drop_time_out_during_outage() {
 fn close_aborts_unresponsive_connection() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let orders = open_with_publisher(&relay.url(), "orders", 1, lingering().batch_size(10))
+    let mut orders = open_with_publisher(&relay.url(), "orders", 1, lingering().batch_size(10))
         .buffered("orders")
         .unwrap();
     orders.enqueue(&message("0")).unwrap();
@@ -571,7 +558,7 @@ fn close_aborts_unresponsive_connection() {
 fn transient_rejections_are_retried_in_order() {
     let server = server();
     let streams = open_with_publisher(&server.url(), "later", 2, lingering().batch_size(10));
-    let orders = streams.buffered("later").unwrap();
+    let mut orders = streams.buffered("later").unwrap();
     orders.enqueue(&message("0")).unwrap();
     assert!(orders.flush(WAIT_TIMEOUT).is_clean());
 
@@ -618,7 +605,7 @@ fn retries_stop_after_retry_for() {
     let server = server();
     let settings =
         BufferedPublisherSettings::default().delivery_timeout(Duration::from_millis(100));
-    let orders = open_with_publisher(&server.url(), "orders", 1, settings)
+    let mut orders = open_with_publisher(&server.url(), "orders", 1, settings)
         .buffered("orders")
         .unwrap();
     server
@@ -642,7 +629,7 @@ fn handles_share_one_queue_per_topic_until_closed() {
         1,
         BufferedPublisherSettings::default(),
     );
-    let a = streams.buffered("solo").unwrap();
+    let mut a = streams.buffered("solo").unwrap();
     let b = streams.buffered("solo").unwrap();
     a.enqueue(&message("0")).unwrap();
     b.enqueue(&message("1")).unwrap();
@@ -677,7 +664,7 @@ fn queued_messages_can_be_reclaimed_and_enqueued_again() {
         4,
         BufferedPublisherSettings::default().batch_size(3),
     );
-    let orders = streams.buffered("orders").unwrap();
+    let mut orders = streams.buffered("orders").unwrap();
     relay.refuse_new(true).unwrap();
     relay.reset();
 
@@ -729,8 +716,8 @@ fn queued_and_returned_messages_are_reported_as_errors() {
     relay.refuse_new(true).unwrap();
     relay.reset();
 
-    let orders = streams.buffered("orders").unwrap();
-    let other = orders.clone();
+    let mut orders = streams.buffered("orders").unwrap();
+    let mut other = orders.clone();
     orders.enqueue(&message("0")).unwrap();
     let mut error_text = String::new();
     wait_until("the reason", || {
@@ -779,7 +766,7 @@ fn temporary_auth_failure_loses_no_messages() {
         BufferedPublisherSettings::default().batch_size(10),
     );
     let streams = Streams::open(all).unwrap();
-    let orders = streams.buffered("orders").unwrap();
+    let mut orders = streams.buffered("orders").unwrap();
     orders.enqueue(&message("0")).unwrap();
     assert!(orders.flush(WAIT_TIMEOUT).is_clean());
 
@@ -850,7 +837,7 @@ fn logger_can_enqueue_to_the_publisher_that_is_logging() {
     wait_until("the outage to be logged", || retry_logs.load(Relaxed) > 0);
 
     relay.refuse_new(false).unwrap();
-    assert_eq!(lines.flush(WAIT_TIMEOUT).queued, 0);
+    assert_eq!((*lines).clone().flush(WAIT_TIMEOUT).queued, 0);
     assert_eq!(lines.close(WAIT_TIMEOUT).report.queued, 0);
 }
 
@@ -868,7 +855,7 @@ fn enqueues_racing_with_close_are_all_accounted_for() {
             settings.drop_oldest(round % 2 == 0),
         );
         let orders = streams.buffered("orders").unwrap();
-        let watch = orders.clone();
+        let mut watch = orders.clone();
         let accepted = AtomicU64::new(0);
 
         let undelivered = thread::scope(|s| {

@@ -69,7 +69,7 @@ fn outlast(topic: &str, stall: Stall) {
 
     let server = server();
     let streams = open_with(&server.tcp_url(), topic, PUBLISH_TIMEOUT, 6 * WAIT_TIMEOUT);
-    let buffered = streams.buffered(topic).unwrap();
+    let mut buffered = streams.buffered(topic).unwrap();
     if connected {
         buffered.enqueue(&Record::new("T", "first")).unwrap();
         buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
@@ -160,7 +160,7 @@ fn leave_dead_connection(server: &PrivateServer, is_spread: bool) {
     let send = || {
         let mut receipt = buffered.enqueue_tracked(&Record::new("T", "x")).unwrap();
         let result = receipt.wait(25 * SECOND);
-        result.unwrap_or_else(|| panic!("still waiting, spread: {is_spread}"))
+        result.map_err(|e| format!("{e}, spread: {is_spread}"))
     };
     send().unwrap();
     relay.fault_existing(Direction::Requests, Fault::Swallow);
@@ -196,7 +196,7 @@ fn a_stall_longer_than_retry_for_is_reported_as_unknown() {
         PUBLISH_TIMEOUT,
         8 * PUBLISH_TIMEOUT,
     );
-    let buffered = streams.buffered("expired").unwrap();
+    let mut buffered = streams.buffered("expired").unwrap();
 
     let send = || {
         buffered.enqueue(&Record::new("T", "x")).unwrap();

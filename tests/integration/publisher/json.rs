@@ -59,8 +59,7 @@ fn typed_value_goes_through_every_path() -> HandlerResult {
     publisher.send(&one()?.into_owned().dedupe("id", HOUR))?;
     publisher.dedicated().send(&one()?.clone())?;
 
-    let receipt = buffered.enqueue_tracked(&one()?)?.wait(WAIT_TIMEOUT);
-    receipt.unwrap()?;
+    buffered.enqueue_tracked(&one()?)?.wait(WAIT_TIMEOUT)?;
     let transaction = streams.outbox("values")?.transaction().send(&one()?);
     assert!(transaction.commit()?.committed().is_some());
 

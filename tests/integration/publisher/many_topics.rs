@@ -283,7 +283,7 @@ fn only_the_last_command_of_a_partition_trims_and_has_a_token() {
             batch.extend([0, 1].map(|p| record.clone().partition(p)));
         }
 
-        let buffered = streams.buffered(topic).unwrap();
+        let mut buffered = streams.buffered(topic).unwrap();
         let publisher = streams.publisher(topic).unwrap();
         let send = |batch: &[Record<'_>]| {
             if topic == "buffered" {

@@ -12,6 +12,7 @@ mod dedupe;
 mod durability;
 mod entry_ids;
 mod faults;
+mod flush_reports;
 mod json;
 mod many_topics;
 #[cfg(feature = "msgpack")]

@@ -197,7 +197,7 @@ fn keyless_messages_are_spread_by_every_batching_api() {
     drop(publisher.dedicated().send_batch(&batch));
     assert_lengths(160);
 
-    let buffered = streams.buffered("jobs").unwrap();
+    let mut buffered = streams.buffered("jobs").unwrap();
     batch.iter().try_for_each(|m| buffered.enqueue(m)).unwrap();
     assert!(buffered.flush(WAIT_TIMEOUT).is_clean());
     assert_lengths(240);

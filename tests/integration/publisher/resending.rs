@@ -77,7 +77,7 @@ impl Api {
                 Box::new(move |all| {
                     let receipts: Vec<_> =
                         all.iter().map(|m| buffered.enqueue_tracked(m)).collect();
-                    let wait = |r: Result<publisher::Receipt>| r?.wait(2 * WAIT_TIMEOUT).unwrap();
+                    let wait = |r: Result<publisher::Receipt>| final_result(r?, 2 * WAIT_TIMEOUT);
                     receipts.into_iter().map(wait).collect()
                 })
             }
@@ -489,7 +489,7 @@ fn buffered_message_whose_payload_is_refused_is_not_overtaken() {
         settings.with_buffered_publisher("t", BufferedPublisherSettings::default().linger(HOUR)),
     )
     .unwrap();
-    let buffered = streams.buffered("t").unwrap();
+    let mut buffered = streams.buffered("t").unwrap();
     run_command(&server, &["ACL", "SETUSER", "default", "-set"]);
     for body in ["x".repeat(2000), "small".into()] {
         buffered.enqueue(&Record::new("T", body)).unwrap();
@@ -814,7 +814,7 @@ fn waiting_for_a_replica_does_not_resend_a_message_that_was_deleted() {
         .url(pair.primary.url())
         .with_topic("t", topic);
     let streams = Streams::open(settings.publish_timeout(SECOND)).unwrap();
-    let buffered = streams.buffered("t").unwrap();
+    let mut buffered = streams.buffered("t").unwrap();
     pair.stall();
     buffered.enqueue(&Record::new("T", "a")).unwrap();
     wait_until("the write", || stream_len(&pair.primary, "t", 0) == 1);

@@ -276,7 +276,7 @@ fn concurrent_flushes_share_a_round_trip() {
     let settings = settings(&relay.url(), TOPIC, 1).publish_timeout(3 * WAIT_TIMEOUT);
     let lingering = config::BufferedPublisherSettings::default().linger(NEVER);
     let streams = Streams::open(settings.with_buffered_publisher(TOPIC, lingering)).unwrap();
-    let buffered = streams.buffered(TOPIC).unwrap();
+    let mut buffered = streams.buffered(TOPIC).unwrap();
     let send = || {
         buffered.enqueue(&record()).unwrap();
         buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
@@ -316,8 +316,7 @@ const UNPOOLED: [fn(&Streams) -> Api; 3] = [
     },
     |s| {
         api("buffered", "streams-sender", s.buffered(TOPIC), |p| {
-            p.enqueue(&record())?;
-            p.flush(WAIT_TIMEOUT).into_result()
+            p.enqueue_tracked(&record())?.wait(WAIT_TIMEOUT)
         })
     },
 ];

@@ -25,7 +25,7 @@ impl Partitioner for ByLength {
 }
 
 /// Uses every operation of both traits.
-fn exercise(publisher: &impl Publish, buffered: &impl Enqueue) {
+fn exercise(publisher: &impl Publish, buffered: &mut impl Enqueue) {
     for n in 1..20 {
         publisher.publish("k".repeat(n), "T", "B").unwrap();
     }
@@ -82,6 +82,9 @@ fn exercise(publisher: &impl Publish, buffered: &impl Enqueue) {
         .enqueue(&Record::json("J", "text").unwrap().key("jj"))
         .unwrap();
     assert_eq!(buffered.flush(WAIT_TIMEOUT).stored, 2);
+
+    let receipt = buffered.enqueue_tracked(&Record::new("T", "tracked").key("k"));
+    receipt.unwrap().wait(WAIT_TIMEOUT).unwrap();
 }
 
 #[test]
@@ -102,8 +105,8 @@ fn memory_publisher_stores_the_same_entries_as_redis() {
     ];
     for (topic, real) in publishers {
         let memory = MemoryPublisher::with_settings(&settings, topic).unwrap();
-        exercise(&real, &streams.buffered(topic).unwrap());
-        exercise(&memory, &memory);
+        exercise(&real, &mut streams.buffered(topic).unwrap());
+        exercise(&memory, &mut memory.clone());
         real.publish("k", "T", "last").unwrap();
         memory.publish("k", "T", "last").unwrap();
 
@@ -148,7 +151,7 @@ fn take_bodies(publisher: &MemoryPublisher) -> Vec<String> {
 
 #[test]
 fn injected_failures_apply_once() {
-    let publisher = MemoryPublisher::new(1);
+    let mut publisher = MemoryPublisher::new(1);
     publisher.fail_next(server_error("OOM no memory"));
     publisher.lose_next_reply();
     let publish = |body| publisher.clone().publish("k", "T", body);

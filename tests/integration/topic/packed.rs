@@ -132,7 +132,7 @@ fn every_publisher_stores_messages_with_their_own_ids_and_fields() {
     ids.extend(
         receipts
             .into_iter()
-            .map(|mut r| r.wait(WAIT_TIMEOUT).unwrap().unwrap()),
+            .map(|mut r| r.wait(WAIT_TIMEOUT).unwrap()),
     );
     assert!(ids.iter().zip(0..).all(|(id, n)| id.seq() == n / 2 + 1));
     assert_eq!(
@@ -571,7 +571,7 @@ fn script_source_is_sent_only_after_the_server_has_lost_it() {
     let server = &fixture.server;
     let publisher = fixture.streams.publisher(&fixture.topic).unwrap();
     let dedicated = publisher.dedicated();
-    let buffered = fixture.streams.buffered(&fixture.topic).unwrap();
+    let mut buffered = fixture.streams.buffered(&fixture.topic).unwrap();
 
     // Each call stores its number in both partitions.
     let mut sent = 0;
@@ -858,7 +858,7 @@ fn spread_topic_keeps_its_order_while_a_slot_moves_and_a_node_is_paused() {
         .publish_timeout(SECOND);
     let settings = settings.with_topic("ticks", topic.co_locate_partitions(false));
     let streams = Streams::open(settings).unwrap();
-    let buffered = streams.buffered("ticks").unwrap();
+    let mut buffered = streams.buffered("ticks").unwrap();
     let mut sent = 0;
 
     let mut send = || {
@@ -913,7 +913,7 @@ fn publisher_without_xsetid_stores_nothing_until_it_is_granted() {
         assert!(e.to_string().contains(" +xsetid "), "{e}");
     }
 
-    let buffered = fixture.streams.buffered(&fixture.topic).unwrap();
+    let mut buffered = fixture.streams.buffered(&fixture.topic).unwrap();
     for record in &records {
         buffered.enqueue(record).unwrap();
     }

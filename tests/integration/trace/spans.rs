@@ -298,7 +298,7 @@ fn buffered_batch_span_uses_message_traces() {
 
     let server = server();
     let (streams, spans) = traced(&server, "spans-buffered");
-    let publisher = streams.buffered("spans-buffered").unwrap();
+    let mut publisher = streams.buffered("spans-buffered").unwrap();
     let [a, b, c] = [(1, 1), (1, 2), (2, 3)].map(|(trace, span)| traceparent(trace, span));
 
     let send = |traces: &[Option<Traceparent>]| {

@@ -31,7 +31,7 @@ fn context_crosses_topics_and_does_not_outlive_its_message() {
     streams.trace_with(TracingHooks::current_context).unwrap();
 
     let context = Traceparent::new([1; 16], [2; 8], 1);
-    let orders = streams.buffered("orders").unwrap();
+    let mut orders = streams.buffered("orders").unwrap();
     TracingHooks::with_context(context, || orders.enqueue(&Record::new("Traced", ""))).unwrap();
     let _ = orders.flush(HOUR);
     let id = streams

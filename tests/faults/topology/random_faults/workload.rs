@@ -77,10 +77,7 @@ impl Api {
                 Box::new(move |round| {
                     let receipts: Vec<_> =
                         round.iter().map(|m| buffered.enqueue_tracked(m)).collect();
-                    let wait = |mut receipt: Receipt| {
-                        let result = receipt.wait(2 * PROGRESS_TIMEOUT);
-                        result.expect("the receipt should complete, unless an earlier failure has stopped the servers")
-                    };
+                    let wait = |r: Receipt| crate::support::final_result(r, 2 * PROGRESS_TIMEOUT);
                     let ids = receipts.into_iter().map(|receipt| wait(receipt?));
                     ids.map(|id| id.map(drop)).collect()
                 })

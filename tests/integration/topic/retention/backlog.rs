@@ -547,7 +547,7 @@ fn consumer_scan_completes_when_nothing_is_left_to_trim() {
 fn buffered_messages_wait_in_order_while_other_partitions_continue() {
     let fixture = Fixture::new(limited());
     let (ids, _) = fixture.fill("x");
-    let buffered = fixture.streams.buffered(&fixture.topic).unwrap();
+    let mut buffered = fixture.streams.buffered(&fixture.topic).unwrap();
     for body in numbers(0..50) {
         for partition in [0, 1] {
             buffered
@@ -682,6 +682,7 @@ fn handler_publishes_to_its_own_full_topic(mode: Mode) {
     let handler = move |m: &Message<'_>| -> HandlerResult {
         if m.body() == b"first" {
             publisher.publish("", "T", "blocking")?;
+            let mut buffered = buffered.clone();
             buffered.enqueue(&Record::new("T", "buffered"))?;
             assert!(buffered.flush(WAIT_TIMEOUT).error.is_none());
         }

@@ -67,7 +67,7 @@ fn resend_finds_its_message_behind_more_than_max_len_others() {
     keep_up(&server);
     let relay = Relay::to(&server).unwrap();
     let cut_off = Streams::connect(relay.url()).unwrap();
-    let buffered = cut_off.buffered("t").unwrap();
+    let mut buffered = cut_off.buffered("t").unwrap();
     buffered.enqueue(&Record::new("T", "first")).unwrap();
     assert!(buffered.flush(WAIT_TIMEOUT).error.is_none());
 

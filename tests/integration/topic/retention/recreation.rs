@@ -47,7 +47,7 @@ fn process_recreates_a_lost_topic_as_it_knew_it() {
         admin.create("t", of_topic.max_len(77)).unwrap();
         let streams =
             Streams::open(Settings::default().url(server.url()).topic_refresh(NEVER)).unwrap();
-        let first = streams.buffered("t").unwrap();
+        let mut first = streams.buffered("t").unwrap();
         first.enqueue(&Record::new("T", "x")).unwrap();
         assert_eq!(first.flush(WAIT_TIMEOUT).stored, 1);
 

@@ -1,0 +1,108 @@
+//! A caller learns of its lost buffered messages, whatever other callers have been told.
+
+use std::time::Duration;
+
+use streamlane::{
+    config::BufferedPublisherSettings, publisher::BufferedPublisher, testing::PrivateServer, *,
+};
+
+use crate::support::*;
+
+fn start() -> (PrivateServer, Streams, BufferedPublisher) {
+    let server = server();
+    let brief = BufferedPublisherSettings::default().delivery_timeout(SECOND);
+    let all = settings(&server.url(), "in", 8).with_buffered_publisher("out", brief);
+    let streams = Streams::open(all).unwrap();
+    let publisher = streams.buffered("out").unwrap();
+    (server, streams, publisher)
+}
+
+fn lose_one(server: &PrivateServer, publisher: &BufferedPublisher) {
+    run_command(server, &["CONFIG", "SET", "maxmemory", "1"]);
+    publisher.enqueue(&Record::new("T", "lost")).unwrap();
+    wait_until("the message to fail", || publisher.queued() == 0);
+    run_command(server, &["CONFIG", "SET", "maxmemory", "0"]);
+}
+
+#[test]
+fn every_clone_of_a_shared_handle_reports_its_loss() {
+    let (server, _streams, shared) = start();
+    lose_one(&server, &shared);
+    for _ in 0..2 {
+        assert!(!shared.clone().clone().flush(WAIT_TIMEOUT).is_clean());
+    }
+}
+
+#[test]
+fn close_does_not_hide_a_loss_from_later_callers() {
+    let (server, _streams, mut publisher) = start();
+    lose_one(&server, &publisher);
+    for _ in 0..2 {
+        assert!(!publisher.close(WAIT_TIMEOUT).report.is_clean());
+    }
+    assert!(!publisher.flush(Duration::ZERO).is_clean());
+}
+
+#[test]
+fn new_handle_reports_a_loss_that_no_flush_has_reported() {
+    let (server, streams, publisher) = start();
+    lose_one(&server, &publisher);
+    let flush = || streams.buffered("out").unwrap().flush(WAIT_TIMEOUT);
+    assert!(!flush().is_clean());
+    assert!(flush().is_clean());
+}
+
+#[test]
+fn clone_for_each_call_recovers_after_a_loss() {
+    let (server, _streams, shared) = start();
+    let mut own = shared.clone();
+    let mut concurrent = shared.clone();
+    lose_one(&server, &own);
+    assert!(!concurrent.flush(WAIT_TIMEOUT).is_clean());
+    assert!(!own.flush(WAIT_TIMEOUT).is_clean());
+
+    for parent in [shared, own] {
+        assert!(parent.clone().flush(WAIT_TIMEOUT).is_clean());
+    }
+}
+
+#[test]
+fn lanes_that_share_a_publisher_lose_no_output() {
+    let ways: [fn(&BufferedPublisher, &Record<'_>) -> Result<()>; 2] = [
+        |shared, record| shared.enqueue_tracked(record)?.wait(WAIT_TIMEOUT).map(drop),
+        |shared, record| {
+            let mut own = shared.clone();
+            own.enqueue(record)?;
+            own.flush(WAIT_TIMEOUT).into_result()
+        },
+    ];
+    for send in ways {
+        let (target, _streams, shared) = start();
+        let source = server();
+        let streams = open(&source.url(), "in", 8);
+        for partition in 0..8 {
+            publish_to(&streams, "in", partition, &[&partition.to_string()]);
+        }
+
+        run_command(&target, &["CONFIG", "SET", "maxmemory", "1"]);
+        let consumer = streams
+            .consumer("in")
+            .name("c")
+            .handler(move |m| Ok(send(&shared, &Record::new("T", m.body()).partition(0))?));
+        let consumer = consumer.start().unwrap();
+        wait_until("each lane to fail", || {
+            consumer
+                .partitions()
+                .iter()
+                .filter(|p| p.failures > 0)
+                .count()
+                == 8
+        });
+
+        run_command(&target, &["CONFIG", "SET", "maxmemory", "0"]);
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        let mut outputs = sorted(stored_bodies(&target, "out", 0));
+        outputs.dedup();
+        assert_eq!(outputs, numbers(0..8));
+    }
+}
