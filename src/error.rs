@@ -51,7 +51,7 @@ pub enum ErrorKind {
     /// (`wait_for_fsync`) failed. [`Unconfirmed::of`](crate::publisher::Unconfirmed::of) returns the IDs.
     NotDurable,
     /// Other writers kept changing the state that [`Outbox::update`](crate::state::Outbox::update)
-    /// read. Nothing was applied.
+    /// read, or an ID is already [claimed](crate::idempotency::Idempotency::claim). Nothing was applied.
     Conflict,
     /// A [`Forwarder`](crate::idempotency::Forwarder) has forwarded a later message of the source, but not this one.
     /// Nothing was published.

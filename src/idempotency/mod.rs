@@ -18,7 +18,7 @@ pub use self::forwarder::{ForwardResult, Forwarder, SourcePosition};
 use crate::{
     base::{clock, log},
     config::AclRole,
-    error::Result,
+    error::{Error, ErrorKind, Result},
     net::{
         Repeat, commands,
         scripts::{COMPLETE_CLAIM, RELEASE_LOCK, Script, with_eval_fallback},
@@ -43,7 +43,7 @@ use crate::{
 /// | Failure | [`try_begin`](Self::try_begin) | [`claim`](Self::claim) |
 /// |---|---|---|
 /// | The work fails | The ID stays marked until the TTL expires, so the work is **lost** unless you retry it yourself | The claim is released and the next call can retry |
-/// | The process crashes before finishing | **Lost**, as above | [`InProgress`](ClaimResult::InProgress) until the TTL expires, then the next call can retry |
+/// | The process crashes before finishing | **Lost**, as above | Returns an error until the TTL expires, then the next call can retry |
 /// | The work outlasts the TTL | May run **twice** | May run **twice**; [`Claim::complete`] reports the expiry |
 /// | The reply is lost | Returns an error; if the ID was marked, the work is **lost** | Returns an error; then as for a crash |
 /// | The marker is lost (failover, eviction) | May run **twice** | May run **twice** |
@@ -92,7 +92,7 @@ impl Idempotency {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument)
+    /// Returns [`ErrorKind::Argument`]
     /// if `id` is blank or longer than 1024 bytes, or if `ttl` is
     /// not between 1 ms and 100 years. Also fails if Redis is unreachable or rejects the command;
     /// [`Error::outcome`](crate::Error::outcome) then indicates whether the ID may have been marked.
@@ -108,10 +108,6 @@ impl Idempotency {
     ///
     /// `ttl` should cover the duration of the work. Dropping the claim without calling
     /// [`complete`](Claim::complete) releases it, so failed work can be retried.
-    ///
-    /// A handler should skip the message only on [`Completed`](ClaimResult::Completed). [`InProgress`](ClaimResult::InProgress)
-    /// may be its own claim from before a crash or a lost reply, so returning `Ok` could lose the
-    /// message.
     ///
     /// ```
     /// use std::time::Duration;
@@ -135,7 +131,6 @@ impl Idempotency {
     ///             Ok(())
     ///         }
     ///         ClaimResult::Completed => Ok(()),
-    ///         ClaimResult::InProgress => Err("claimed, perhaps by a process that died").or_block(),
     ///     }
     /// }
     /// # use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -161,7 +156,10 @@ impl Idempotency {
     ///
     /// # Errors
     ///
-    /// See [`try_begin`](Self::try_begin). After an [`Unknown`](crate::Outcome::Unknown) outcome
+    /// Returns [`ErrorKind::Conflict`] while another claim is active, which may be that of a crashed process. In a handler,
+    /// `?` then blocks the message until that claim ends or expires.
+    ///
+    /// Otherwise see [`try_begin`](Self::try_begin). After an [`Unknown`](crate::Outcome::Unknown) outcome
     /// the ID may stay claimed until `ttl` expires.
     pub fn claim(&self, id: impl AsRef<[u8]>, ttl: Duration) -> Result<ClaimResult> {
         let token = InstanceId::random().to_string();
@@ -177,7 +175,15 @@ impl Idempotency {
                 release_on_drop: true,
                 token,
             }),
-            Some(existing) if is_token(&existing) => ClaimResult::InProgress,
+            Some(existing) if is_token(&existing) => {
+                // This may be the caller's own claim from before a crash. As an `Ok`, it could be mistaken for finished work.
+                let reason = "the id is claimed, and its work is not completed; retry until the claim ends or expires";
+                return Err(self.shared.add_context(Error::new(
+                    ErrorKind::Conflict,
+                    "claim",
+                    reason,
+                )));
+            }
             Some(_) => ClaimResult::Completed,
         })
     }
@@ -210,9 +216,6 @@ pub enum ClaimResult {
     /// The ID is marked as completed, by [`Claim::complete`], [`Idempotency::try_begin`], a
     /// forwarder or another RedisEvents client.
     Completed,
-    /// Another claim is active; retry later. If its holder has crashed, the ID becomes available
-    /// when the claim expires.
-    InProgress,
 }
 
 /// Whether a claim was completed before it expired.

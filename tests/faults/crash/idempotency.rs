@@ -164,7 +164,12 @@ impl Worker {
 
     /// Runs the work at least once.
     fn claim(&self, n: u64) -> Result<()> {
-        if let ClaimResult::Acquired(claim) = self.ids[1].claim(n.to_string(), CLAIM_TTL)? {
+        let result = match self.ids[1].claim(n.to_string(), CLAIM_TTL) {
+            // A later round tries this number again.
+            Err(e) if e.kind() == streamlane::ErrorKind::Conflict => return Ok(()),
+            result => result?,
+        };
+        if let ClaimResult::Acquired(claim) = result {
             self.work(1, n)?;
             let _in_time = claim.complete(COMPLETED_TTL)?;
             self.record(1, Kind::Published, n);

@@ -45,12 +45,16 @@ fn only_one_concurrent_caller_acquires_id() {
             s.spawn(move || {
                 let first = match t % 2 {
                     0 => bets.try_begin("id", HOUR).unwrap(),
-                    _ => match bets.claim("id", HOUR).unwrap().acquired() {
-                        Some(claim) => {
+                    _ => match bets.claim("id", HOUR) {
+                        Ok(ClaimResult::Acquired(claim)) => {
                             assert!(claim.remaining() > HOUR / 2 && claim.remaining() <= HOUR);
                             claim.complete(HOUR).unwrap() == Completion::InTime
                         }
-                        None => false,
+                        Ok(ClaimResult::Completed) => false,
+                        Err(e) => {
+                            assert_eq!(e.kind(), ErrorKind::Conflict);
+                            false
+                        }
                     },
                 };
                 winners.fetch_add(first.into(), Relaxed);
@@ -127,10 +131,11 @@ fn claim_is_released_on_drop_error_or_panic() {
     let dead = claim().unwrap();
 
     // Reporting this as completed would lose the work.
-    assert!(matches!(
-        bets.claim("id", HOUR).unwrap(),
-        ClaimResult::InProgress
-    ));
+    assert_publish_fails(
+        bets.claim("id", HOUR),
+        ErrorKind::Conflict,
+        Outcome::NotApplied,
+    );
 
     expire_marker(&server);
     assert!(claim().is_some());
@@ -317,4 +322,21 @@ fn completing_without_script_permission_lists_required_acl() {
             .any(|l| l.contains("event=claim_release_failed")),
         "{warnings:?}"
     );
+}
+
+#[test]
+fn claim_of_a_crashed_process_blocks_the_message() {
+    let server = server();
+    let bets = bets(&server.url());
+    let _abandoned = bets.claim("id", HOUR).unwrap();
+
+    let handle = move |_: &Message<'_>| {
+        if let ClaimResult::Acquired(claim) = bets.claim("id", HOUR)? {
+            let _ = claim.complete(HOUR)?;
+        }
+        Ok(())
+    };
+    let mut consumer = testing::TestConsumer::new("bets", |c| c.handler(handle)).unwrap();
+    let report = consumer.deliver(&testing::TestMessage::new("k", "T", ""));
+    assert_eq!(report.disposition, testing::Disposition::Blocked);
 }

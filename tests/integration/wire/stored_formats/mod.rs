@@ -140,9 +140,12 @@ fn continue_application(streams: &Streams) {
     assert!(publisher.cancel_named(CANCELLED).unwrap());
 
     let payments = streams.idempotency("payments").unwrap();
-    let claim = |id| payments.claim(id, DAY).unwrap();
-    assert!(matches!(claim("completed"), ClaimResult::Completed));
-    assert!(matches!(claim("claimed"), ClaimResult::InProgress));
+    let claim = |id| payments.claim(id, DAY);
+    assert!(matches!(claim("completed"), Ok(ClaimResult::Completed)));
+    assert_eq!(
+        claim("claimed").unwrap_err().kind(),
+        streamlane::ErrorKind::Conflict
+    );
 
     let store = streams.event_store(EVENTS).unwrap();
     let events = store.read("ann", StreamId::default(), 10).unwrap();
