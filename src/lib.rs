@@ -136,6 +136,8 @@ pub mod __private {
         stored::{stored_fields, stored_value},
         url::url,
     };
+    #[cfg(feature = "testing")]
+    pub use crate::idempotency::forwarder::forward_at;
     #[cfg(feature = "admin")]
     pub use crate::{
         admin::{

@@ -4,8 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use hdrhistogram::Histogram;
 use streamlane::{
+    __private::forward_at,
     MessageType, Record, StreamId,
-    idempotency::SourcePosition,
     state::{Command, Condition},
 };
 
@@ -76,9 +76,9 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         let source = format!("{size} B at {:?}", SystemTime::now());
         cases.push(many(bench, "forwarder".into(), 1, move || {
             let position = StreamId::new(positions.next().unwrap_or_default(), 0);
-            let source = SourcePosition::in_order(&*source, position);
+            let source = (&*source, position);
             let message = [Record::new(TYPE, body).key(KEY)];
-            forwarder.forward(&source, &message).map(drop)
+            forward_at(&forwarder, source, &message).map(drop)
         }));
 
         let state = outbox.state_key("count")?;

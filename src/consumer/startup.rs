@@ -304,15 +304,21 @@ fn find_topic(env: &ConsumerEnv, c: &mut Connection, topic: &Topic) -> Result<Jo
     })
 }
 
-/// Fails unless the settings support a transactional handler.
-fn check_transactional(all: &Settings, entry: &ConsumerSettings) -> Result<()> {
+/// Fails if the handler detects duplicates by a high-water mark, and the settings do not support that.
+fn check_high_water_mark(all: &Settings, entry: &ConsumerSettings, hooks: &Hooks) -> Result<()> {
+    let kind = match hooks.transactions {
+        Some(_) => "transactional",
+        None if hooks.has_forwarding_handler => "forwarding",
+        None => return Ok(()),
+    };
+
     let reason = if entry.is_live {
         "a named consumer, because a live reader stores no progress"
     } else if entry.delivery.is_queue() {
         "ordered delivery, because one high-water mark cannot describe the progress of a queue"
     } else if entry.concurrency.is_some() {
         "concurrency to be unset, because it commits the messages of a partition in order"
-    } else if entry.commit == Commit::Never {
+    } else if entry.commit == Commit::Never && hooks.transactions.is_some() {
         "committed positions, because they keep retention from deleting unprocessed messages"
     } else if !all.has_explicit_name(entry) {
         &format!(
@@ -324,7 +330,7 @@ fn check_transactional(all: &Settings, entry: &ConsumerSettings) -> Result<()> {
         return Ok(());
     };
 
-    let message = format!("a transactional handler needs {reason}");
+    let message = format!("a {kind} handler needs {reason}");
     Err(Error::new(ErrorKind::Config, "start", message))
 }
 
@@ -362,10 +368,7 @@ fn instance_slot(context: &Context, env: &ConsumerEnv) -> Option<InstanceSlot> {
 
 /// Validates a consumer's names, hooks and settings. The rules of a settings file apply.
 fn validate(all: &Settings, entry: &ConsumerSettings, hooks: &Hooks) -> Result<()> {
-    if hooks.transactions.is_some() {
-        check_transactional(all, entry)?;
-    }
-
+    check_high_water_mark(all, entry, hooks)?;
     all.check_consumer(entry)?;
     if entry.delivery == Delivery::WorkQueue
         && (hooks.rebalance.on_assigned.is_some() || hooks.rebalance.on_revoked.is_some())

@@ -1,10 +1,12 @@
 //! Detects duplicates, which at-least-once delivery can cause.
 //!
 //! [`Idempotency`] records the IDs that were processed, and a [`Claim`] reserves an ID while its
-//! work runs. [`Forwarder`] publishes messages from an ordered source to a topic without
+//! work runs. A [`Forwarder`] publishes the [`Outputs`] of a forwarding handler without
 //! duplicates. See [outbox and idempotency](crate::guide::outbox), and [forwarding](crate::guide::forwarding).
 
-mod forwarder;
+pub(crate) mod forwarder;
+mod outputs;
+mod source;
 
 use std::{
     fmt,
@@ -14,7 +16,7 @@ use std::{
 
 use redis::Value;
 
-pub use self::forwarder::{ForwardResult, Forwarder, SourcePosition};
+pub use self::{forwarder::Forwarder, outputs::Outputs};
 use crate::{
     base::{clock, log},
     config::AclRole,
@@ -48,8 +50,8 @@ use crate::{
 /// | The reply is lost | Returns an error; if the ID was marked, the work is **lost** | Returns an error; then as for a crash |
 /// | The marker is lost (failover, eviction) | May run **twice** | May run **twice** |
 ///
-/// A forwarder stores its markers in the scope named after its target topic, where every forwarded
-/// ID counts as completed. Use distinct scope names, such as `shipping/labels`.
+/// A forwarder that [replaces one of RedisEvents](Forwarder::replace_redis_events) uses the scope named after its target
+/// topic, where every forwarded ID counts as completed. Use distinct scope names, such as `shipping/labels`.
 ///
 /// If the work is a publish, use [`Record::dedupe`](crate::Record::dedupe), which stores the message
 /// and marker atomically.

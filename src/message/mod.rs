@@ -6,7 +6,7 @@
 //! [`Json`] is the default codec, and [`Scratch`] holds reusable buffers for JSON.
 
 // The `arena` holds the raw reply, the `index` holds message offsets, and a `view` borrows from both.
-// `source_id` identifies the topic of a message to a forwarder, and `forward_log` lists the forwards of a handler call.
+// `source_id` identifies the topic of a message to a forwarder.
 // `cancellation` records that a call may have ended early.
 
 // JSON: `scratch` holds the buffers, and `tape` deserializes the output of simd-json.
@@ -23,7 +23,6 @@ mod decode_error;
 mod depth_tests;
 pub(crate) mod encode;
 mod finite;
-mod forward_log;
 mod index;
 pub(crate) mod message_type;
 #[cfg(feature = "msgpack")]
@@ -41,7 +40,6 @@ pub(crate) use self::variant::VariantSeed;
 pub(crate) use self::{
     arena::{Arena, ArenaPool},
     cancellation::{Cancellation, SeenCancellation},
-    forward_log::{ForwardCall, ForwardLog},
     index::{
         BodyLocation, Filter, Index, IndexEntry, MAX_LOGGED_TYPE_BYTES, ParseProgress, SkipReason,
         UnpackOptions,

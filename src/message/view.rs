@@ -11,12 +11,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use parking_lot::Mutex;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{
     cancellation::{Cancellation, SeenCancellation},
-    forward_log::ForwardLog,
     index::IndexEntry,
     message_type::MessageType,
     scratch::Scratch,
@@ -44,8 +42,6 @@ pub(crate) struct MessageContext {
     pub(crate) attempt: AtomicU32,
     /// The cancellation that the current call has seen. The fence may have been extended since.
     pub(crate) cancellation: SeenCancellation,
-    /// The forwards of the current call. Created on first use.
-    pub(crate) forwards: Mutex<Option<ForwardLog>>,
     /// Whether messages are delivered in publish order.
     pub(crate) in_order: bool,
     pub(crate) replay_id: Option<StreamId>,
@@ -65,7 +61,6 @@ impl Clone for MessageContext {
             fence: Arc::clone(&self.fence),
             attempt: self.attempt.load(Ordering::Relaxed).into(),
             cancellation: SeenCancellation::default(),
-            forwards: Mutex::default(),
             missing_history: Arc::clone(&self.missing_history),
             timeout: self.timeout.clone(),
             ..*self
@@ -78,12 +73,6 @@ impl MessageContext {
     pub(crate) fn start_call(&mut self, attempt: u32) {
         *self.attempt.get_mut() = attempt;
         self.cancellation.clear();
-        *self.forwards.get_mut() = None;
-    }
-
-    /// Makes the next forward of each message its first, for a handler call without [`start_call`](Self::start_call).
-    pub(crate) fn forget_forwards(&self) {
-        *self.forwards.lock() = None;
     }
 
     /// Once this has failed, it does so until the next call starts.
@@ -562,19 +551,14 @@ impl<'a> Message<'a> {
         self.context.missing_history.swap(0, Ordering::Relaxed)
     }
 
-    /// Returns whether the partition is delivered in publish order.
-    pub(crate) fn is_in_order(&self) -> bool {
-        self.context.in_order
-    }
-
     /// Returns the topic's source ID. A live reader has none.
     pub(crate) fn source_id(&self) -> Option<u64> {
         self.context.source_id.get()
     }
 
-    /// Returns the forwards of the current handler call.
-    pub(crate) fn forward_log(&self) -> ForwardLog {
-        self.context.forwards.lock().get_or_insert_default().clone()
+    /// Returns whether the current call has seen a cancellation.
+    pub(crate) fn was_cancelled(&self) -> bool {
+        self.context.cancellation.get().is_some()
     }
 
     /// Returns the consumer name.

@@ -208,8 +208,8 @@ impl Streams {
         PublishContext::new(&self.context, "streams-outbox", AclRole::Outbox, topic)
     }
 
-    /// Creates a [`Forwarder`], which publishes messages from ordered sources to the topic `target`
-    /// without duplicates.
+    /// Creates a [`Forwarder`], with which a [forwarding handler](ConsumerBuilder::forwarding_handler) publishes to the topic
+    /// `target` without duplicates.
     ///
     /// Uses the topic's entry in `topics`, or defaults.
     /// Blocks like [`publisher`](Self::publisher).

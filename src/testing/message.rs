@@ -146,12 +146,11 @@ impl TestMessage {
         self.change(|m| m.fields.push((name.as_ref().into(), value.as_ref().into())))
     }
 
-    /// Borrows the message as a handler receives it. For a forwarder, each call is a new delivery.
+    /// Borrows the message as a handler receives it.
     pub fn message(&self) -> Message<'_> {
         let batch = self
             .batch
             .get_or_init(|| Arc::new(TestBatch::new(slice::from_ref(self))));
-        batch.context.forget_forwards();
         Message::new(&batch.reply, &batch.index.records()[0], &batch.context)
     }
 
@@ -219,7 +218,6 @@ impl TestBatch {
             fence: Arc::new(Fence::never_expiring()),
             attempt: first.attempt.into(),
             cancellation: SeenCancellation::default(),
-            forwards: None.into(),
             in_order: true,
             replay_id: None,
             missing_history: Arc::default(),
@@ -233,9 +231,8 @@ impl TestBatch {
         }
     }
 
-    /// Borrows the batch as a handler receives it. For a forwarder, each call is a new delivery.
+    /// Borrows the batch as a handler receives it.
     pub fn batch(&self) -> Batch<'_> {
-        self.context.forget_forwards();
         Batch::new(&self.reply, self.index.records(), &self.context, &|_| {})
     }
 

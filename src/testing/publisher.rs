@@ -14,6 +14,9 @@ use crate::{
     base::clock,
     config::{Settings, TopicSettings},
     error::{Error, ErrorKind, Outcome, Result},
+    handler::HandlerResult,
+    idempotency::Outputs,
+    message::Message,
     publisher::{
         DeliveryTime, Enqueue, FlushReport, Publish, PublishAck, Receipt, Record, ScheduledMessage,
         check_marker,
@@ -164,7 +167,26 @@ impl MemoryPublisher {
         }
     }
 
-    /// Validates and routes an output of a transactional handler.
+    /// Calls a [forwarding handler](crate::consumer::ConsumerBuilder::forwarding_handler) once, and stores all its outputs or
+    /// none. It keeps no marks, so a second call stores them again.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the handler, or that of an invalid output.
+    pub fn forward(
+        &self,
+        message: &TestMessage,
+        handle: impl FnOnce(&Message<'_>, &mut Outputs) -> HandlerResult,
+    ) -> HandlerResult {
+        let records = Outputs::collect(&message.message(), handle)?;
+        let outputs = records.iter().map(|record| self.prepare_output(record));
+        for output in outputs.collect::<Result<Vec<_>>>()? {
+            self.0.lock().store(output);
+        }
+        Ok(())
+    }
+
+    /// Validates and routes an output of a transactional or forwarding handler.
     pub(super) fn prepare_output(&self, record: &Record<'_>) -> Result<TestMessage> {
         if record.dedupe_marker().is_some() {
             return reject("a message in a transaction cannot have a dedupe id");

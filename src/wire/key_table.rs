@@ -147,8 +147,10 @@ key_table! {
     View: "{T}:view:NAME", "hash", Persistent, User,
         "The views of a view store, by ID. `NAME` is `<owner>:<view name>`. With \
          `:fence:T:C:p` appended, a write token.";
+    ForwardMarker: "{T}:forwarded:ID", "string", Expires, User,
+        "A forwarder's dedupe marker. `ID` names the source and its message.";
     Dedupe: "dedupe:{SCOPE}:ID", "string", Expires, User,
-        "An `Idempotency` marker or a forwarder's dedupe marker.";
+        "An `Idempotency` marker, or the dedupe marker of a forwarder that replaces one of RedisEvents.";
 }
 
 /// A parsed key name.
@@ -406,6 +408,12 @@ mod tests {
             (keys.delay_lock("a:b"), KeyKind::DelayLease, "", None),
             (keys.delay_lock(&spread), KeyKind::DelayLease, "", Some(3)),
             (keys.state("a:b", "x:{y}"), KeyKind::State, "", None),
+            (
+                keys.forward_marker("a:b", "c:0/d:1-0"),
+                KeyKind::ForwardMarker,
+                "",
+                None,
+            ),
             (keys.view("a:b", "o", "v"), KeyKind::View, "", None),
             (
                 keys.idempotency_prefix("a:b") + "1",

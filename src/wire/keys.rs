@@ -322,6 +322,11 @@ impl Keys {
         self.state(topic, "forward:sources")
     }
 
+    /// The dedupe marker of a message that was forwarded to `topic`.
+    pub(crate) fn forward_marker(&self, topic: &str, id: &str) -> String {
+        format!("{}{{{topic}}}:forwarded:{id}", self.prefix)
+    }
+
     /// A consumer's field in [`forward_sources`](Self::forward_sources).
     pub(crate) fn forward_source(topic: &str, consumer: &str) -> String {
         format!("{topic}/{consumer}")

@@ -1,6 +1,6 @@
 //! Commands refuse unknown names, and discard or repeat messages only on request.
 
-use streamlane::{Record, Streams, idempotency::SourcePosition, testing::PrivateServer};
+use streamlane::{Record, Streams, testing::PrivateServer};
 
 use crate::support::*;
 
@@ -475,10 +475,11 @@ fn replay_to_everyone_needs_repeat_for_another_consumer_that_forwards() {
     let server = with_dead_letters(2);
     let letters = ids(&server, DEAD_LETTERS);
     let streams = Streams::connect(server.url()).unwrap();
-    let forward = |name| {
-        let target = streams.forwarder("shipping").unwrap();
-        let builder = streams.consumer("lost").name(name).handler(move |m| {
-            target.forward(&SourcePosition::from_message(m), &[Record::new("T", "x")])?;
+    let target = || streams.forwarder("shipping").unwrap();
+    let forward = |name, target| {
+        let builder = streams.consumer("lost").name(name);
+        let builder = builder.forwarding_handler(target, |_, out| {
+            out.push(Record::new("T", "x"));
             Ok(())
         });
         builder.start().unwrap().drain(TIMEOUT).unwrap();
@@ -486,12 +487,22 @@ fn replay_to_everyone_needs_repeat_for_another_consumer_that_forwards() {
     let replay = |rest: &str| format!("dead-letters replay lost billing --to everyone -y {rest}");
 
     cli(&server, "publish lost --type T x").stdout(0);
-    forward("billing");
+    forward("billing", target());
     cli(&server, &replay(&letters[0])).stdout(0);
 
-    forward("to-shipping");
+    forward("to-shipping", target());
+    forward("renamed", target().original_consumer("gone"));
+    let sources = (0..16).map(|partition| partition.to_string());
+    let migrated = target().replace_redis_events("old", sources, |m| Ok(m.id().to_string()));
+    forward("migrated", migrated.unwrap());
     let error = cli(&server, &replay("--all")).stderr(2);
-    for text in ["to-shipping", "topic shipping", "--repeat"] {
+    for text in [
+        "to-shipping",
+        "renamed",
+        "migrated",
+        "topic shipping",
+        "--repeat",
+    ] {
         assert!(error.contains(text), "{error}");
     }
     cli(&server, &replay("--all --repeat")).stdout(0);

@@ -21,7 +21,7 @@ use streamlane::{
     consumer::{ConsumerBuilder, Gap, GapCause, LaneState, Position, ShutdownReport},
     handler::{Action, BatchHandler, MessageHandler, Schema, typed, typed_batch},
     health::{Health, PartitionStatus},
-    idempotency::{Claim, ForwardResult, Forwarder, Idempotency, SourcePosition},
+    idempotency::{Claim, Forwarder, Idempotency, Outputs},
     message::{DecodeError, HeaderIter, Headers, Json, OwnedBatch, OwnedMessage, Scratch, Text},
     publisher::{
         BufferedPublisher, CloseReport, FlushReport, Publish, PublishAck, Receipt, ScheduledMessage,
@@ -77,8 +77,7 @@ fn public_types_implement_expected_traits() {
 
     owned::<Idempotency>();
     owned::<Forwarder>();
-    owned::<ForwardResult>();
-    owned::<SourcePosition<'static>>();
+    send_and_sync::<Outputs>();
 
     owned::<ShutdownReport>();
     owned::<PartitionStatus>();
@@ -443,7 +442,6 @@ const EXHAUSTIVE: &[&str] = &[
     "health::Status",
     "idempotency::ClaimResult",
     "idempotency::Completion",
-    "idempotency::ForwardResult",
     "state::AppendResult",
     "state::CommitResult",
 ];

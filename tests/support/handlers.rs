@@ -102,7 +102,7 @@ pub fn sort_numeric(mut bodies: Vec<String>) -> Vec<String> {
     bodies
 }
 
-/// The library has no such shortcut, because a handler must distinguish the two other results.
+/// Shortens tests that expect a claim.
 pub trait Acquired {
     fn acquired(self) -> Option<Claim>;
 }
@@ -111,7 +111,7 @@ impl Acquired for ClaimResult {
     fn acquired(self) -> Option<Claim> {
         match self {
             Self::Acquired(claim) => Some(claim),
-            Self::Completed | Self::InProgress => None,
+            Self::Completed => None,
         }
     }
 }

@@ -7,11 +7,8 @@ use std::{
 };
 
 use streamlane::{
-    admin::entries::StoredEntry,
-    config::TopicSettings,
-    idempotency::{ForwardResult, SourcePosition},
-    metrics::PublishStats,
-    *,
+    __private::forward_at, admin::entries::StoredEntry, config::TopicSettings,
+    metrics::PublishStats, *,
 };
 
 use super::{DAY, HOUR, SHORT, wait_until};
@@ -206,12 +203,9 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
         (
             "forwarder",
             Box::new(move |m| {
-                let source = SourcePosition::in_order("s", StreamId::new(next(), 0));
-                let forwarding = forwarder.forward(&source, &[m.outgoing()])?;
-                match forwarding {
-                    ForwardResult::Forwarded(ids) => Ok(ids[0]),
-                    ForwardResult::AlreadyForwarded => panic!("the position is new"),
-                }
+                let source = ("s", StreamId::new(next(), 0));
+                let ids = forward_at(&forwarder, source, &[m.outgoing()])?;
+                Ok(ids.expect("the position is new")[0])
             }),
         ),
     ]);

@@ -118,7 +118,7 @@ impl DeadLetters {
     /// [transactional](crate::guide::exactly_once) or uses a [`Forwarder`](crate::idempotency::Forwarder). That consumer
     /// applies the effects of each message again.
     ///
-    /// The check misses a forwarder that has a custom source name, or whose target has another server or key prefix.
+    /// The check misses a forwarder whose target has another server or key prefix.
     pub fn repeat(mut self) -> Self {
         self.operation.repeat = true;
         self

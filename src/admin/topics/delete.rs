@@ -408,7 +408,7 @@ fn purpose(kind: KeyKind) -> &'static str {
         KeyKind::Retries | KeyKind::RetryQueue | KeyKind::RetryItems => "retries",
         KeyKind::DeadLetters | KeyKind::DeadLettersMeta => "dead letters",
         KeyKind::Payload => "externally stored bodies",
-        KeyKind::DedupeMarker => "dedupe IDs",
+        KeyKind::DedupeMarker | KeyKind::ForwardMarker => "dedupe IDs",
         KeyKind::Delays | KeyKind::DelayItems => "delayed messages",
         _ if KeyRow::for_kind(kind).owner == KeyOwner::User => "application state",
         _ => "leases, pauses and other coordination data",

@@ -20,6 +20,7 @@ use crate::{
     handler::{
         Action, BatchHandler, Failure, HandlerResult, MessageHandler, decode_variant, typed_owned,
     },
+    idempotency::{Forwarder, Outputs},
     message::{Batch, Json, Message, MessageType},
     services::Context,
     state::{HandlerTransaction, TransactionScope},
@@ -214,6 +215,27 @@ impl ConsumerBuilder {
         builder
     }
 
+    /// Sets a handler whose outputs are published once to the topic of `forwarder`, which can be on another server or in
+    /// another cluster slot. See [forwarding](crate::guide::forwarding) for an example.
+    ///
+    /// When the closure returns `Ok`, one request publishes all its outputs or none. That blocks the lane for one round trip, at
+    /// most the target's `publish_timeout`, and an error counts as the handler's. A call that fails or has seen a
+    /// [cancellation](Message::check_cancelled) publishes nothing.
+    ///
+    /// All lanes call the closure concurrently. It can be called again for a message, but only the outputs of one call are
+    /// published.
+    ///
+    /// [`start`](Self::start) fails for a queue, a live reader, and with `concurrency`. It also fails if neither
+    /// [`name`](Self::name) nor the settings name the consumer.
+    pub fn forwarding_handler<F>(self, forwarder: Forwarder, handle: F) -> Self
+    where
+        F: Fn(&Message<'_>, &mut Outputs) -> HandlerResult + Send + Sync + 'static,
+    {
+        let mut builder = self.handler(move |message| forwarder.handle(message, &handle));
+        builder.hooks.has_forwarding_handler = true;
+        builder
+    }
+
     /// Starts a consumer without a handler, which the application [polls](crate::guide::polling) from its own loop.
     ///
     /// Blocks like [`start`](ConsumerBuilder::start). The partitions are not read until the first poll.
@@ -242,6 +264,7 @@ impl ConsumerBuilder {
     fn with_handler(mut self, factory: HandlerFactory) -> Self {
         self.handler = Some(factory);
         self.hooks.transactions = None;
+        self.hooks.has_forwarding_handler = false;
         self
     }
 

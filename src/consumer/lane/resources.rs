@@ -34,6 +34,7 @@ pub(crate) struct Hooks {
     pub(crate) rebalance: RebalanceHooks,
     /// Set if the handler is transactional.
     pub(crate) transactions: Option<TransactionScope>,
+    pub(crate) has_forwarding_handler: bool,
 }
 
 /// Everything that starting a lane requires. It is dropped when the consumer has stopped, because the callbacks may

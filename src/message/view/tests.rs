@@ -32,7 +32,6 @@ fn context() -> MessageContext {
         replay_id: None,
         attempt: AtomicU32::new(1),
         cancellation: SeenCancellation::default(),
-        forwards: None.into(),
         missing_history: Arc::default(),
         timeout: None,
     }

@@ -6,22 +6,27 @@
 --
 -- KEYS: 1 high-water mark hash, 2 hash of first source IDs, 3 plain marker, 4 marker with the source
 --   ID, each external payload and its index, each message's stream.
--- ARGV: 1 source, 2 position, 3 topic and consumer, 4 source ID (both empty for a custom source),
+-- ARGV: 1 source, 2 position, 3 the source's field in the hash of first source IDs, 4 source ID,
 --   5 marker TTL in ms, 6 payload count, 7 payload TTL in ms (or 0), for each payload the number
---   of its message and the body, then for each message an argument count and its XADD arguments after the key.
+--   of its message and the body, then for each message an argument count and its XADD arguments after the key,
+--   and last the consumer's field in the hash of first source IDs.
 -- Reply: {'forwarded', entry IDs...}, {'already'} or {'behind', mark}.
 local source = ARGV[1]
 local position = ARGV[2]
 local source_id = ARGV[4]
 local marker = KEYS[3]
-if source_id ~= '' then
-  local first_id = redis.call('HGET', KEYS[2], ARGV[3])
-  if not first_id then
-    redis.call('HSET', KEYS[2], ARGV[3], source_id)
-  elseif first_id ~= source_id then
-    source = source .. '@' .. source_id
-    marker = KEYS[4]
-  end
+local first_id = redis.call('HGET', KEYS[2], ARGV[3])
+if not first_id then
+  redis.call('HSET', KEYS[2], ARGV[3], source_id)
+elseif first_id ~= source_id then
+  source = source .. '@' .. source_id
+  marker = KEYS[4]
+end
+
+-- A replay of dead letters looks for forwarding consumers by their current names.
+local consumer = ARGV[#ARGV]
+if consumer ~= ARGV[3] and not redis.call('HGET', KEYS[2], consumer) then
+  redis.call('HSET', KEYS[2], consumer, source_id)
 end
 
 local mark = redis.call('HGET', KEYS[1], source)

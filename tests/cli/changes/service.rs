@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use streamlane::{
     Consumer, HandlerResult, Message, Record, Settings, Streams,
     config::{TopicSettings, Trim},
-    idempotency::{Forwarder, SourcePosition},
+    idempotency::Forwarder,
     state::{HandlerTransaction, KeyedState},
 };
 
@@ -145,12 +145,11 @@ impl Service {
     pub(super) fn start_archiver(&self, streams: &Streams) -> Consumer {
         let archive = self.archive.clone();
         let archiver = streams.consumer("usage").name(self.archiver_name);
-        let archiver = archiver.handler(move |m| {
-            let source = SourcePosition::from_message_as(m, "archiver");
-            let copy = Record::json("Archived", &m.json::<Usage>()?.id)?;
-            archive.forward(&source, &[copy.partition(0)])?;
-            Ok(())
-        });
+        let archiver =
+            archiver.forwarding_handler(archive.original_consumer("archiver"), |m, out| {
+                out.push(Record::json("Archived", &m.json::<Usage>()?.id)?.partition(0));
+                Ok(())
+            });
         archiver.start().unwrap()
     }
 

@@ -7,8 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    HandlerResult, Message, OrAction, Record, StreamId, Streams,
-    idempotency::SourcePosition,
+    Record, StreamId, Streams,
     testing::{PrivateServer, eventually},
 };
 
@@ -52,7 +51,7 @@ fn forwarders_produce_one_copy_despite_kills() {
 
     // Both processes race to advance these high-water marks.
     let marks = || {
-        let source = |p| format!("{TOPIC}:{p}");
+        let source = |p| format!("{TOPIC}:{p}/one");
         let get = |p| server.command(&["HGET", MARKS, &source(p)]);
         let mark = |p| get(p).unwrap().text().parse().unwrap_or(StreamId::MIN);
         (0..PARTITIONS).map(mark).collect::<Vec<_>>()
@@ -131,18 +130,15 @@ fn entry() {
     let Ok(name) = env::var(NAME) else { return };
 
     let streams = open(&url);
-    let to = streams.forwarder(TARGET).unwrap();
+    // The two consumers share their marks.
+    let to = streams.forwarder(TARGET).unwrap().original_consumer("one");
     let consumer = streams.consumer(TOPIC).name(name);
     let [ttl, renew] = [5000, 150].map(Duration::from_millis);
     let _consumer = consumer
         .lease_ttl(ttl)
         .lease_renew(renew)
-        .handler(move |m: &Message<'_>| -> HandlerResult {
-            let out = [Record::new("Ship", m.body()).partition(m.partition())];
-            // Share one source name. The default would differ between the two consumers.
-            let source =
-                SourcePosition::from_message_named(m, format!("{TOPIC}:{}", m.partition()));
-            to.forward(&source, &out).or_block()?;
+        .forwarding_handler(to, |m, out| {
+            out.push(Record::new("Ship", m.body()).partition(m.partition()));
             Ok(())
         })
         .start()

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use streamlane::{
+    __private::forward_at,
     MessageType, Record, Result, StreamId, Streams,
-    idempotency::{ForwardResult, SourcePosition},
     publisher::{PublishAck, Receipt},
     state::{AppendResult, Command, Condition},
     testing::{PrivateServer, Reply},
@@ -213,12 +213,10 @@ impl PublishApi {
             Self::Forwarder => {
                 let forwarder = streams.forwarder(topic).unwrap();
                 one_by_one(move |n, body| {
-                    let source = SourcePosition::in_order(NAME, position(n));
+                    let source = (NAME, position(n));
                     let message = Record::new("T", body).key(KEY);
-                    match forwarder.forward(&source, &[message])? {
-                        ForwardResult::Forwarded(ids) => Ok(newly_stored(ids[0])),
-                        ForwardResult::AlreadyForwarded => Ok(DUPLICATE),
-                    }
+                    let ids = forward_at(&forwarder, source, &[message])?;
+                    Ok(ids.map_or(DUPLICATE, |ids| newly_stored(ids[0])))
                 })
             }
         }

@@ -10,10 +10,7 @@ use std::{
 };
 
 use streamlane::{
-    config::TopicSettings,
-    idempotency::{ForwardResult, Forwarder, SourcePosition},
-    testing::PrivateServer,
-    *,
+    __private::forward_at, config::TopicSettings, idempotency::Forwarder, testing::PrivateServer, *,
 };
 
 use crate::support::{
@@ -29,8 +26,8 @@ fn forwarder(server: &PrivateServer) -> Forwarder {
         .unwrap()
 }
 
-fn at(position: &str) -> SourcePosition<'static> {
-    SourcePosition::in_order("orders:0", position.parse().unwrap())
+fn at(position: &str) -> (&'static str, StreamId) {
+    ("orders:0", position.parse().unwrap())
 }
 
 fn ship(body: &str) -> [Record<'_>; 1] {
@@ -56,40 +53,15 @@ fn redelivered_message_is_forwarded_once() {
     let ids = publish_to(&streams, "orders", 0, &["a", "b", "c"]);
 
     // Delete the position to force redelivery.
-    let outcomes = Seen::default();
     for _ in 0..2 {
         server.command(&["DEL", "re:p:{orders}:c"]).unwrap();
-        let to = shipping.clone();
-        let seen = outcomes.clone();
-        let consumer =
-            streams
-                .consumer("orders")
-                .name("c")
-                .handler(move |m: &Message<'_>| -> HandlerResult {
-                    let out = [Record::new("Ship", m.body()).key("k")];
-                    seen.push((
-                        m.id(),
-                        to.forward(&SourcePosition::from_message(m), &out)
-                            .or_block()?,
-                    ));
-                    Ok(())
-                });
+        let consumer = streams.consumer("orders").name("c");
+        let consumer = consumer.forwarding_handler(shipping.clone(), |m, out| {
+            out.push(Record::new("Ship", m.body()).key("k"));
+            Ok(())
+        });
         consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     }
-
-    let outcomes = outcomes.all();
-    let (first, second) = outcomes.split_at(3);
-    assert!(
-        first
-            .iter()
-            .all(|(_, o)| matches!(o, ForwardResult::Forwarded(ids) if ids.len() == 1))
-    );
-    assert!(
-        second
-            .iter()
-            .all(|(_, o)| *o == ForwardResult::AlreadyForwarded),
-        "{second:?}"
-    );
 
     let all: Vec<_> = (0..2)
         .flat_map(|p| entries(&server, "shipping", p))
@@ -101,7 +73,7 @@ fn redelivered_message_is_forwarded_once() {
     assert_eq!(all[0].1, ["b", "a", "t", "Ship", "k", "k"]);
     assert_eq!(mark(&server, "orders:0/c"), ids[2].to_string());
 
-    let marker = format!("re:dedupe:{{shipping}}:orders:0/c:{}", ids[0]);
+    let marker = format!("re:{{shipping}}:forwarded:orders:0/c:{}", ids[0]);
     assert_eq!(command_text(&server, &["GET", &marker]), "");
     let week = 7 * 24 * 3600 * 1000;
     let left = command_int(&server, &["PTTL", &marker]);
@@ -119,22 +91,19 @@ fn position_below_mark_is_duplicate_or_out_of_order() {
     let server = server();
     let shipping = forwarder(&server);
     for (position, body) in [("5-0", "five"), ("9-0", "nine"), ("10-0", "ten")] {
-        let done = shipping.forward(&at(position), &ship(body)).unwrap();
-        assert!(
-            matches!(done, ForwardResult::Forwarded(_)),
-            "{position}: {done:?}"
-        );
+        let done = forward_at(&shipping, at(position), &ship(body)).unwrap();
+        assert!(done.is_some(), "{position}: {done:?}");
     }
 
     assert_eq!(
-        shipping.forward(&at("5-0"), &ship("five")).unwrap(),
-        ForwardResult::AlreadyForwarded
+        forward_at(&shipping, at("5-0"), &ship("five")).unwrap(),
+        None
     );
 
     // These have no marker: it expired or never existed.
-    command_text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:5-0"]);
+    command_text(&server, &["DEL", "re:{shipping}:forwarded:orders:0:5-0"]);
     for position in ["5-0", "6-0", "9-18446744073709551615"] {
-        let e = shipping.forward(&at(position), &ship("late")).unwrap_err();
+        let e = forward_at(&shipping, at(position), &ship("late")).unwrap_err();
         assert_eq!(
             (e.kind(), e.outcome()),
             (ErrorKind::OutOfOrder, Outcome::NotApplied)
@@ -143,10 +112,10 @@ fn position_below_mark_is_duplicate_or_out_of_order() {
     }
 
     // The position at the mark counts as forwarded even without a marker.
-    command_text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:10-0"]);
+    command_text(&server, &["DEL", "re:{shipping}:forwarded:orders:0:10-0"]);
     assert_eq!(
-        shipping.forward(&at("10-0"), &ship("ten")).unwrap(),
-        ForwardResult::AlreadyForwarded
+        forward_at(&shipping, at("10-0"), &ship("ten")).unwrap(),
+        None
     );
     assert_eq!(bodies(&server, 0), ["five", "nine", "ten"]);
     assert_eq!(mark(&server, "orders:0"), "10-0");
@@ -182,15 +151,15 @@ fn positions_are_compared_numerically() {
                 &server,
                 &[
                     "DEL",
-                    &format!("re:dedupe:{{shipping}}:orders:0:{position}"),
+                    &format!("re:{{shipping}}:forwarded:orders:0:{position}"),
                 ],
             );
 
-            let done = shipping.forward(&at(position), &ship("x"));
+            let done = forward_at(&shipping, at(position), &ship("x"));
             let after = mark(&server, "orders:0");
             match done {
-                Ok(ForwardResult::Forwarded(_)) => assert!(id > below && after == *position),
-                Ok(ForwardResult::AlreadyForwarded) => assert!(id == below && after == *marked),
+                Ok(Some(_)) => assert!(id > below && after == *position),
+                Ok(None) => assert!(id == below && after == *marked),
                 Err(e) => {
                     assert_eq!(e.kind(), ErrorKind::OutOfOrder);
                     assert!(id < below && e.to_string().contains(marked) && after == *marked);
@@ -211,77 +180,24 @@ fn positions_are_compared_numerically() {
         ("", true),
     ] {
         command_text(&server, &["HSET", MARKS, "orders:0", marked]);
-        command_text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:7-0"]);
-        let done = shipping.forward(&at("7-0"), &ship("x"));
+        command_text(&server, &["DEL", "re:{shipping}:forwarded:orders:0:7-0"]);
+        let done = forward_at(&shipping, at("7-0"), &ship("x"));
         if let Err(e) = &done {
             assert_eq!(e.kind(), ErrorKind::OutOfOrder);
         }
-        assert_eq!(
-            matches!(done, Ok(ForwardResult::Forwarded(_))),
-            forwarded,
-            "{marked}: {done:?}"
-        );
+        assert_eq!(matches!(done, Ok(Some(_))), forwarded, "{marked}: {done:?}");
     }
 }
 
 #[test]
-fn duplicate_at_new_position_advances_mark() {
+fn marker_ttl_is_configurable() {
     let server = server();
-    let shipping = forwarder(&server);
-    let event = |position| at(position).dedupe_id(&b"event-1"[..]);
-    assert!(matches!(
-        shipping.forward(&event("5-0"), &ship("event")).unwrap(),
-        ForwardResult::Forwarded(_)
-    ));
-
-    // The source stream was recreated, so the same event has a new position.
-    assert_eq!(
-        shipping.forward(&event("8-0"), &ship("event")).unwrap(),
-        ForwardResult::AlreadyForwarded
-    );
-    assert_eq!(mark(&server, "orders:0"), "8-0");
-
-    // A marker written by another implementation or by an idempotency claim.
-    command_text(&server, &["SET", "re:dedupe:{shipping}:orders:0:9-0", "1"]);
-    assert_eq!(
-        shipping.forward(&at("9-0"), &ship("nine")).unwrap(),
-        ForwardResult::AlreadyForwarded
-    );
-    assert_eq!(
-        (mark(&server, "orders:0"), bodies(&server, 0)),
-        ("9-0".into(), vec!["event".into()])
-    );
-}
-
-#[test]
-fn marks_are_separate_per_source_and_forwarder_name() {
-    let server = server();
-    let shipping = forwarder(&server);
-    let audit = shipping.clone().name("audit").unwrap();
-    let forwarded = |to: &Forwarder, source: SourcePosition<'_>| {
-        let done = to.forward(&source, &ship("x")).unwrap();
-        matches!(done, ForwardResult::Forwarded(_))
-    };
-    assert!(forwarded(&shipping, at("5-0")));
-    assert!(forwarded(
-        &shipping,
-        SourcePosition::in_order("orders:1", "3-0".parse().unwrap())
-    ));
-    assert!(forwarded(&audit, at("4-0").dedupe_id(&b"audit 4-0"[..])));
-    assert!(!forwarded(&shipping, at("5-0")));
-    assert_eq!(stream_len(&server, "shipping", 0), 3);
-
-    let audit_marks = "re:{shipping}:state:audit:high-water";
-    assert_eq!(
-        command_text(&server, &["HGET", audit_marks, "orders:0"]),
-        "4-0"
-    );
-    assert_eq!(command_int(&server, &["HLEN", MARKS]), 2);
-
-    // The marker TTL is configurable.
-    let brief = shipping.marker_ttl(Duration::from_mins(1)).unwrap();
-    assert!(forwarded(&brief, at("6-0")));
-    assert!(command_int(&server, &["PTTL", "re:dedupe:{shipping}:orders:0:6-0"]) <= 60_000);
+    let brief = forwarder(&server)
+        .marker_ttl(Duration::from_mins(1))
+        .unwrap();
+    forward_at(&brief, at("6-0"), &ship("x")).unwrap();
+    let left = command_int(&server, &["PTTL", "re:{shipping}:forwarded:orders:0:6-0"]);
+    assert!((1..=60_000).contains(&left), "{left}");
 }
 
 #[test]
@@ -296,7 +212,7 @@ fn forward_publishes_multiple_messages_in_one_call() {
         Record::new("B", "b").partition(1),
         Record::new("C", "c").partition(0),
     ];
-    let ForwardResult::Forwarded(ids) = shipping.forward(&at("1-0"), &out).unwrap() else {
+    let Some(ids) = forward_at(&shipping, at("1-0"), &out).unwrap() else {
         panic!("expected Forwarded");
     };
 
@@ -325,38 +241,12 @@ fn invalid_arguments_are_rejected_before_sending() {
     assert!(e.to_string().contains("co_locate_partitions"), "{e}");
 
     let shipping = streams.forwarder("shipping").unwrap();
-    let hour = Duration::from_hours(1);
-    let id = StreamId::new(1, 0);
-    for (source, out, named) in [
-        (at("1-0"), vec![], "no messages"),
-        (
-            SourcePosition::in_order(" ", id),
-            ship("x").to_vec(),
-            "blank",
-        ),
-        (at("1-0").dedupe_id(&b""[..]), ship("x").to_vec(), "empty"),
-        (
-            at("1-0").dedupe_id(vec![b'x'; 1025]),
-            ship("x").to_vec(),
-            "1024",
-        ),
-        (
-            at("1-0"),
-            vec![Record::new("T", "B").dedupe("id", hour)],
-            "dedupe id",
-        ),
-    ] {
-        let e = shipping.forward(&source, &out).unwrap_err();
-        let kind = (e.kind(), e.outcome());
-        assert_eq!(kind, (ErrorKind::Argument, Outcome::NotApplied), "{e}");
-        assert!(e.to_string().contains(named), "{e}");
-    }
+    let out = [Record::new("T", "B").dedupe("id", HOUR)];
+    let result = forward_at(&shipping, at("1-0"), &out);
+    let e = assert_publish_fails(result, ErrorKind::Argument, Outcome::NotApplied);
+    assert!(e.to_string().contains("dedupe id"), "{e}");
 
     assert_eq!(stub.count("EVALSHA") + stub.count("EVAL"), 0);
-    assert_eq!(
-        shipping.clone().name(" ").unwrap_err().kind(),
-        ErrorKind::Config
-    );
     assert!(shipping.marker_ttl(Duration::from_micros(10)).is_err());
 }
 
@@ -368,15 +258,16 @@ fn failed_forward_leaves_no_mark_or_marker() {
         Record::new("T", "zero").partition(0),
         Record::new("T", "one").partition(1),
     ];
-    let forward = || shipping.forward(&at("5-0"), &out);
-    assert!(matches!(
-        shipping.forward(&at("1-0"), &ship("first")).unwrap(),
-        ForwardResult::Forwarded(_)
-    ));
+    let forward = || forward_at(&shipping, at("5-0"), &out);
+    assert!(
+        forward_at(&shipping, at("1-0"), &ship("first"))
+            .unwrap()
+            .is_some()
+    );
 
     let untouched = || {
         assert_eq!(mark(&server, "orders:0"), "1-0");
-        let marker = "re:dedupe:{shipping}:orders:0:5-0";
+        let marker = "re:{shipping}:forwarded:orders:0:5-0";
         assert_eq!(command_int(&server, &["EXISTS", marker]), 0);
         assert_eq!(bodies(&server, 0), ["first"]);
     };
@@ -428,15 +319,15 @@ fn failed_forward_leaves_no_mark_or_marker() {
     }
 
     // A failed first forward creates no mark.
-    let new = SourcePosition::in_order("new", StreamId::new(1, 0));
-    shipping.forward(&new, &out).unwrap_err();
+    let new = ("new", StreamId::new(1, 0));
+    forward_at(&shipping, new, &out).unwrap_err();
     assert_eq!(command_int(&server, &["HEXISTS", MARKS, "new"]), 0);
 
     command_text(&server, &["DEL", stream]);
-    assert!(matches!(forward().unwrap(), ForwardResult::Forwarded(_)));
+    assert!(forward().unwrap().is_some());
     command_text(&server, &["DEL", MARKS]);
     command_text(&server, &["SET", MARKS, "no hash"]);
-    let e = shipping.forward(&at("6-0"), &ship("six")).unwrap_err();
+    let e = forward_at(&shipping, at("6-0"), &ship("six")).unwrap_err();
     assert_eq!(
         e.server_error_kind(),
         Some(ServerErrorKind::WrongType),
@@ -465,7 +356,7 @@ fn acl_denial_publishes_nothing_and_lists_required_permissions() {
         let url = format!("redis://u:p@127.0.0.1:{}", server.port());
         let shipping = open(&url, "shipping", 2).forwarder("shipping").unwrap();
         let two = [0, 1].map(|p| Record::new("Ship", "five").partition(p));
-        let e = shipping.forward(&at("5-0"), &two).unwrap_err();
+        let e = forward_at(&shipping, at("5-0"), &two).unwrap_err();
         assert_eq!(
             e.server_error_kind(),
             Some(ServerErrorKind::NoPermission),
@@ -504,10 +395,10 @@ fn racing_forwarders_produce_one_copy_in_order() {
                     if start == 2 && n % 10 == 0 {
                         thread::yield_now();
                     }
-                    let source = SourcePosition::in_order("orders:0", StreamId::new(n, 0));
-                    match shipping.forward(&source, &ship(&n.to_string())).unwrap() {
-                        ForwardResult::Forwarded(_) => copies.fetch_add(1, Relaxed),
-                        ForwardResult::AlreadyForwarded => duplicates.fetch_add(1, Relaxed),
+                    let source = ("orders:0", StreamId::new(n, 0));
+                    match forward_at(&shipping, source, &ship(&n.to_string())).unwrap() {
+                        Some(_) => copies.fetch_add(1, Relaxed),
+                        None => duplicates.fetch_add(1, Relaxed),
                     };
                 }
             });
@@ -577,18 +468,18 @@ fn disconnect_at_any_command_leaves_one_copy() {
             server.command(&["SCRIPT", "FLUSH"]).unwrap();
 
             for n in 1..=3 {
-                let source = SourcePosition::in_order("orders:0", StreamId::new(n, 0));
-                let result = interrupted.forward(&source, &ship(&n.to_string()));
-                repeated += usize::from(result.unwrap() == ForwardResult::AlreadyForwarded);
+                let source = ("orders:0", StreamId::new(n, 0));
+                let result = forward_at(&interrupted, source, &ship(&n.to_string()));
+                repeated += usize::from(result.unwrap().is_none());
             }
             drop(interrupted);
 
             // A replacement restarts from the first message.
             let replacement = forwarder(&server);
             for n in 1..=3 {
-                let source = SourcePosition::in_order("orders:0", StreamId::new(n, 0));
-                let result = replacement.forward(&source, &ship(&n.to_string()));
-                assert_eq!(result.unwrap(), ForwardResult::AlreadyForwarded);
+                let source = ("orders:0", StreamId::new(n, 0));
+                let result = forward_at(&replacement, source, &ship(&n.to_string()));
+                assert_eq!(result.unwrap(), None);
             }
 
             assert_eq!(

@@ -1,8 +1,8 @@
 //! Tests of the `idempotency` module.
 //!
-//! `claims` tests idempotency markers, and `forwarder` exactly-once forwarding.
+//! `claims` tests idempotency markers, `handler` forwarding handlers, `forwarder` their request, and `sources` source IDs.
 
 mod claims;
 mod forwarder;
-mod repeated_calls;
+mod handler;
 mod sources;

@@ -2,28 +2,12 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use streamlane::{
-    config::{Delivery, TopicSettings},
-    consumer::{ConsumerBuilder, LaneState},
-    idempotency::{ForwardResult, Forwarder, SourcePosition},
-    testing::{Disposition, PrivateServer, TestConsumer, TestMessage},
-    *,
-};
+use streamlane::{config::TopicSettings, idempotency::Forwarder, testing::PrivateServer, *};
 
 use crate::support::*;
 
 const METADATA: &str = "re:m:{orders}";
 const STREAM: &str = "re:s:{orders}:0";
-
-type Source = fn(&Message<'_>) -> SourcePosition<'static>;
-
-fn forwarding(consumer: ConsumerBuilder, to: &Forwarder, source: Source) -> ConsumerBuilder {
-    let to = to.clone();
-    consumer.handler(move |m| {
-        to.forward(&source(m), &[Record::new("Ship", m.body())])?;
-        Ok(())
-    })
-}
 
 fn unix_ms() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
@@ -99,14 +83,14 @@ impl Site {
         self.run(&["XADD", self.stream, &format!("{ms}-0"), "b", body, "t", "T"]);
     }
 
-    fn forward_with(&self, name: &str, to: &Forwarder, source: Source) {
-        let streams = self.open();
-        let consumer = forwarding(streams.consumer("orders").name(name), to, source);
-        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
-    }
-
     fn forward(&self, to: &Forwarder) {
-        self.forward_with("c", to, SourcePosition::from_message);
+        let streams = self.open();
+        let consumer = streams.consumer("orders").name("c");
+        let consumer = consumer.forwarding_handler(to.clone(), |m, out| {
+            out.push(Record::new("Ship", m.body()));
+            Ok(())
+        });
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     }
 
     fn rewind(&self) {
@@ -124,11 +108,10 @@ impl Site {
 
 #[test]
 fn sites_with_equal_names_and_message_ids_are_separate_sources() {
-    for (creator, second_name) in [
-        (Creator::Streamlane, "forward"),
-        (Creator::Streamlane, "second"),
-        (Creator::RedisEvents, "forward"),
-        (Creator::StreamOwner, "forward"),
+    for creator in [
+        Creator::Streamlane,
+        Creator::RedisEvents,
+        Creator::StreamOwner,
     ] {
         let target = Target::start();
         let now = unix_ms();
@@ -140,8 +123,8 @@ fn sites_with_equal_names_and_message_ids_are_separate_sources() {
         second.add(now - 1, "b2");
 
         for _ in 0..2 {
-            for (site, name) in [(&first, "forward"), (&second, second_name)] {
-                site.forward(&target.forwarder.clone().name(name).unwrap());
+            for site in [&first, &second] {
+                site.forward(&target.forwarder);
                 assert_eq!(site.dead_letters(), 0);
                 site.rewind();
             }
@@ -151,16 +134,19 @@ fn sites_with_equal_names_and_message_ids_are_separate_sources() {
 }
 
 #[test]
-fn custom_dedupe_id_is_shared_by_all_sites() {
+fn sites_with_one_redis_events_source_share_only_their_dedupe_ids() {
     let target = Target::start();
-    for _ in 0..2 {
+    let to = target.forwarder.clone();
+    let to = to
+        .replace_redis_events("forward", ["orders"], |m| Ok(body_text(m)))
+        .unwrap();
+    for body in ["a", "b"] {
         let site = Site::start(Creator::Streamlane);
-        site.add(unix_ms(), "event-1");
-        site.forward_with("c", &target.forwarder, |m| {
-            SourcePosition::from_message(m).dedupe_id(m.body().to_vec())
-        });
+        site.add(1, "event-1");
+        site.add(2, body);
+        site.forward(&to);
     }
-    assert_eq!(target.bodies(), ["event-1"]);
+    assert_eq!(target.bodies(), ["event-1", "a", "b"]);
 }
 
 #[test]
@@ -173,22 +159,6 @@ fn recreated_topic_is_a_new_source() {
         site.run(&["FLUSHALL"]);
     }
     assert_eq!(target.bodies(), ["old", "new"]);
-}
-
-#[test]
-fn instances_with_and_without_source_ids_share_their_marks() {
-    let without_id: Source = |m| SourcePosition::in_order("orders:0/c", m.id());
-    let with_id: Source = SourcePosition::from_message;
-    let target = Target::start();
-    let site = Site::start(Creator::Streamlane);
-    let now = unix_ms();
-    for (n, source) in (1..).zip([without_id, with_id, without_id, with_id]) {
-        site.add(now + n, &n.to_string());
-        site.forward_with("c", &target.forwarder, source);
-        site.rewind();
-    }
-    assert_eq!(target.bodies(), ["1", "2", "3", "4"]);
-    assert_eq!(site.dead_letters(), 0);
 }
 
 #[test]
@@ -223,7 +193,7 @@ fn replay_is_harmless_after_the_markers_have_expired() {
     site.add(unix_ms(), "b");
     site.forward(&brief);
     wait_until("the markers to expire", || {
-        let markers = run_command(&target.server, &["KEYS", "re:dedupe:*"]);
+        let markers = run_command(&target.server, &["KEYS", "re:{shipping}:forwarded:*"]);
         markers.items().is_empty()
     });
 
@@ -248,56 +218,4 @@ fn running_consumer_restores_a_lost_id_even_on_a_full_server() {
     site.run(&["HDEL", METADATA, "sourceId"]);
     wait_until("the ID to be restored", has_id);
     assert_eq!(site.source_id(), id);
-}
-
-#[test]
-fn test_doubles_are_sources_but_live_readers_are_not() {
-    let target = Target::start();
-    let message = TestMessage::new("k", "T", "x");
-    let source = SourcePosition::from_message(&message.message());
-    let result = target.forwarder.forward(&source, &[Record::new("T", "x")]);
-    assert!(matches!(result, Ok(ForwardResult::Forwarded(_))));
-
-    let configure = |builder| forwarding(builder, &target.forwarder, SourcePosition::from_message);
-    let mut consumer = TestConsumer::new("orders", configure).unwrap();
-    assert_eq!(
-        consumer.deliver(&message).disposition,
-        Disposition::Processed
-    );
-    let mut reader = TestConsumer::reader("orders", configure).unwrap();
-    assert_eq!(reader.deliver(&message).disposition, Disposition::Blocked);
-
-    let site = Site::start(Creator::Streamlane);
-    let streams = site.open();
-    let reader = configure(streams.reader("orders")).start().unwrap();
-    publish(&streams, "orders", 0..1);
-    wait_until("the refusal", || {
-        reader.partitions().iter().any(|p| p.failures > 0)
-    });
-    assert_eq!(target.bodies(), ["x", "x"]);
-}
-
-#[test]
-fn unordered_source_blocks_instead_of_dead_lettering() {
-    let unordered: [fn(ConsumerBuilder) -> ConsumerBuilder; _] = [
-        |b| b.concurrency(4),
-        |b| b.delivery(Delivery::WorkQueue),
-        |b| b.delivery(Delivery::LeasedQueue),
-    ];
-    let target = Target::start();
-    for configure in unordered {
-        let server = server();
-        let streams = open(&server.url(), "orders", 1);
-        publish(&streams, "orders", 0..3);
-        let builder = configure(streams.consumer("orders").name("c").retries(0));
-        let builder = forwarding(builder, &target.forwarder, SourcePosition::from_message);
-        let consumer = builder.start().unwrap();
-
-        wait_until("a blocked lane", || {
-            let mut lanes = consumer.partitions().into_iter();
-            lanes.any(|p| p.state == LaneState::Blocked && p.reason.contains("concurrency"))
-        });
-        let _ = consumer.stop();
-        assert!(read_dead_letters(&streams, "orders").is_empty());
-    }
 }

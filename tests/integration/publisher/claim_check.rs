@@ -12,11 +12,11 @@ use std::{
 
 use serde::Deserialize;
 use streamlane::{
+    __private::forward_at,
     admin::dead_letters::DeadLetterReason,
     config::{Commit, Delivery, OnError},
     consumer::LaneState,
     handler::{Action, Schema, any_type},
-    idempotency::SourcePosition,
     message::Json,
     publisher::DeliveryTime,
     state::Condition,
@@ -309,11 +309,9 @@ fn failed_publish_leaves_no_payload() {
     assert!(commit.unwrap().committed().is_none());
 
     let forwarder = streams.forwarder("none").unwrap();
-    let source = SourcePosition::in_order("twice", StreamId::new(1, 0));
+    let source = ("twice", StreamId::new(1, 0));
     for _ in 0..2 {
-        let _ = forwarder
-            .forward(&source, &[Record::new("T", &body)])
-            .unwrap();
+        forward_at(&forwarder, source, &[Record::new("T", &body)]).unwrap();
     }
     assert_eq!(payloads(&server, "none").len(), 2);
 

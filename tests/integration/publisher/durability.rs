@@ -3,8 +3,8 @@
 use std::{thread, time::Duration};
 
 use streamlane::{
+    __private::forward_at,
     config::{BufferedPublisherSettings, TopicSettings},
-    idempotency::SourcePosition,
     publisher::DeliveryTime,
     publisher::Unconfirmed,
     testing::{Aof, PrivateServer},
@@ -138,7 +138,7 @@ fn retry_that_writes_nothing_waits_for_the_original() {
     let scheduled = schedule("cancelled").unwrap();
 
     let record = || Record::new("T", "");
-    let source = SourcePosition::in_order("s", StreamId::new(1, 0));
+    let source = ("s", StreamId::new(1, 0));
     let calls: [&(dyn Fn() -> Result<()> + Sync); 6] = [
         &|| {
             publisher()
@@ -156,12 +156,7 @@ fn retry_that_writes_nothing_waits_for_the_original() {
             schedule("c").map(drop).inspect_err(has_handle)
         },
         &|| publisher().cancel(&scheduled).map(drop),
-        &|| {
-            connect()
-                .forwarder("t")?
-                .forward(&source, &[record()])
-                .map(drop)
-        },
+        &|| forward_at(&connect().forwarder("t")?, source, &[record()]).map(drop),
         &|| {
             connect()
                 .event_store("t")?

@@ -1,8 +1,8 @@
 //! Partitioner selection and compatibility between publishers.
 
 use streamlane::{
-    config::TopicSettings, idempotency::SourcePosition, publisher::DeliveryTime,
-    publisher::Partitioner, *,
+    __private::forward_at, config::TopicSettings, publisher::DeliveryTime, publisher::Partitioner,
+    *,
 };
 
 use crate::support::*;
@@ -202,14 +202,8 @@ fn keyless_messages_are_spread_by_every_batching_api() {
     assert!(buffered.flush(WAIT_TIMEOUT).is_clean());
     assert_lengths(240);
 
-    let source = SourcePosition::in_order("s", StreamId::new(1, 0));
-    drop(
-        streams
-            .forwarder("jobs")
-            .unwrap()
-            .forward(&source, &batch)
-            .unwrap(),
-    );
+    let source = ("s", StreamId::new(1, 0));
+    forward_at(&streams.forwarder("jobs").unwrap(), source, &batch).unwrap();
     assert_lengths(320);
 
     let outbox = streams.outbox("jobs").unwrap();

@@ -9,9 +9,9 @@ use std::{
 };
 
 use streamlane::{
+    __private::forward_at,
     admin::trim::TrimTo,
     config::{AckDelete, AclRole, Delivery, OnError, TopicSettings, Trim},
-    idempotency::SourcePosition,
     testing::{PrivateServer, Reply},
     *,
 };
@@ -114,8 +114,8 @@ fn each_payload_of_a_forward_belongs_to_its_own_entry() {
     let body = json_document(0, BODY_BYTES);
     let records = [("small", 0), (&*body, 1), (&*body, 0), (&*body, 0)]
         .map(|(body, partition)| Record::new("T", body).partition(partition));
-    let source = SourcePosition::in_order("source", StreamId::new(1, 0));
-    let _ = forwarder.forward(&source, &records).unwrap();
+    let source = ("source", StreamId::new(1, 0));
+    forward_at(&forwarder, source, &records).unwrap();
 
     run_command(&server, &["DEL", "re:s:{t}:1"]);
     wait_for_payloads_of_entries(&server, "re:s:{t}:0", 2);

@@ -7,8 +7,9 @@ use std::{
 };
 
 use streamlane::{
+    __private::forward_at,
     admin::reset::ResetTo,
-    idempotency::{Completion, SourcePosition},
+    idempotency::Completion,
     publisher::DeliveryTime,
     state::{Command, KeyedState},
     testing::{Direction, Fault, PrivateServer, Relay, eventually},
@@ -104,10 +105,7 @@ const POOLED: [fn(&Streams) -> Api; 11] = [
             "forwarder",
             "streams-forward",
             s.forwarder(TOPIC),
-            |forwarder| {
-                let source = SourcePosition::in_order(unique(), StreamId::new(1, 0));
-                forwarder.forward(&source, &[record()])
-            },
+            |forwarder| forward_at(forwarder, (&unique(), StreamId::new(1, 0)), &[record()]),
         )
     },
     |s| {
@@ -230,11 +228,11 @@ fn forward_has_an_unknown_outcome_if_its_second_attempt_is_rejected() {
     let relay = Relay::to(&server).unwrap();
     let streams = open_with_timeout(&relay.url(), TOPIC, 3 * WAIT_TIMEOUT);
     let forwarder = streams.forwarder(TOPIC).unwrap();
-    let source = SourcePosition::in_order("source", StreamId::new(1, 0));
+    let source = ("source", StreamId::new(1, 0));
 
     relay.fault_existing(Direction::Replies, Fault::Swallow);
     thread::scope(|s| {
-        let call = s.spawn(|| forwarder.forward(&source, &[record()]));
+        let call = s.spawn(|| forward_at(&forwarder, source, &[record()]));
         wait_until("the write", || stream_len(&server, TOPIC, 0) == 1);
         run_command(&server, &["ACL", "SETUSER", "default", "-evalsha", "-eval"]);
         relay.close();

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use streamlane::{
+    __private::forward_at,
     admin::{
         Admin,
         topics::{AlterTopic, RetentionLimits},
     },
     config::{Delivery, TopicSettings, Trim, WhenFull},
-    idempotency::SourcePosition,
     publisher::DeliveryTime,
     testing::PrivateServer,
     *,
@@ -90,7 +90,7 @@ fn every_publishing_path_follows_the_record_at_start_and_while_running() {
         }
 
         let dedupe = limit.to_string();
-        let source = SourcePosition::in_order("source", newest());
+        let source = ("source", newest());
         let paths: [(&str, &mut dyn FnMut() -> bool); 10] = [
             ("single", &mut || publisher.publish("k", "T", "x").is_ok()),
             ("batch", &mut || {
@@ -123,7 +123,7 @@ fn every_publishing_path_follows_the_record_at_start_and_while_running() {
                 store.append_always("a", &[Record::new("T", "x")]).is_ok()
             }),
             ("forwarder", &mut || {
-                forwarder.forward(&source, &[message()]).is_ok()
+                forward_at(&forwarder, source, &[message()]).is_ok()
             }),
         ];
         for (path, publish) in paths {

@@ -3,6 +3,7 @@
 use std::{ops::Range, thread};
 
 use streamlane::{
+    __private::forward_at,
     admin::{entries::StoredEntry, reset::ResetTo, trim::TrimTo},
     config::{
         Commit, Delivery,
@@ -11,7 +12,6 @@ use streamlane::{
     },
     consumer::{ConsumerBuilder, GapCause},
     health::Cause,
-    idempotency::SourcePosition,
     publisher::{DeliveryTime, Publish},
     testing::{MemoryPublisher, PrivateServer},
     *,
@@ -713,14 +713,14 @@ fn unsupported_features_are_refused_and_store_nothing() {
     run_command(&fixture.server, &["DEL", "re:m:{later}"]);
     fresh.admin().create("later", of_format(Packed)).unwrap();
 
-    let position = SourcePosition::in_order("s", StreamId::new(1, 0));
+    let position = ("s", StreamId::new(1, 0));
     let records = std::slice::from_ref(&record);
     errors.extend([
         outbox.unwrap().transaction().send(&record).commit().err(),
         store.unwrap().append_always("s", records).err(),
         fresh.forwarder(topic).err(),
         unused.forwarder("unused").err(),
-        early.forward(&position, records).err(),
+        forward_at(&early, position, records).err(),
     ]);
 
     let failures = Seen::default();

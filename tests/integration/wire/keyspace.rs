@@ -8,10 +8,10 @@ use std::{
 };
 
 use streamlane::{
+    __private::forward_at,
     __private::{DocumentedKey, keys_of, keys_table},
     admin::reset::ResetTo,
     config::{Delivery, OnError, TopicSettings},
-    idempotency::{ForwardResult, SourcePosition},
     publisher::DeliveryTime,
     state::{AppendResult, Command},
     testing::PrivateServer,
@@ -221,10 +221,10 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
     assert!(matches!(appended, AppendResult::Appended(_)));
 
     let forwarder = streams.forwarder("used").unwrap();
-    let source = SourcePosition::in_order("orders:0", "5-0".parse().unwrap());
+    let source = ("orders:0", "5-0".parse().unwrap());
     let passed_on = [Record::new("T", "f").partition(0)];
-    let forwarded = forwarder.forward(&source, &passed_on).unwrap();
-    assert!(matches!(forwarded, ForwardResult::Forwarded(_)));
+    let forwarded = forward_at(&forwarder, source, &passed_on).unwrap();
+    assert!(forwarded.is_some());
     let bets = streams.idempotency("bets").unwrap();
     assert!(bets.try_begin("id", HOUR).unwrap());
     drop(bets.claim("other", HOUR).unwrap());

@@ -128,7 +128,6 @@ impl Caller {
                 fence: Arc::clone(&resources.fence),
                 attempt: AtomicU32::new(1),
                 cancellation: SeenCancellation::default(),
-                forwards: None.into(),
                 replay_id: None,
                 missing_history: Arc::clone(&spec.missing_history),
                 timeout: control
@@ -320,8 +319,6 @@ fn transact(
             return Err(Failure::malformed(cause));
         }
 
-        // After a conflict, the handler is called again for the same message.
-        context.forget_forwards();
         context.start_timeout(record.id);
         context.cancellation.clear(); // The transaction can continue after a message has timed out.
         let result = unwind::catch(|| unless_cancelled(handle(&message, backend), context));

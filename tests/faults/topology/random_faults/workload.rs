@@ -8,10 +8,10 @@ use std::{
 };
 
 use streamlane::{
+    __private::forward_at,
     config::{Delivery, EntryFormat, TopicSettings},
     consumer::{ConsumerBuilder, GapCause},
     health::Cause,
-    idempotency::SourcePosition,
     publisher::Receipt,
     *,
 };
@@ -93,8 +93,8 @@ impl Api {
             Self::Forwarder => {
                 let forwarder = streams.forwarder(topic)?;
                 each(move |m| {
-                    let source = SourcePosition::in_order("s", StreamId::new(now_ns(), 0));
-                    forwarder.forward(&source, std::slice::from_ref(m))
+                    let source = ("s", StreamId::new(now_ns(), 0));
+                    forward_at(&forwarder, source, std::slice::from_ref(m))
                 })
             }
         })

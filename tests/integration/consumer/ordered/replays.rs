@@ -6,7 +6,6 @@ use streamlane::{
     admin::dead_letters::DeadLetterReason,
     config::{Commit, StartFrom, TopicSettings},
     consumer::{ConsumerBuilder, LaneState},
-    idempotency::{ForwardResult, SourcePosition},
     testing::PrivateServer,
     *,
 };
@@ -134,36 +133,37 @@ fn large_body_is_replayed_under_each_layout_and_commit_mode() {
 #[test]
 fn forwarder_forwards_a_replay_once_and_skips_no_backlog() {
     let server = server();
-    let results = Seen::default();
     let streams = open_with(&server, "a", partitions(1));
-    let start = || {
+    let run = |failing: &'static str| {
         let forwarder = streams.forwarder("out").unwrap();
-        let results = results.clone();
-        let handler = move |m: &Message<'_>| {
-            if m.body() == b"fails before" {
-                only_replays(m)?;
-            }
-            let out = [Record::new("T", m.body())];
-            let result = forwarder.forward(&SourcePosition::from_message(m), &out)?;
-            results.push(result == ForwardResult::AlreadyForwarded);
-            if m.body() == b"fails after" {
+        let builder = consumer(&streams).forwarding_handler(forwarder, move |m, out| {
+            out.push(Record::new("T", m.body()).partition(0));
+            if body_text(m).starts_with(failing) {
                 only_replays(m)?;
             }
             Ok(())
-        };
-        consumer(&streams).handler(handler).start().unwrap()
+        });
+        builder.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     };
 
-    for body in ["fails before", "fails after", "succeeds"] {
-        send(&streams, 0, body);
-    }
+    // The first message is forwarded, and becomes a dead letter only after a reset.
+    send(&streams, 0, "fails later");
+    run("nothing");
+    let reset = streams
+        .admin()
+        .reset("t", "c", admin::reset::ResetTo::Start);
+    reset.force().repeat().apply().unwrap();
+    send(&streams, 0, "fails");
+    send(&streams, 0, "succeeds");
+    run("fails");
 
-    start().drain(WAIT_TIMEOUT).unwrap();
     send(&streams, 0, "waits");
     replay_all(&streams, 2);
-    start().drain(WAIT_TIMEOUT).unwrap();
-    assert_eq!(sorted(results.all()), [false, false, false, false, true]);
-    assert_eq!(streams.admin().recent("out", 10).unwrap().len(), 4);
+    run("fails");
+    assert_eq!(
+        sorted(stored_bodies(&server, "out", 0)),
+        ["fails", "fails later", "succeeds", "waits"]
+    );
 }
 
 #[test]

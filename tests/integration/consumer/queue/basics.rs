@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use streamlane::{
     config::{Delivery, StartFrom},
-    idempotency::SourcePosition,
     *,
 };
 
@@ -39,40 +38,6 @@ fn consumer_name_cannot_switch_between_positions_and_group() {
             .start()
             .unwrap(),
     );
-}
-
-#[test]
-fn forwarder_rejects_queue_messages() {
-    let server = server();
-    let streams = open(&server.url(), "not-forwarded", 1);
-    let forwarder = streams.forwarder("elsewhere").unwrap();
-    let errors = Seen::default();
-    let handle = {
-        let errors = errors.clone();
-        move |m: &Message<'_>| -> HandlerResult {
-            let out = [Record::new("T", m.body())];
-            errors.push(
-                forwarder
-                    .forward(&SourcePosition::from_message(m), &out)
-                    .unwrap_err()
-                    .to_string(),
-            );
-            Ok(())
-        }
-    };
-
-    let consumer = worker(&streams, "not-forwarded")
-        .handler(handle)
-        .start()
-        .unwrap();
-    publish(&streams, "not-forwarded", 0..1);
-
-    let errors = errors.wait_for(1);
-    assert!(
-        errors[0].contains("cannot forward from a queue"),
-        "{errors:?}"
-    );
-    let _ = consumer.stop();
 }
 
 #[test]

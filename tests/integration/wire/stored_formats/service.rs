@@ -7,7 +7,6 @@ use std::{sync::Arc, time::Duration};
 use streamlane::{
     config::{Delivery, EntryFormat, TopicSettings},
     consumer::ConsumerBuilder,
-    idempotency::SourcePosition,
     state::KeyedState,
     testing::PrivateServer,
     *,
@@ -165,10 +164,9 @@ pub fn start(
         }),
         FORWARDER => {
             let copies = streams.forwarder(COPIES).unwrap();
-            builder.handler(move |m| {
+            builder.forwarding_handler(copies, move |m, out| {
                 hook(m)?;
-                let copy = Record::new("Copy", name_of(m));
-                copies.forward(&SourcePosition::from_message(m), &[copy])?;
+                out.push(Record::new("Copy", name_of(m)));
                 Ok(())
             })
         }

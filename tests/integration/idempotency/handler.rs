@@ -1,0 +1,226 @@
+//! A forwarding handler publishes all outputs of a message once, or none.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use streamlane::{
+    admin::reset::ResetTo,
+    config::Delivery,
+    consumer::ConsumerBuilder,
+    idempotency::{Forwarder, Outputs},
+    testing::{Disposition, MemoryPublisher, PrivateServer, TestConsumer, TestMessage},
+    *,
+};
+
+use crate::support::*;
+
+fn start() -> (PrivateServer, Streams, Forwarder) {
+    let server = server();
+    let streams = open(&server.url(), "orders", 2);
+    let forwarder = streams.forwarder("shipping").unwrap();
+    (server, streams, forwarder)
+}
+
+fn shipped(server: &PrivateServer) -> Vec<String> {
+    stored_bodies(server, "shipping", 0)
+}
+
+/// Pushes one record for each word of the body.
+fn ship(m: &Message<'_>, out: &mut Outputs) -> HandlerResult {
+    for item in str::from_utf8(m.body())?.split_whitespace() {
+        out.push(Record::new("Ship", item).partition(0));
+    }
+    Ok(())
+}
+
+/// Forwards the whole topic, and rewinds the consumer.
+fn forward_all(streams: &Streams, name: &str, to: &Forwarder) {
+    let consumer = streams
+        .consumer("orders")
+        .name(name)
+        .forwarding_handler(to.clone(), ship);
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    let reset = streams.admin().reset("orders", name, ResetTo::Start);
+    reset.force().repeat().apply().unwrap();
+}
+
+fn message(partition: u32, ms: u64, body: &str) -> TestMessage {
+    TestMessage::new("k", "T", body)
+        .with_partition(partition)
+        .with_id(StreamId::new(ms, 0))
+}
+
+fn consumer_of(to: Forwarder) -> TestConsumer {
+    TestConsumer::new("orders", |c| c.forwarding_handler(to, ship)).unwrap()
+}
+
+#[test]
+fn any_number_of_outputs_is_forwarded_once_through_a_replay_and_a_rename() {
+    let (server, streams, to) = start();
+    publish_to(&streams, "orders", 0, &["a b c", "", "d"]);
+    for (name, to) in [
+        ("c", &to),
+        ("c", &to),
+        ("new", &to.clone().original_consumer("c")),
+    ] {
+        forward_all(&streams, name, to);
+        assert_eq!(shipped(&server), ["a", "b", "c", "d"]);
+    }
+    assert!(read_dead_letters(&streams, "orders").is_empty());
+
+    forward_all(&streams, "independent", &to);
+    assert_eq!(shipped(&server).len(), 8);
+}
+
+#[test]
+fn equal_ids_in_another_partition_or_in_idempotency_hide_no_message() {
+    let (server, streams, to) = start();
+    let ids = streams.idempotency("shipping").unwrap();
+    assert!(ids.try_begin("orders:0/test:5-0", HOUR).unwrap());
+
+    let _ = consumer_of(to).deliver_all(&[message(0, 5, "a"), message(1, 5, "b")]);
+    assert_eq!(shipped(&server), ["a", "b"]);
+    assert!(ids.try_begin("orders:1/test:5-0", HOUR).unwrap());
+}
+
+#[test]
+fn call_that_ends_early_forwards_nothing() {
+    let endings: [fn(&Message<'_>) -> HandlerResult; 3] = [
+        |_| Err("failed".into()),
+        |_| panic!("intentional panic"),
+        |m| {
+            wait_until("the timeout", || m.check_cancelled().is_err());
+            Ok(())
+        },
+    ];
+    for end in endings {
+        let (server, streams, to) = start();
+        publish_to(&streams, "orders", 0, &["a b"]);
+        let is_first = AtomicBool::new(true);
+        let consumer = streams
+            .consumer("orders")
+            .name("c")
+            .retries(1)
+            .handler_timeout(SHORT);
+        let consumer = consumer.forwarding_handler(to, move |m, out| {
+            if is_first.swap(false, Relaxed) {
+                out.push(Record::new("Ship", "part").partition(0));
+                return end(m);
+            }
+            ship(m, out)
+        });
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(shipped(&server), ["a", "b"]);
+    }
+}
+
+#[test]
+fn call_that_was_told_to_stop_forwards_nothing() {
+    let (server, streams, to) = start();
+    publish_to(&streams, "orders", 0, &["a b"]);
+    let calls = Seen::default();
+    let seen = calls.clone();
+    let consumer = streams.consumer("orders").name("c");
+    let consumer = consumer.forwarding_handler(to.clone(), move |m, out| {
+        out.push(Record::new("Ship", "part").partition(0));
+        seen.push(m.id());
+        wait_until("the stop", || m.check_cancelled().is_err());
+        Ok(())
+    });
+    let consumer = consumer.start().unwrap();
+    calls.wait_for(1);
+    let _ = consumer.stop();
+
+    forward_all(&streams, "c", &to);
+    assert_eq!(shipped(&server), ["a", "b"]);
+}
+
+#[test]
+fn source_without_an_order_or_a_stable_name_is_refused_at_the_start() {
+    let (server, streams, to) = start();
+    let unnamed = Streams::connect(server.url()).unwrap();
+    let named = || streams.consumer("orders").name("c");
+    for (builder, cause) in [
+        (named().concurrency(4), "concurrency"),
+        (named().delivery(Delivery::WorkQueue), "ordered"),
+        (named().delivery(Delivery::LeasedQueue), "ordered"),
+        (streams.reader("orders"), "live reader"),
+        (unnamed.consumer("orders"), "explicit name"),
+    ] {
+        let e = builder
+            .forwarding_handler(to.clone(), ship)
+            .start()
+            .unwrap_err();
+        assert_eq!(e.kind(), ErrorKind::Config);
+        case::assert_contains(&e.to_string(), &["forwarding handler", cause]);
+    }
+
+    let unordered = |c: ConsumerBuilder| c.forwarding_handler(to.clone(), ship).concurrency(4);
+    TestConsumer::new("orders", unordered).unwrap_err();
+    TestConsumer::new("orders", |c| unordered(c).handler(|_| Ok(()))).unwrap();
+}
+
+#[test]
+fn marks_and_markers_of_redis_events_are_taken_over() {
+    const MARKS: &str = "re:{shipping}:state:old:high-water";
+
+    let (server, _streams, to) = start();
+    run_command(&server, &["HSET", MARKS, "zero", "5-0"]);
+    run_command(&server, &["SET", "re:dedupe:{shipping}:marked", "1"]);
+    let to = to.replace_redis_events("old", ["zero", "one"], |m| Ok(body_text(m)));
+    let mut consumer = consumer_of(to.unwrap());
+
+    // A duplicate at a new position advances the mark too.
+    for (ms, body) in [(5, "old"), (6, "marked"), (7, "a"), (8, "a")] {
+        let report = consumer.deliver(&message(0, ms, body));
+        assert_eq!(report.disposition, Disposition::Processed);
+        assert_eq!(
+            command_text(&server, &["HGET", MARKS, "zero"]),
+            format!("{ms}-0")
+        );
+    }
+
+    for (message, disposition) in [
+        (message(1, 5, "b"), Disposition::Processed),
+        (message(1, 6, &"x".repeat(1025)), Disposition::DeadLettered),
+        (message(2, 5, "unnamed"), Disposition::Blocked),
+    ] {
+        assert_eq!(consumer.deliver(&message).disposition, disposition);
+    }
+    assert_eq!(shipped(&server), ["a", "b"]);
+}
+
+#[test]
+fn blank_name_or_one_name_for_two_partitions_is_refused() {
+    let (_server, _streams, to) = start();
+    for (name, sources) in [
+        ("f", vec!["a", "b", "a"]),
+        ("f", vec![" "]),
+        ("f", vec![]),
+        (" ", vec!["a"]),
+    ] {
+        let result = to
+            .clone()
+            .replace_redis_events(name, sources, |m| Ok(body_text(m)));
+        assert_eq!(result.unwrap_err().kind(), ErrorKind::Config);
+    }
+}
+
+#[test]
+fn memory_publisher_stores_all_outputs_or_none() {
+    let to = MemoryPublisher::new(1);
+    let order = message(0, 1, "a b");
+    let invalid = to.forward(&order, |m, out| {
+        ship(m, out)?;
+        out.push(Record::new("Ship", "c").partition(1));
+        Ok(())
+    });
+    assert!(invalid.is_err());
+
+    to.forward(&order, ship).unwrap();
+    let bodies: Vec<_> = to
+        .messages()
+        .iter()
+        .map(|m| body_text(&m.message()))
+        .collect();
+    assert_eq!(bodies, ["a", "b"]);
+}
