@@ -43,8 +43,8 @@ fn round(bench: &Bench, when_full: WhenFull) -> BenchResult<Vec<f64>> {
     let messages = vec![Record::new(TYPE, &body).key(KEY); BATCH];
     let mut ids = Vec::with_capacity(BATCH);
     let batches = run_single(bench, BATCH, || {
-        publisher.send_batch_into(&messages, &mut ids);
-        Ok(ids.drain(..).try_for_each(|id| id.map(drop))?)
+        ids.clear();
+        Ok(publisher.send_batch_into(&messages, &mut ids)?)
     })?;
     let at = |q| times.value_at_quantile(q) as f64 / 1e3;
     Ok(vec![at(0.5), at(0.99), at(0.999), batches[0]])

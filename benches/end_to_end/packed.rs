@@ -117,8 +117,8 @@ fn batches(bench: &Bench, streams: &Streams, topic: &str, ticks: &[Tick]) -> Ben
     let mut batches = records.chunks(BATCH).cycle();
     let mut results = Vec::new();
     let call = || {
-        publisher.send_batch_into(batches.next().ok_or("no ticks")?, &mut results);
-        Ok(results.drain(..).try_for_each(|result| result.map(drop))?)
+        results.clear();
+        Ok(publisher.send_batch_into(batches.next().ok_or("no ticks")?, &mut results)?)
     };
     Ok(throughput(&run_single(bench, BATCH, call)?))
 }

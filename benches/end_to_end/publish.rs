@@ -121,8 +121,8 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
                 format!("dedicated, batches of {n}"),
                 n,
                 move || {
-                    dedicated.send_batch_into(&messages, &mut ids);
-                    ids.drain(..).try_for_each(|id| id.map(drop))
+                    ids.clear();
+                    dedicated.send_batch_into(&messages, &mut ids)
                 },
             ));
             cases.push(Case::new(format!("shared, batches of {n}"), move || {

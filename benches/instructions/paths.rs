@@ -227,10 +227,8 @@ fn publish_batches(streams: &Streams, n: u64) -> BenchResult<()> {
     let messages = vec![Record::new(TYPE, PLAIN).key(KEY); BATCH as usize];
     let mut ids = Vec::with_capacity(messages.len());
     for _ in 0..n / u64::from(BATCH) {
-        publisher.send_batch_into(&messages, &mut ids);
-        for id in ids.drain(..) {
-            id?;
-        }
+        ids.clear();
+        publisher.send_batch_into(&messages, &mut ids)?;
     }
     Ok(())
 }

@@ -200,12 +200,21 @@ impl Publisher {
     #[must_use = "individual messages may have failed"]
     pub fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
         let mut results = Vec::with_capacity(records.len());
-        self.send_batch_into(records, &mut results);
+        let _ = self.send_batch_into(records, &mut results); // `results` has every error.
         results
     }
 
     /// Like [`send_batch`](Self::send_batch), but appends to `results`. Does not allocate in steady state.
-    pub fn send_batch_into(&self, records: &[Record<'_>], results: &mut Vec<Result<PublishAck>>) {
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the first message that has failed. Others may be stored, so check `results` before a retry.
+    pub fn send_batch_into(
+        &self,
+        records: &[Record<'_>],
+        results: &mut Vec<Result<PublishAck>>,
+    ) -> Result<()> {
+        let start = results.len();
         let context = &*self.shared.context;
         let deadline = Deadline::after(self.timeout);
         match self.shared.writer(deadline) {
@@ -217,6 +226,12 @@ impl Publisher {
                 }
             }
         }
+
+        // The compiler cannot warn a caller that never reads `results`.
+        let first_error = results[start..]
+            .iter()
+            .find_map(|result| result.as_ref().err());
+        first_error.cloned().map_or(Ok(()), Err)
     }
 
     /// Stores a message in Redis for later delivery. It is invisible to consumers until it is due.

@@ -337,7 +337,7 @@ fn dedicated_batches(fixture: &Fixture) -> Vec<AllocCount> {
     let mut results = result_buffer(BATCH);
     let call = move |_| {
         results.clear();
-        publisher.send_batch_into(&batch, &mut results);
+        publisher.send_batch_into(&batch, &mut results).unwrap();
         assert!(results.len() == BATCH && results.iter().all(Result::is_ok));
     };
     on_publisher_threads(vec![Box::new(call)], BATCH)
@@ -350,7 +350,7 @@ fn shared_batches(fixture: &Fixture) -> Vec<AllocCount> {
     let call = move |_| {
         results.clear();
         for publisher in &publishers {
-            publisher.send_batch_into(&batch, &mut results);
+            publisher.send_batch_into(&batch, &mut results).unwrap();
         }
         assert!(results.len() == BATCH && results.iter().all(Result::is_ok));
     };
@@ -363,7 +363,9 @@ fn packed_publish(fixture: &Fixture) -> Vec<AllocCount> {
     let mut results = result_buffer(BATCH);
     let call = move |_| {
         results.clear();
-        publisher.send_batch_into(&batch[1..], &mut results);
+        publisher
+            .send_batch_into(&batch[1..], &mut results)
+            .unwrap();
         results.push(publisher.send(&batch[0]));
         assert!(results.iter().all(Result::is_ok));
     };
@@ -494,7 +496,7 @@ fn dedicated_json_batches(fixture: &Fixture) -> Vec<AllocCount> {
         let mut bodies = scratch.encode_batch(&json, &values).unwrap();
         let record = |_| Record::new(Placed::MESSAGE_TYPE, bodies.next().unwrap()).key("k");
         let batch: [_; BATCH] = std::array::from_fn(record);
-        publisher.send_batch_into(&batch, &mut results);
+        publisher.send_batch_into(&batch, &mut results).unwrap();
         assert!(results.iter().all(Result::is_ok));
     };
     on_publisher_threads(vec![Box::new(call)], BATCH)
@@ -506,7 +508,7 @@ fn typed_batches(fixture: &Fixture) -> Vec<AllocCount> {
     let call = move |_| {
         results.clear();
         let batch = [PLACED; BATCH].map(|value| Record::typed(&value).unwrap().key("k"));
-        publisher.send_batch_into(&batch, &mut results);
+        publisher.send_batch_into(&batch, &mut results).unwrap();
         assert!(results.iter().all(Result::is_ok));
     };
     on_publisher_threads(vec![Box::new(call)], BATCH)
@@ -852,7 +854,7 @@ fn position_flush(fixture: &Fixture) -> Vec<AllocCount> {
         let mut to_each = |n: usize| {
             for _ in 0..n {
                 results.clear();
-                publisher.send_batch_into(&messages, &mut results);
+                publisher.send_batch_into(&messages, &mut results).unwrap();
                 assert!(results.iter().all(Result::is_ok));
             }
         };

@@ -145,7 +145,8 @@ impl PublishApi {
                     };
                     let messages: Vec<_> = bodies.iter().map(message).collect();
                     let mut results = Vec::new();
-                    publisher.send_batch_into(&messages, &mut results);
+                    // Each result is checked below.
+                    let _ = publisher.send_batch_into(&messages, &mut results);
                     results.into_iter().map(|r| r.map(from_ack)).collect()
                 })
             }

@@ -263,7 +263,7 @@ fn batch_reports_duplicates_per_message() {
     ];
 
     let mut results: Vec<Result<PublishAck>> = Vec::new();
-    publisher.send_batch_into(&batch, &mut results);
+    publisher.send_batch_into(&batch, &mut results).unwrap_err();
     let e = assert_publish_fails(
         results.remove(3).map(StreamId::from),
         ErrorKind::Argument,
@@ -290,8 +290,8 @@ fn batch_reports_duplicates_per_message() {
     let dedicated = publisher.dedicated();
     let mut once = Vec::new();
     let mut twice = Vec::new();
-    dedicated.send_batch_into(&many, &mut once);
-    dedicated.send_batch_into(&many, &mut twice);
+    dedicated.send_batch_into(&many, &mut once).unwrap();
+    dedicated.send_batch_into(&many, &mut twice).unwrap();
 
     for (a, b) in once.into_iter().zip(twice) {
         let a = a.unwrap();

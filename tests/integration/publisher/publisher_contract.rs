@@ -157,7 +157,7 @@ fn panicking_trace_hook_leaves_no_placeholder_results() {
     let mut publish = || publisher.send_batch_into(&messages, &mut results);
     catch_unwind(AssertUnwindSafe(&mut publish)).unwrap_err();
     panics.store(false, Relaxed);
-    publish();
+    publish().unwrap();
 
     let all: Vec<_> = results
         .into_iter()

@@ -96,10 +96,11 @@ impl Peer for Streamlane {
         self.messages.extend((0..self.workload.batch).map(message));
         match &mut self.style {
             Style::Batches(dedicated) => {
-                dedicated.send_batch_into(&self.messages, &mut self.ids);
+                dedicated.send_batch_into(&self.messages, &mut self.ids)?;
             }
-            Style::Messages(shared) => shared.send_batch_into(&self.messages, &mut self.ids),
+            Style::Messages(shared) => shared.send_batch_into(&self.messages, &mut self.ids)?,
         }
-        Ok(self.ids.drain(..).try_for_each(|id| id.map(drop))?)
+        self.ids.clear();
+        Ok(())
     }
 }

@@ -108,7 +108,8 @@ impl PublishWorker {
                         Record::new(MESSAGE_TYPE, body).key(&self.keys[n.key as usize])
                     })
                     .collect();
-                self.publisher.send_batch_into(&records, &mut results);
+                // Each result is checked below.
+                let _ = self.publisher.send_batch_into(&records, &mut results);
             }
 
             let elapsed = now_ns() - stamp;
