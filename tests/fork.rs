@@ -54,7 +54,7 @@ impl Service {
     fn start(url: &str, topic: &str) -> Self {
         let streams = Streams::connect(url).unwrap();
         let shared = streams.publisher(topic).unwrap();
-        let service = Self {
+        let mut service = Self {
             dedicated: shared.dedicated(),
             buffered: streams.buffered(topic).unwrap(),
             outbox: streams.outbox(topic).unwrap(),
@@ -89,7 +89,7 @@ impl Service {
         ]
     }
 
-    fn assert_works(&self) {
+    fn assert_works(&mut self) {
         self.call_everything().into_iter().for_each(Result::unwrap);
         self.buffered.flush(TIMEOUT).into_result().unwrap();
         let id = self
@@ -108,7 +108,7 @@ impl Service {
 fn inherited_handles_fail_and_a_new_streams_works() {
     let server = PrivateServer::builder().tcp().start().unwrap();
     let url = format!("redis://localhost:{}", server.port());
-    let parent = in_child(Service::start(&url, "parent"), |inherited| {
+    let mut parent = in_child(Service::start(&url, "parent"), |mut inherited| {
         for result in inherited.call_everything() {
             let e = result.unwrap_err();
             assert!(e.to_string().contains("event=used_after_fork"), "{e}");

@@ -762,7 +762,7 @@ fn buffered_messages_in_flight_wait_for_a_paused_node() {
     };
 
     enqueue(0..1);
-    buffered.flush(LONG).into_result().unwrap();
+    buffered.clone().flush(LONG).into_result().unwrap();
     run_command(node, &["CLIENT", "PAUSE", "60000", "WRITE"]);
     enqueue(1..600);
     wait_until("the other node's messages", || stored(up[0]).len() == 600);

@@ -200,10 +200,10 @@ fn concurrent_enqueues_are_stored_once_in_key_order() {
     let server = server();
     let settings = BufferedPublisherSettings::default().buffer_size(5000);
     let streams = open_with_publisher(&server.url(), "ticks", 4, settings);
-    let ticks = streams.buffered("ticks").unwrap();
+    let mut ticks = streams.buffered("ticks").unwrap();
     thread::scope(|s| {
         for t in 0..4u64 {
-            let mut ticks = ticks.clone();
+            let ticks = ticks.clone();
             s.spawn(move || {
                 for n in 0..25_000u64 {
                     let key = format!("{t}-{}", n % 10);
@@ -302,7 +302,7 @@ fn overflow_the_queue() {
 
     // Send only full batches, so that the number in flight is predictable.
     let settings = || {
-        let mut p = BufferedPublisherSettings::default()
+        let p = BufferedPublisherSettings::default()
             .buffer_size(200)
             .batch_size(50);
         p.linger(Duration::from_hours(1))

@@ -198,7 +198,7 @@ fn a_stall_longer_than_retry_for_is_reported_as_unknown() {
     );
     let mut buffered = streams.buffered("expired").unwrap();
 
-    let send = || {
+    let mut send = || {
         buffered.enqueue(&Record::new("T", "x")).unwrap();
         buffered.flush(WAIT_TIMEOUT)
     };

@@ -285,7 +285,7 @@ fn only_the_last_command_of_a_partition_trims_and_has_a_token() {
 
         let mut buffered = streams.buffered(topic).unwrap();
         let publisher = streams.publisher(topic).unwrap();
-        let send = |batch: &[Record<'_>]| {
+        let mut send = |batch: &[Record<'_>]| {
             if topic == "buffered" {
                 for record in batch {
                     buffered.enqueue(record).unwrap();

@@ -274,10 +274,11 @@ fn concurrent_flushes_share_a_round_trip() {
     let settings = settings(&relay.url(), TOPIC, 1).publish_timeout(3 * WAIT_TIMEOUT);
     let lingering = config::BufferedPublisherSettings::default().linger(NEVER);
     let streams = Streams::open(settings.with_buffered_publisher(TOPIC, lingering)).unwrap();
-    let mut buffered = streams.buffered(TOPIC).unwrap();
+    let buffered = streams.buffered(TOPIC).unwrap();
     let send = || {
-        buffered.enqueue(&record()).unwrap();
-        buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
+        let mut own = buffered.clone();
+        own.enqueue(&record()).unwrap();
+        own.flush(WAIT_TIMEOUT).into_result().unwrap();
     };
 
     // After the first transaction, each round trip stores one entry with a token.

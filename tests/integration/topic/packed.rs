@@ -859,12 +859,13 @@ fn spread_topic_keeps_its_order_while_a_slot_moves_and_a_node_is_paused() {
     let settings = settings.with_topic("ticks", topic.co_locate_partitions(false));
     let streams = Streams::open(settings).unwrap();
     let mut buffered = streams.buffered("ticks").unwrap();
+    let sender = buffered.clone();
     let mut sent = 0;
 
     let mut send = || {
         for n in sent..sent + 600 {
             let record = Record::new("T", n.to_string()).partition(n % 6);
-            buffered.enqueue(&record).unwrap();
+            sender.enqueue(&record).unwrap();
         }
         sent += 600;
     };

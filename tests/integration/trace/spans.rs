@@ -301,7 +301,7 @@ fn buffered_batch_span_uses_message_traces() {
     let mut publisher = streams.buffered("spans-buffered").unwrap();
     let [a, b, c] = [(1, 1), (1, 2), (2, 3)].map(|(trace, span)| traceparent(trace, span));
 
-    let send = |traces: &[Option<Traceparent>]| {
+    let mut send = |traces: &[Option<Traceparent>]| {
         for trace in traces {
             let mut message = Record::new("Placed", "body").partition(1);
             if let Some(trace) = trace {
