@@ -18,7 +18,7 @@ use crate::{
         commands::{self, Work},
         scripts::CANCEL_SCHEDULED,
     },
-    topic::delay::item,
+    topic::delay::item::{self, Destination},
     wire::{FieldMap, PartitionStream, StreamId, decimal, topic::parse_partition},
 };
 
@@ -266,8 +266,8 @@ impl Schedule {
             return Ok(None);
         };
 
-        let (target, mut fields) =
-            item::parse(&bytes).unwrap_or((0, vec![(b"item".into(), bytes)]));
+        let (destination, mut fields) =
+            item::parse(&bytes).unwrap_or((Destination::Stream(0), vec![(b"item".into(), bytes)]));
 
         // The metadata of a retry precedes the message, and its first field counts the metadata fields.
         let count = fields
@@ -278,6 +278,7 @@ impl Schedule {
         let metadata: Vec<_> = fields.drain(..fields.len().min(count as usize)).collect();
         let get = |name: &str| FieldMap::find(None, &metadata, name.as_bytes());
 
+        let target = destination.index(layout.partitions);
         let partition = get("!partition").and_then(parse_partition);
         let partition = partition.unwrap_or(queue.first_partition.saturating_add(target));
         let key = layout

@@ -52,7 +52,8 @@ impl Admin {
 
         let context = &*self.context;
         let settings = context.settings.topic(topic);
-        let limits = LimitsCache::new(&context.keys, topic, &settings).read_only();
+        let is_imported = context.settings.has_redis_events_defaults;
+        let limits = LimitsCache::new(&context.keys, topic, &settings, is_imported).read_only();
         let no_age_limit = || {
             Error::config(format!(
                 "topics.{topic}.retention: topic {topic:?} has no retention \

@@ -27,7 +27,7 @@ section! {
         /// What happens when consumers fall behind. `reject` keeps every unprocessed message, and fails publishes
         /// once the backlog is full. `drop_oldest` deletes messages beyond `max_len` even if they are unread.
         /// Unset: the topic's recorded choice. A new topic records `reject`, and a topic whose metadata
-        /// RedisEvents has written behaves as `drop_oldest`. Only `topics alter` replaces a recorded `reject`.
+        /// RedisEvents has written behaves as `drop_oldest`. Recorded with the topic, like `max_len`.
         when_full: Option<WhenFull> = None, Opt(WhenFull::CODEC),
             set(choice: WhenFull) Some(choice);
         /// With `reject`, the maximum number of unprocessed messages per partition. Each publishing process can
@@ -40,18 +40,18 @@ section! {
         /// Number of messages that each partition keeps. With `reject`, older messages are deleted once every
         /// consumer has processed them. With `drop_oldest`, publishing deletes them even if they are unread.
         /// Unset: the topic's recorded limit, or for a new topic 10000, within about 64MiB under `reject`.
-        /// Any value removes that size limit. A larger value raises the record; a
-        /// smaller one is ignored with a warning. `topics alter` lowers it.
+        /// A topic that is created with a value has no such size limit. An existing topic keeps its recorded limit,
+        /// and a different value is ignored with a warning. `topics alter` changes it.
         max_len: Option<u64> = None, Opt(integer(1, i64::MAX as u64)),
             set(messages: u64) Some(messages);
         /// How partitions are trimmed to `max_len`. `approx` is cheap and may keep slightly more. `exact`
         /// keeps exactly `max_len`. `none` deletes nothing by length or to free memory.
-        /// Recorded with the topic, like `max_len`. A new topic has `approx`.
+        /// Recorded with the topic, like `max_len`. A new topic has `approx`, which cuts exactly if bodies are stored externally.
         trim: Option<Trim> = None, Opt(Trim::CODEC),
             set(trim: Trim) Some(trim);
         /// The age at which messages are deleted, unless a consumer has not read them. Each process that uses
         /// the topic trims it every tenth of this age, and at least once a minute. Requires `max_len`, which still applies, unless `trim` is `none`.
-        /// Recorded with the topic, like `max_len`. Only `topics alter` adds an age limit to a topic that has messages.
+        /// Recorded with the topic, like `max_len`.
         retention: Option<Duration> = None, Opt(duration(SECOND, TEN_YEARS)), set(age: Duration) Some(age);
         /// With `drop_oldest`: once a partition reaches this fraction of `max_len`, trimming by age shortens it
         /// and deletes messages older than `retention` even if they are unread. The loss is

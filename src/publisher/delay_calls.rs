@@ -217,7 +217,8 @@ fn try_schedule<T>(
     let routed = encoder.route(record, || encoder.next_partition())?;
     let partition = *call.partition.get_or_insert(routed);
     encoder.admit_delayed(partition, record.size(), call.deadline)?;
-    delayed::encode_item(&encoder, &mut writer.item, &entry, partition);
+    let destination = delayed::destination(&encoder, record, partition);
+    delayed::encode_item(&mut writer.item, &entry, destination);
 
     let item = delayed::NewItem {
         partition,

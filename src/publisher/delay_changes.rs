@@ -58,7 +58,8 @@ impl DelayChange {
         encoder.admit_delayed(partition, record.size(), deadline)?;
 
         let mut item = Vec::with_capacity(record.size() + 64);
-        delayed::encode_item(encoder, &mut item, &entry, partition);
+        let destination = delayed::destination(encoder, record, partition);
+        delayed::encode_item(&mut item, &entry, destination);
         Ok(Self {
             encoder: Arc::clone(encoder),
             partition,

@@ -17,9 +17,12 @@ use crate::{
     config::{AclRole, TopicSettings},
     error::{Error, ErrorKind, Result},
     net::scripts::{CANCEL_SCHEDULED, EvalMode, SCHEDULE},
-    topic::delay::{DelayQueueKeys, LOCK_TTL, item},
+    topic::delay::{
+        DelayQueueKeys, LOCK_TTL,
+        item::{self, Destination},
+    },
     wire::{
-        Entry, StreamId, decimal,
+        Entry, StreamId, decimal, hash_of,
         resp::{self, Head, Reply},
     },
 };
@@ -161,7 +164,7 @@ impl ScheduledMessage {
         UNIX_EPOCH + Duration::from_millis(self.due_ms)
     }
 
-    /// Returns the destination partition.
+    /// Returns the destination partition at the time of scheduling. If the topic grows, the message follows its key.
     pub fn partition(&self) -> u32 {
         self.partition
     }
@@ -284,13 +287,27 @@ pub(super) fn delay_queue_keys(encoder: &Encoder, partition: u32) -> DelayQueueK
     DelayQueueKeys::new(&encoder.context().topic.keys, &encoder.hash_tag(partition))
 }
 
+/// Returns the destination of `record`, which is currently routed to `partition`.
+pub(super) fn destination(encoder: &Encoder, record: &Record<'_>, partition: u32) -> Destination {
+    let settings = &encoder.context().topic.settings;
+    if !settings.co_locate_partitions {
+        // Each partition has its own queue, whose script cannot reach the other slots.
+        return Destination::Stream(0);
+    }
+
+    // The process that publishes the item may not have the custom partitioner.
+    let is_routed_by_key = record.partition.is_none() && !record.key.is_empty();
+    if is_routed_by_key && settings.custom_partitioner.is_none() {
+        Destination::KeyHash(hash_of(&record.key))
+    } else {
+        Destination::Stream(partition)
+    }
+}
+
 /// Replaces `out` with the delay queue item of `entry`.
-pub(super) fn encode_item(encoder: &Encoder, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
-    // The partition's index among the delay queue's target streams.
-    let co_located = encoder.context().topic.settings.co_locate_partitions;
-    let target = if co_located { partition } else { 0 };
+pub(super) fn encode_item(out: &mut Vec<u8>, entry: &Entry<'_>, destination: Destination) {
     out.clear();
-    item::write_header(out, target, entry.pair_count());
+    item::write_header(out, destination, entry.pair_count());
     entry.each_pair(|name, value| {
         item::write_string(out, name);
         item::write_string(out, value);

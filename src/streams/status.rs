@@ -79,6 +79,10 @@ impl Streams {
 
         let topics = &self.context.topics;
         for topic in topics.all().iter().chain(&topics.read_only()) {
+            if let Some(risk) = topic.limits.loss_risk() {
+                let problem = Problem::new(Status::Degraded, Cause::Misconfigured, risk);
+                problems.push(problem.with_subject(&topic.name));
+            }
             if let Some(loss) = topic.tails.recent_loss() {
                 let problem = Problem::new(Status::Degraded, Cause::Lost, loss);
                 problems.push(problem.with_subject(&topic.name));

@@ -44,7 +44,7 @@ pub(crate) struct ActiveTopics {
 #[derive(Debug)]
 struct TopicEntry {
     topic: Weak<Topic>,
-    /// Configured limits outlive the topic, so that opening it again does not undo `Admin::alter`. So do the
+    /// Configured limits outlive the topic, so that settings are applied or reported only once. So do the
     /// partition count and format, in case Redis loses them.
     limits: Arc<LimitsCache>,
 }
@@ -99,7 +99,7 @@ impl ActiveTopics {
 
         let entry = topics.entry(name.to_owned()).or_insert_with(|| TopicEntry {
             topic: Weak::new(),
-            limits: Arc::new(LimitsCache::new(&self.keys, name, settings)),
+            limits: self.new_limits(name, settings),
         });
         entry.limits.reopen();
         let topic = self.new_topic(name, settings, &entry.limits);
@@ -109,12 +109,17 @@ impl ActiveTopics {
 
     /// Like [`open`](Self::open), but the topic is listed only by [`read_only`](Self::read_only).
     pub(crate) fn open_read_only(&self, name: &str, settings: &TopicSettings) -> Arc<Topic> {
-        let limits = Arc::new(LimitsCache::new(&self.keys, name, settings));
+        let limits = self.new_limits(name, settings);
         let topic = self.new_topic(name, settings, &limits);
         let mut topics = self.read_only.lock();
         topics.retain(|topic| topic.strong_count() > 0);
         topics.push(Arc::downgrade(&topic));
         topic
+    }
+
+    fn new_limits(&self, name: &str, settings: &TopicSettings) -> Arc<LimitsCache> {
+        let is_imported = self.shared.retention.is_imported;
+        Arc::new(LimitsCache::new(&self.keys, name, settings, is_imported))
     }
 
     fn new_topic(

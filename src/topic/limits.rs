@@ -1,8 +1,13 @@
 //! The retention limits recorded in a topic's metadata, and this process's cached copy of them.
 //!
-//! Publishers and consumers only ever raise a limit. `Admin::alter` may lower one, and increases the record's
-//! version when it does. A record that is lower without a newer version was lost, for example in a failover,
-//! and is restored. A topic without an age limit keeps messages of any age, so adding one counts as lowering.
+//! Settings create a topic, and `Admin::alter` changes it. A setting that differs from the record changes nothing,
+//! because one outdated service could otherwise delete messages or fill the server. Creation lasts until the first
+//! message: services start in any order, so until then settings can choose the limits that are still open.
+//!
+//! Each change increases the record's version. A record that is lower without a newer version was lost, for example in a
+//! failover, and is restored.
+//!
+//! RedisEvents takes its limits from the settings at every start, so imported settings raise the record.
 
 use std::{
     array, fmt,
@@ -15,11 +20,11 @@ use parking_lot::Mutex;
 use crate::{
     base::{Deadline, LogThrottle, log},
     config::{EntryFormat, FormattedDuration, FormattedSize, TopicSettings, Trim, WhenFull},
-    error::Result,
+    error::{Error, Result},
     net::{
         Connection,
-        commands::{self, Request},
-        scripts::RAISE_LIMITS,
+        commands::{self, Request, StreamInfo, Work},
+        scripts::{CHOOSE_LIMITS, RAISE_LIMITS},
     },
     wire::{
         Keys, decimal,
@@ -30,12 +35,13 @@ use crate::{
 /// The metadata fields, in the order that [`RetentionRecord::parse`] and [`RetentionRecord::fields`] use.
 ///
 /// A new topic writes them one by one. The size limit comes first, because a length limit without it has none.
-const FIELDS: [&str; 9] = [
+const FIELDS: [&str; 10] = [
     "maxHistoryBytes",
     field::MAX_LEN,
     "trim",
     "clampReleaseThreshold",
     "retentionSeconds",
+    "rejectChosen",
     "whenFull",
     "maxBacklog",
     "maxBacklogBytes",
@@ -138,6 +144,55 @@ impl RetentionLimits {
         self.append_trim() != Trim::None && length > self.max_len.saturating_add(slack)
     }
 
+    /// Returns how to trim a topic that may have external payloads. An approximate trim removes only whole stream nodes,
+    /// and one node holds the references to dozens of large bodies.
+    pub(crate) fn effective_trim(&self, has_payloads: bool) -> Trim {
+        match self.trim {
+            Trim::Approx if has_payloads => Trim::Exact,
+            trim => trim,
+        }
+    }
+
+    /// Returns whether these limits can delete an unprocessed message that `other` would keep.
+    fn drops_more_than(&self, other: &Self) -> bool {
+        let expires_sooner = self.retention.is_some_and(|age| {
+            other.retention.is_none_or(|other| age < other)
+                || self.clamp_release_threshold < other.clamp_release_threshold
+        });
+        self.is_shorter_than(other) || self.append_trim() != Trim::None && expires_sooner
+    }
+
+    /// Returns the options of `topics alter` that turn these limits into `wanted`.
+    fn alter_options(&self, wanted: &Self) -> Vec<String> {
+        let options = |limits: &Self| {
+            let seconds = limits.retention.unwrap_or_default().as_secs();
+            [
+                format!("--max-len {}", limits.max_len),
+                format!("--when-full {}", limits.when_full),
+                format!("--max-backlog {}", limits.max_backlog),
+                format!("--max-backlog-bytes {}", limits.max_backlog_bytes),
+                format!("--trim {}", limits.trim),
+                format!("--retention {seconds}s"),
+                format!(
+                    "--clamp-release-threshold {}",
+                    limits.clamp_release_threshold
+                ),
+            ]
+        };
+
+        let mut current = options(self);
+        // Even the same length removes the default size limit.
+        if wanted.rejects()
+            && wanted.trim != Trim::None
+            && self.max_history_bytes != wanted.max_history_bytes
+        {
+            current[0].clear();
+        }
+
+        let wanted = options(wanted).into_iter();
+        wanted.filter(|option| !current.contains(option)).collect()
+    }
+
     fn is_shorter_than(&self, other: &Self) -> bool {
         self.append_trim() != Trim::None
             && (other.append_trim() == Trim::None || self.max_len < other.max_len)
@@ -184,6 +239,8 @@ pub(crate) struct RetentionRecord {
     pub(crate) threshold: Option<f64>,
     /// [`UNLIMITED`] if an operator removed the age limit.
     pub(crate) seconds: Option<u64>,
+    /// Distinguishes an explicit `reject` from the one that a new topic records by default.
+    pub(crate) is_reject_chosen: bool,
     pub(crate) when_full: Option<WhenFull>,
     pub(crate) max_backlog: Option<u64>,
     pub(crate) max_backlog_bytes: Option<u64>,
@@ -201,6 +258,7 @@ impl RetentionRecord {
             seconds: s
                 .retention
                 .map(|age| age.as_secs() + u64::from(age.subsec_nanos() > 0)),
+            is_reject_chosen: s.when_full == Some(WhenFull::Reject),
             when_full: s.when_full,
             max_backlog: s.max_backlog,
             max_backlog_bytes: s.max_backlog_bytes,
@@ -243,6 +301,7 @@ impl RetentionRecord {
             trim,
             threshold,
             seconds,
+            reject_chosen,
             when_full,
             backlog,
             backlog_bytes,
@@ -262,6 +321,7 @@ impl RetentionRecord {
             trim: parse_mode(&TRIM_MODES, trim),
             threshold: threshold.parse().ok().filter(|t| (0.0..=1.0).contains(t)),
             seconds: positive(seconds).or((seconds == "None").then_some(UNLIMITED)),
+            is_reject_chosen: !reject_chosen.is_empty(),
             when_full: parse_mode(&FULL_MODES, when_full),
             max_backlog: positive(backlog),
             max_backlog_bytes: positive(backlog_bytes),
@@ -285,6 +345,7 @@ impl RetentionRecord {
             mode_name(&TRIM_MODES, self.trim),
             self.threshold.map(|t| t.to_string()),
             self.seconds.map(limit_text),
+            self.is_reject_chosen.then(|| "1".to_owned()),
             mode_name(&FULL_MODES, self.when_full),
             self.max_backlog.map(|n| n.to_string()),
             self.max_backlog_bytes.map(|n| n.to_string()),
@@ -310,6 +371,7 @@ impl RetentionRecord {
                 .chain(other.threshold)
                 .reduce(f64::max),
             seconds: self.seconds.max(other.seconds),
+            is_reject_chosen: self.is_reject_chosen || other.is_reject_chosen,
             when_full: max_mode(&FULL_MODES, [self.when_full, other.when_full]),
             max_backlog: self.max_backlog.max(other.max_backlog),
             max_backlog_bytes: self.max_backlog_bytes.max(other.max_backlog_bytes),
@@ -325,11 +387,30 @@ impl RetentionRecord {
             trim: self.trim.or(other.trim),
             threshold: self.threshold.or(other.threshold),
             seconds: self.seconds.or(other.seconds),
+            is_reject_chosen: self.is_reject_chosen || other.is_reject_chosen,
             when_full: self.when_full.or(other.when_full),
             max_backlog: self.max_backlog.or(other.max_backlog),
             max_backlog_bytes: self.max_backlog_bytes.or(other.max_backlog_bytes),
             version: self.version.or(other.version),
         }
+    }
+
+    /// Takes from `configured` the limits that are open: unset, or recorded only as the default of a new topic.
+    fn choose(self, configured: Self) -> Self {
+        let mut chosen = self;
+        if self.max_history_bytes != Some(UNLIMITED) {
+            chosen.max_history_bytes = None;
+            chosen.max_len = None;
+        }
+        if self.when_full == Some(WhenFull::Reject) && !self.is_reject_chosen {
+            chosen.when_full = None;
+        }
+
+        let mut record = chosen.or(configured).or(self);
+        if chosen.when_full.is_some() {
+            record.is_reject_chosen = self.is_reject_chosen;
+        }
+        record
     }
 
     /// Fills unset fields with the defaults.
@@ -367,6 +448,8 @@ pub(crate) struct LimitsCache {
     meta: String,
     settings: TopicSettings,
     configured: RetentionRecord,
+    /// Whether the settings are imported from RedisEvents.
+    is_imported: bool,
     read_only: bool,
     /// Changes whenever [`current`](Self::current) or [`format`](Self::format) does. Written under the lock of `state`.
     generation: AtomicU32,
@@ -407,6 +490,8 @@ struct LimitsState {
     suspended: bool,
     /// The length limit was lowered and the streams have not been within it since. They are expected to be long.
     shrinking: bool,
+    /// Whether this process has found external payloads in the topic.
+    has_payloads: bool,
     /// The highest partition count that a caller has passed.
     partitions: u32,
     suspended_log: LogThrottle,
@@ -418,13 +503,13 @@ impl LimitsState {
         (self.record.unwrap_or_default().limits(), self.suspended)
     }
 
-    /// Decides which record applies after `reply`, and stores it. `configured` only counts the first time.
-    fn merge(&mut self, reply: &LimitsReply, configured: RetentionRecord) -> RetentionRecord {
+    /// Decides which record applies after `reply`, and stores it. `minimum` only counts the first time.
+    fn merge(&mut self, reply: &LimitsReply, minimum: RetentionRecord) -> RetentionRecord {
         let stored = reply.stored;
         let version_at_request = reply.known.map(|r| r.version);
         let record = match self.record {
-            None => stored.max(configured),
-            // An operator has altered the limits.
+            None => stored.max(minimum),
+            // The limits were altered or chosen.
             Some(known) if stored.version > known.version => {
                 self.shrinking |= stored.limits().is_shorter_than(&known.limits());
                 stored
@@ -450,13 +535,19 @@ impl LimitsState {
 }
 
 impl LimitsCache {
-    pub(crate) fn new(keys: &Keys, topic: &str, settings: &TopicSettings) -> Self {
+    pub(crate) fn new(
+        keys: &Keys,
+        topic: &str,
+        settings: &TopicSettings,
+        is_imported: bool,
+    ) -> Self {
         Self {
             keys: keys.clone(),
             topic: topic.to_owned(),
             meta: keys.topic_meta(topic),
             settings: settings.clone(),
             configured: RetentionRecord::configured(settings),
+            is_imported,
             read_only: false,
             generation: AtomicU32::new(0),
             enforced: AtomicBool::new(false),
@@ -501,13 +592,58 @@ impl LimitsCache {
     }
 
     /// Returns the limits as of the last refresh. While trimming by length is suspended, `max_len` is the
-    /// largest value Redis accepts.
+    /// largest value Redis accepts. A `drop_oldest` topic has its [effective trim](RetentionLimits::effective_trim).
     pub(crate) fn current(&self) -> RetentionLimits {
         let (mut limits, suspended) = self.state.lock().current();
         if suspended {
             limits.max_len = i64::MAX.cast_unsigned();
         }
+        // In a `reject` topic, `Exact` would also remove the resend window.
+        if !limits.rejects() {
+            limits.trim = limits.effective_trim(self.has_payloads());
+        }
         limits
+    }
+
+    pub(super) fn has_payloads(&self) -> bool {
+        self.settings.claim_check_above.is_some() || self.state.lock().has_payloads
+    }
+
+    pub(super) fn note_payloads(&self) {
+        let mut state = self.state.lock();
+        if !state.has_payloads {
+            state.has_payloads = true;
+            self.generation.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Describes the problem if the record can delete unprocessed messages that the settings would keep.
+    pub(crate) fn loss_risk(&self) -> Option<String> {
+        // Imported settings are above the record only after an operator has lowered it.
+        let record = self.known().limits.filter(|_| !self.is_imported)?;
+        let wanted = self.configured.or(record).limits();
+        if !record.limits().drops_more_than(&wanted) {
+            return None;
+        }
+
+        Some(format!(
+            "the recorded limits of {} can delete unprocessed messages that its settings would keep; update the \
+             settings, or preview `{}`",
+            self.topic,
+            self.alter_command(record)?
+        ))
+    }
+
+    /// Returns the command that would apply the settings, or `None` if they agree with `record`.
+    fn alter_command(&self, record: RetentionRecord) -> Option<String> {
+        let wanted = self.configured.or(record).limits();
+        let options = record.limits().alter_options(&wanted);
+        if options.is_empty() {
+            return None;
+        }
+
+        let alter = format!("topics alter {{T}} {} --dry-run", options.join(" "));
+        Some(self.keys.commands.build(&alter, &self.topic, ""))
     }
 
     /// Returns the format as of the last refresh, which decides how messages are appended, counted and trimmed.
@@ -530,8 +666,7 @@ impl LimitsCache {
         Ok(self.current())
     }
 
-    /// Reads the record and raises it where necessary. Only the first call applies the configured limits, so
-    /// that a running process does not undo `Admin::alter`.
+    /// Reads the record, and restores it if Redis has lost it.
     pub(crate) fn refresh(&self, c: &mut Connection, partitions: u32, by: Deadline) -> Result<()> {
         let reply = self.request().run(c, by);
         let reply = reply.map_err(|e| e.with_operation("read retention limits"))?;
@@ -545,13 +680,17 @@ impl LimitsCache {
     }
 
     fn checks_length(&self, stored: RetentionRecord) -> bool {
-        // A `max_len` below the record is ignored, so it does not replace the length check.
+        // A `max_len` that is ignored does not replace the length check.
         let max_len = self.configured.max_len;
+        let is_in_effect = stored.max_len.is_none()
+            || max_len == stored.max_len
+            || self.is_imported && max_len > stored.max_len;
+
         self.enforced.load(Relaxed)
             && !stored.limits().rejects()
             // Only streamlane writes packed entries, and one of them can exceed any slack.
             && !self.format().is_packed()
-            && (max_len.is_none() || max_len < stored.max_len)
+            && (max_len.is_none() || !is_in_effect)
     }
 
     /// The second half of [`refresh`](Self::refresh): merges the stored record into the cache.
@@ -562,26 +701,37 @@ impl LimitsCache {
         reply: &LimitsReply,
         by: Deadline,
     ) -> Result<()> {
-        let LimitsReply { stored, known, .. } = *reply;
+        let mut reply = *reply;
         self.set_layout(reply.format, reply.partitions);
 
-        let mut configured = self.configured;
+        let is_first = reply.known.is_none();
+        let mut minimum = RetentionRecord::default();
+        if self.is_imported {
+            minimum = self.configured;
+        } else if reply.stored.max_len.is_none() {
+            // The topic's creator has recorded no limits. The default length could delete what the settings keep.
+            minimum = reply.stored.or(self.configured);
+        } else if is_first && !self.read_only {
+            reply.stored = self.choose_open_limits(c, partitions, reply.stored, by)?;
+        }
+
+        let stored = reply.stored;
         let checks_length = self.checks_length(stored);
-        let adds_age_limit =
-            known.is_none() && stored.seconds.is_none() && configured.seconds.is_some();
+        // A topic without an age limit keeps messages of any age, so adding one would not raise the record.
+        let adds_age_limit = is_first && stored.seconds.is_none() && minimum.seconds.is_some();
         let longest = if checks_length || adds_age_limit {
             self.longest_stream(c, partitions, by)?
         } else {
             None
         };
         if adds_age_limit && longest != Some(0) {
-            configured.seconds = None;
+            minimum.seconds = None;
         }
 
         let mut state = self.state.lock();
         let previous = state.record;
         let before = state.current();
-        let record = state.merge(reply, configured);
+        let record = state.merge(&reply, minimum);
         let limits = record.limits();
         let too_long = longest.filter(|n| checks_length && limits.is_far_exceeded_by(*n));
         if longest.is_some() || !checks_length {
@@ -598,9 +748,8 @@ impl LimitsCache {
             self.warn_of_suspension(length, limits.max_len);
         }
 
-        let configured = self.configured.or(record).limits();
-        if configured != limits && previous.map(RetentionRecord::limits) != Some(limits) {
-            self.warn_of_ignored_settings(&configured, &limits);
+        if previous.map(RetentionRecord::limits) != Some(limits) {
+            self.warn_of_ignored_settings(record);
         }
 
         if record != stored && !self.read_only {
@@ -609,31 +758,72 @@ impl LimitsCache {
         Ok(())
     }
 
+    /// Records the settings for the limits that are open, if the topic has never held a message. Returns the record.
+    fn choose_open_limits(
+        &self,
+        c: &mut Connection,
+        partitions: u32,
+        stored: RetentionRecord,
+        by: Deadline,
+    ) -> Result<RetentionRecord> {
+        let mut record = stored.choose(self.configured);
+        if record == stored || !self.is_unused(c, partitions, by)? {
+            return Ok(stored);
+        }
+
+        // Without a newer version, running processes would restore the defaults.
+        let version = stored.version.unwrap_or(0);
+        record.version = Some(version + 1);
+        let args = (version, record.fields());
+        if let Err(e) = CHOOSE_LIMITS.invoke::<()>(c, &self.meta, args, by.remaining()) {
+            self.warn_if_rejected(e, record)?;
+        }
+
+        // Another process may have chosen first.
+        RetentionRecord::read(c, &self.meta, by)
+    }
+
+    /// Returns whether it is certain that no partition has ever held a message.
+    fn is_unused(&self, c: &mut Connection, partitions: u32, by: Deadline) -> Result<bool> {
+        // Lengths come first, because `XINFO` copies two entries of each stream.
+        if self.longest_stream(c, partitions, by)? != Some(0) {
+            return Ok(false);
+        }
+
+        let co_located = self.settings.co_locate_partitions;
+        let streams = (0..partitions).map(|p| self.keys.stream(&self.topic, p, co_located));
+        let streams: Vec<_> = streams.collect();
+        for streams in streams.chunks(Work::COMMAND.per_round_trip()) {
+            match StreamInfo::fetch_all(c, streams, by.remaining()) {
+                Ok(infos) if infos.iter().flatten().all(|info| info.added == 0) => {}
+                Err(e) if !e.is_permanent_rejection() && !e.is_node_failure() => return Err(e),
+                _ => return Ok(false),
+            }
+        }
+        Ok(true)
+    }
+
     fn warn_of_suspension(&self, length: u64, max_len: u64) {
         let permit = self.state.lock().suspended_log.permit();
         if permit.is_some() {
             log::warn!(
                 "a partition is far longer than the topic's recorded limit, so this process does not trim by length \
-                 (event=trimming_suspended topic={} length={length} max_len={max_len}); set the intended max_len",
+                 (event=trimming_suspended topic={} length={length} max_len={max_len}); record the intended limit with \
+                 `streamlane topics alter --max-len`",
                 self.topic
             );
         }
     }
 
-    fn warn_of_ignored_settings(&self, configured: &RetentionLimits, limits: &RetentionLimits) {
-        let topic = &self.topic;
-        let age = configured
-            .retention
-            .filter(|age| Some(*age) != limits.retention);
-        let option = age.map_or_else(String::new, |age| {
-            format!(" --retention {}s", age.as_secs())
-        });
-        let alter = format!("topics alter {{T}}{option} --dry-run");
-        log::warn!(
-            "using the topic's recorded retention instead of the configured [{configured}] \
-                 (event=retention_setting_ignored topic={topic} {limits}); update or remove the settings, or preview `{}`",
-            self.keys.commands.build(&alter, topic, "")
-        );
+    fn warn_of_ignored_settings(&self, record: RetentionRecord) {
+        if let Some(command) = self.alter_command(record) {
+            log::warn!(
+                "using the topic's recorded limits instead of the configured ones \
+                 (event=retention_setting_ignored topic={} {}); update or remove the settings, or preview `{command}`",
+                self.topic,
+                record.limits()
+            );
+        }
     }
 
     fn set_layout(&self, format: Option<EntryFormat>, partitions: Option<u32>) {
@@ -696,22 +886,31 @@ impl LimitsCache {
     fn raise(&self, c: &mut Connection, record: RetentionRecord, by: Deadline) -> Result<()> {
         let fields = record.fields();
         let args = (record.version.unwrap_or(0), &fields);
-        let written = RAISE_LIMITS.invoke(c, &self.meta, args, by.remaining());
+        if let Err(e) = RAISE_LIMITS.invoke::<()>(c, &self.meta, args, by.remaining()) {
+            return self.warn_if_rejected(e, record);
+        }
+
+        let limits = record.limits();
+        log::info!(
+            "raised the topic's retention (topic={} {limits})",
+            self.topic
+        );
+        Ok(())
+    }
+
+    /// Logs that Redis has rejected `record`, which must not stop the client. Returns a connection failure instead.
+    fn warn_if_rejected(&self, e: Error, record: RetentionRecord) -> Result<()> {
+        if !e.is_connection_reusable() {
+            return Err(e);
+        }
 
         let topic = &self.topic;
         let limits = record.limits();
-        match written {
-            Ok(()) => log::info!("raised the topic's retention (topic={topic} {limits})"),
-            Err(e) if e.is_connection_reusable() => {
-                log::warn_throttled!(
-                    self.state.lock().write_log,
-                    "cannot record the topic's retention, so other processes may keep fewer messages: {e} \
-                         (event=retention_not_recorded topic={topic} {limits}); fix the error{suppressed}"
-                );
-            }
-            Err(e) => return Err(e),
-        }
-
+        log::warn_throttled!(
+            self.state.lock().write_log,
+            "cannot record the topic's retention, so it may keep fewer messages: {e} \
+             (event=retention_not_recorded topic={topic} {limits}); fix the error{suppressed}"
+        );
         Ok(())
     }
 }
@@ -730,7 +929,7 @@ mod tests {
         let old = Some(record(50, 1));
         let new = Some(record(20, 2));
 
-        // Columns: cached at the request, cached at the reply, stored, resulting `max_len`. 30 is configured.
+        // Columns: cached at the request, cached at the reply, stored, resulting `max_len`. The minimum is 30.
         let rows = [
             (None, None, record(10, 1), 30),
             (None, None, record(40, 1), 40),

@@ -114,7 +114,6 @@ pub(crate) struct Topic {
     registered: AtomicBool,
     has_consumer: AtomicBool,
     has_publisher: AtomicBool,
-    has_payloads: AtomicBool,
     cleanups: Mutex<Vec<Weak<Cleanup>>>,
 }
 
@@ -161,7 +160,6 @@ impl Topic {
             registered: AtomicBool::new(false),
             has_consumer: AtomicBool::new(false),
             has_publisher: AtomicBool::new(false),
-            has_payloads: AtomicBool::new(topic.settings.claim_check_above.is_some()),
             cleanups: Mutex::default(),
         }
     }
@@ -272,12 +270,12 @@ impl Topic {
     }
 
     pub(crate) fn note_payloads(&self) {
-        self.has_payloads.store(true, Ordering::Relaxed);
+        self.limits.note_payloads();
     }
 
     /// Returns whether this process can store external payloads in the topic, or has found some.
     pub(crate) fn has_payloads(&self) -> bool {
-        self.has_payloads.load(Ordering::Relaxed)
+        self.limits.has_payloads()
     }
 
     /// Makes the janitor delete the payloads of the jobs that a stopping consumer has deleted last.

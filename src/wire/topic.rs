@@ -37,6 +37,8 @@ pub(crate) mod field {
     /// Allows the next publisher to set a missing partitioner. The value `new` allows it while the
     /// topic is empty, and `rebuilt` at any time.
     pub(crate) const PARTITIONER_OPEN: &str = "partitionerOpen";
+    /// No delayed message is published before this time, in Unix milliseconds. Written while the topic grows.
+    pub(crate) const DELAYS_HELD_UNTIL: &str = "delaysHeldUntilMs";
     /// A random decimal number, by which forwarders identify the topic. Its first consumer writes it.
     pub(crate) const SOURCE_ID: &str = "sourceId";
     /// Present if an operator has marked the topic as shared with RedisEvents.

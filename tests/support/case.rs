@@ -225,7 +225,7 @@ impl Case {
     /// Gives a message the next ID, and keeps it for the `TestConsumer` or schedules it as a retry that is due.
     fn add(&self, message: TestMessage) -> StreamId {
         const SCHEDULE: &str = "#!lua flags=allow-oom
-            redis.call('HSET', KEYS[2], ARGV[2], cmsgpack.pack({'1', '', '~', '!', '4', '!partition', ARGV[1],
+            redis.call('HSET', KEYS[2], ARGV[2], cmsgpack.pack({'1', '!', '4', '!partition', ARGV[1],
                 '!first', ARGV[2], '!attempts', '0', unpack(ARGV, 4)}))
             redis.call('ZADD', KEYS[1], ARGV[3], ARGV[2])";
 

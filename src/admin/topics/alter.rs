@@ -23,10 +23,9 @@ use crate::{
 const OPERATION: &str = "alter a topic";
 
 impl Admin {
-    /// Prepares a change to a topic's retention limits. This is the only way to lower them.
+    /// Prepares a change to a topic's retention limits. Settings apply only to a new topic.
     ///
-    /// Running processes apply it within 5 s. A process that starts later with a larger
-    /// explicit setting raises the limit again.
+    /// Running processes apply the change within 5 s.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
@@ -83,6 +82,7 @@ impl fmt::Display for AlterPreview {
 impl AlterTopic {
     /// Sets the action when consumers fall behind. [`WhenFull::DropOldest`] trims the partitions to the length limit.
     pub fn when_full(mut self, choice: WhenFull) -> Self {
+        self.changes.is_reject_chosen = choice == WhenFull::Reject;
         self.changes.when_full = Some(choice);
         self
     }

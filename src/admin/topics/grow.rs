@@ -1,6 +1,9 @@
 //! Adds partitions to a topic.
+//!
+//! A key stays in order if its old partition is processed before its new one gets a message. An operator can stop the
+//! publishers for that, but not the delayed messages, so the change holds them back itself.
 
-use std::fmt;
+use std::{collections::BTreeSet, fmt, time::Duration};
 
 use super::register_topic;
 use crate::{
@@ -11,23 +14,32 @@ use crate::{
         operation::Operation,
         unprocessed,
     },
-    base::log,
+    base::{Deadline, clock, log},
     error::{Error, ErrorKind, Result},
+    net::{Interrupt, commands},
     topic::{ClientRole, Ranges, TopicRef, ensure_topic, read_metadata},
     wire::{
         XXH3,
-        topic::{MAX_PARTITIONS, read_only_error},
+        topic::{MAX_PARTITIONS, field, read_only_error},
     },
 };
 
 const OPERATION: &str = "grow a topic";
+
+/// How long delayed messages stay held after each check of the consumers. It outlasts a slow check and the change, and
+/// ends the hold if this process is killed.
+const HOLD_TTL: Duration = Duration::from_secs(15);
+
+/// The time between two checks of the consumers: a quarter of the default `commit_interval`.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Admin {
     /// Prepares to increase the partition count of a topic to `partitions`. This cannot be undone.
     ///
     /// Running publishers and consumers follow within 5 s, whatever their `partitions` setting. Most keys move to
     /// another partition, where their new messages can overtake the unprocessed ones. To keep the order, stop
-    /// publishing, let the consumers catch up, grow the topic and wait for those 5 s.
+    /// publishing, let the consumers catch up, grow the topic and wait for those 5 s. Delayed messages wait during the
+    /// change, and follow their key.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
@@ -66,8 +78,18 @@ pub struct GrowPreview {
     /// The ordered consumers and running leased queues that have a backlog, and could therefore process a key out of
     /// order. Empty if the count does not change.
     pub reordered: Vec<String>,
-    /// The number of delayed messages. They stay in the partition that they were scheduled for.
+    /// The number of delayed messages.
     pub delayed: u64,
+    /// Why the topic's delayed messages cannot follow their key. `None` if they can, if there are none, or if the count
+    /// does not change.
+    pub pinned_by: Option<&'static str>,
+}
+
+impl GrowPreview {
+    /// Returns whether delayed messages can add to the backlog until they are held.
+    fn needs_hold(&self) -> bool {
+        self.before != self.after && self.delayed > 0 && self.pinned_by.is_none()
+    }
 }
 
 impl fmt::Display for GrowPreview {
@@ -83,23 +105,33 @@ impl fmt::Display for GrowPreview {
         }
         f.write_str(" to another partition, where new messages can overtake older ones")?;
         f.write_str("\nto keep the order, publish nothing until 5 s after the change")?;
-        if self.delayed > 0 {
+
+        let delayed = self.delayed;
+        if let Some(reason) = self.pinned_by {
             write!(
                 f,
-                "\n{} delayed messages keep their partition",
-                self.delayed
+                "\nWarning: {delayed} delayed messages keep their partition, because of {reason}"
             )?;
+        } else if delayed > 0 {
+            write!(f, "\n{delayed} delayed messages follow their key")?;
         }
 
         for consumer in &self.reordered {
-            write!(f, "\nWarning: reorders the backlog of {consumer:?}")?;
+            if self.needs_hold() {
+                write!(
+                    f,
+                    "\nwaits for the backlog of {consumer:?}, or reorders it with --force"
+                )?;
+            } else {
+                write!(f, "\nWarning: reorders the backlog of {consumer:?}")?;
+            }
         }
         Ok(())
     }
 }
 
 impl GrowTopic {
-    /// Adds the partitions even if an ordered consumer has a backlog.
+    /// Adds the partitions at once, even if an ordered consumer has a backlog or delayed messages cannot follow their key.
     pub fn force(mut self) -> Self {
         self.operation.force = true;
         self
@@ -123,29 +155,28 @@ impl GrowTopic {
             return Ok(preview);
         }
 
-        let Operation { admin, topic, .. } = &self.operation;
-        for consumer in admin.consumers_with_scan(topic)? {
-            if has_ordered_backlog(&admin.progress(topic, &consumer)?) {
-                preview.reordered.push(consumer);
-            }
-        }
+        preview.reordered = self.with_backlog(&self.consumers()?)?;
         Ok(preview)
     }
 
-    /// Checks a preview as [`apply`](Self::apply) checks the current state. Does not block.
+    /// Checks a preview as [`apply`](Self::apply) checks the current state. Does not block. On a topic with delayed
+    /// messages a backlog passes, because `apply` waits for it.
     ///
     /// # Errors
     ///
     /// Returns [`ErrorKind::Argument`] if the change needs [`force`](Self::force).
     pub fn check(&self, preview: &GrowPreview) -> Result<()> {
-        if self.operation.force || preview.reordered.is_empty() {
+        if self.operation.force || preview.needs_hold() {
             return Ok(());
         }
+        let Some(reason) = preview.pinned_by else {
+            return self.check_backlog(&preview.reordered);
+        };
 
         let message = format!(
-            "nothing was changed (topic={}), because this would reorder the backlog of {:?} (needs --force); \
-             stop publishing until these consumers have caught up",
-            self.operation.topic, preview.reordered
+            "nothing was changed (topic={}), because with {reason}, {} delayed messages cannot follow their key to its \
+             new partition (needs --force); stop scheduling until they are published",
+            self.operation.topic, preview.delayed
         );
         Err(Error::new(ErrorKind::Argument, OPERATION, message))
     }
@@ -153,13 +184,97 @@ impl GrowTopic {
     /// Adds the partitions and returns the previous count. Logs a warning if [foreign members](Admin::foreign_members)
     /// are live. Blocks like [`preview`](Self::preview), with two more steps.
     ///
+    /// If the topic has delayed messages, first holds them back, and waits up to the timeout for the ordered consumers to
+    /// catch up. They continue 5 s after the change, or within 15 s if this process is killed.
+    ///
     /// # Errors
     ///
-    /// As for [`preview`](Self::preview) and [`check`](Self::check). The call is safe to repeat.
+    /// As for [`preview`](Self::preview) and [`check`](Self::check), and [`ErrorKind::Argument`] if the consumers do not
+    /// catch up. The call is safe to repeat.
     pub fn apply(&self) -> Result<u32> {
         let preview = self.preview()?;
         self.check(&preview)?;
 
+        if preview.needs_hold() && !self.operation.force {
+            self.add_partitions_during_hold()?;
+        } else {
+            self.add_partitions()?;
+        }
+
+        self.warn_of_foreign_members();
+        Ok(preview.before)
+    }
+
+    fn add_partitions_during_hold(&self) -> Result<()> {
+        // Shortening a hold may fail, because it also expires.
+        if let Err(e) = self.hold_until_caught_up() {
+            let _ = self.hold_delayed(Duration::ZERO);
+            return Err(e);
+        }
+        self.add_partitions()?;
+
+        // Until every process knows the count, the handler of a timer could publish to a key's old partition.
+        let _ = self.hold_delayed(self.operation.admin.context.settings.topic_refresh);
+        Ok(())
+    }
+
+    fn hold_until_caught_up(&self) -> Result<()> {
+        // A scan can take longer than a hold.
+        let consumers = self.consumers()?;
+
+        let deadline = Deadline::after(self.operation.timeout());
+        loop {
+            self.hold_delayed(HOLD_TTL)?;
+            let behind = self.with_backlog(&consumers)?;
+            if behind.is_empty() || deadline.remaining().is_zero() {
+                return self.check_backlog(&behind);
+            }
+
+            Interrupt::default().pause(CHECK_INTERVAL);
+        }
+    }
+
+    /// Keeps all processes from publishing the topic's delayed messages for `duration`. Replaces an earlier hold.
+    fn hold_delayed(&self, duration: Duration) -> Result<()> {
+        self.operation.run(OPERATION, |client| {
+            let until_ms = client.run(&commands::time())? + clock::ceil_ms(duration);
+            let meta = client.keys.topic_meta(client.topic);
+            client.run(&commands::hset(&meta, (field::DELAYS_HELD_UNTIL, until_ms)))?;
+            Ok(())
+        })
+    }
+
+    fn consumers(&self) -> Result<BTreeSet<String>> {
+        let Operation { admin, topic, .. } = &self.operation;
+        admin.consumers_with_scan(topic)
+    }
+
+    /// Returns those of `consumers` whose backlog the change would reorder.
+    fn with_backlog(&self, consumers: &BTreeSet<String>) -> Result<Vec<String>> {
+        let Operation { admin, topic, .. } = &self.operation;
+        let mut behind = Vec::new();
+        for consumer in consumers {
+            if has_ordered_backlog(&admin.progress(topic, consumer)?) {
+                behind.push(consumer.clone());
+            }
+        }
+        Ok(behind)
+    }
+
+    fn check_backlog(&self, behind: &[String]) -> Result<()> {
+        if behind.is_empty() {
+            return Ok(());
+        }
+
+        let message = format!(
+            "nothing was changed (topic={}), because this would reorder the backlog of {behind:?} (needs --force); \
+             stop publishing until these consumers have caught up",
+            self.operation.topic
+        );
+        Err(Error::new(ErrorKind::Argument, OPERATION, message))
+    }
+
+    fn add_partitions(&self) -> Result<()> {
         self.operation.run(OPERATION, |client| {
             let settings = client.context.settings.topic(client.topic);
             let settings = settings
@@ -174,9 +289,7 @@ impl GrowTopic {
             ensure_topic(client.connection, topic, ClientRole::Operator, deadline)?;
             client.run_on_registry(&register_topic(client.keys, client.topic))
         })?;
-
-        self.warn_of_foreign_members();
-        Ok(preview.before)
+        Ok(())
     }
 
     /// Validates the change, and returns its preview without the consumers.
@@ -195,12 +308,20 @@ impl GrowTopic {
             .as_deref()
             .is_none_or(|name| name == XXH3);
 
+        let delayed = unprocessed::delayed(client, &layout)?;
+        let pinned_by = if layout.co_located {
+            (!is_hashed).then_some("a custom partitioner")
+        } else {
+            Some("co_locate_partitions = false")
+        };
+
         Ok(GrowPreview {
             before,
             after: self.partitions,
             moved_percent: is_hashed.then(|| moved_percent(before, self.partitions)),
             reordered: Vec::new(),
-            delayed: unprocessed::delayed(client, &layout)?,
+            delayed,
+            pinned_by: pinned_by.filter(|_| delayed > 0 && before != self.partitions),
         })
     }
 

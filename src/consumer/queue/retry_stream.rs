@@ -51,6 +51,7 @@ pub(super) fn move_due_retries(
         queue: keys.retry_queue.as_bytes(),
         items: keys.retry_items.as_bytes(),
         dead_letters: Some((keys.dead_letters.as_bytes(), &letter)),
+        meta: None,
         targets: &[&keys.retries],
         limit: None,
         skip: &Skip::default(),

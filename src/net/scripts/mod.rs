@@ -66,6 +66,7 @@ scripts! {
 
     // Topics
     RAISE_PARTITIONS = "raise_partitions", [];
+    CHOOSE_LIMITS = "choose_limits", "allow-oom", [];
     RAISE_LIMITS = "raise_limits", "allow-oom", [];
     RECORD_STREAMS = "record_streams", "allow-oom", [];
     ENSURE_SOURCE_ID = "ensure_source_id", "allow-oom", [];

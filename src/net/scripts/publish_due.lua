@@ -5,7 +5,7 @@
 -- postponed by a second, because the topic may have grown. An item for a full target is skipped.
 --
 -- KEYS: 1 delay queue, 2 item hash, 3 dead-letter stream for corrupt items (KEYS[1] if there is
---   none), 4.. target streams.
+--   none), 4 topic metadata (KEYS[1] unless the targets are all partitions), 5.. target streams.
 -- ARGV: 1 maximum number of items, 2 MAXLEN operator (empty for no trimming), 3 maximum length,
 --   4 one character per target, `1` if it is full, 5 the item after which to start, 6.. the first
 --   XADD arguments of a dead letter, after the key.
@@ -16,6 +16,19 @@ local now = now_ms()
 local reply = {0, -1, 0, ''}
 local published = 0
 local bytes = 0
+local targets = #KEYS - 4
+
+-- Both checks must be atomic with the appends, or an item could reach its key's old partition after a growth.
+if KEYS[4] ~= KEYS[1] then
+  local meta = redis.call('HMGET', KEYS[4], 'partitions', 'delaysHeldUntilMs')
+  -- The caller would never learn a count that `TopicRecord::parse` rejects.
+  local recorded = tonumber(string.match(meta[1] or '', '^%d+$') or 0)
+  local has_grown = recorded > targets and recorded <= 65536
+  local is_held = (tonumber(meta[2] or '') or 0) > now
+
+  -- Either lasts about a second or more, so a retry in 100 ms adds little delay.
+  if has_grown or is_held then return {0, 100, 0, ''} end
+end
 
 -- The number of items at the start of the queue that wait for a full target.
 local skipped = 0
@@ -46,14 +59,24 @@ local function single_result(...)
   if select('#', ...) == 2 then return ... end
 end
 
+-- Returns the 1-based target for an `item::Destination`, or nil if it is invalid.
+local function target_of(destination)
+  if #destination ~= 17 or not string.find(destination, '^#%x+$') then return tonumber(destination) end
+
+  -- Lua's numbers are exact only up to 2^53, so the remainder is computed from two halves.
+  local high = tonumber(string.sub(destination, 2, 9), 16)
+  local low = tonumber(string.sub(destination, 10), 16)
+  return (high % targets * 2 ^ 32 + low) % targets + 1
+end
+
 local function decode(item)
   local ok, parts = single_result(pcall(cmsgpack.unpack, item))
   if not ok or type(parts) ~= 'table' then return end
-  if #parts < 5 or #parts % 2 == 0 then return end
+  if #parts < 3 or #parts % 2 == 0 then return end
   for i = 1, #parts do
     if type(parts[i]) ~= 'string' then return end
   end
-  return parts, tonumber(parts[1])
+  return parts, target_of(parts[1])
 end
 
 local function try(f)
@@ -101,7 +124,7 @@ for i = 1, #first, 2 do
     local parts, target = decode(item)
     if not target then
       dead_letter(id, item, 'the item is corrupt')
-    elseif target < 1 or not KEYS[3 + target] then
+    elseif target < 1 or not KEYS[4 + target] then
       postpone(id, 1000, 'unknown partition')
     elseif string.sub(ARGV[4], target, target) == '1' then
       skipped = skipped + 1
@@ -109,9 +132,9 @@ for i = 1, #first, 2 do
     else
       local err = try(function()
         if ARGV[2] == '' then
-          redis.call('XADD', KEYS[3 + target], '*', unpack(parts, 4))
+          redis.call('XADD', KEYS[4 + target], '*', unpack(parts, 2))
         else
-          redis.call('XADD', KEYS[3 + target], 'MAXLEN', ARGV[2], ARGV[3], '*', unpack(parts, 4))
+          redis.call('XADD', KEYS[4 + target], 'MAXLEN', ARGV[2], ARGV[3], '*', unpack(parts, 2))
         end
       end)
       if not err then

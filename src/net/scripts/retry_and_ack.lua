@@ -16,7 +16,7 @@ if has_stream and #redis.call('XPENDING', stream, group, id, id, 1, member) == 0
 end
 
 local due = now_ms() + ARGV[9]
-redis.call('HSET', items_key, item_id, cmsgpack.pack({'1', '', '~', unpack(ARGV, 10)}))
+redis.call('HSET', items_key, item_id, cmsgpack.pack({'1', unpack(ARGV, 10)}))
 redis.call('ZADD', queue_key, string.format('%.0f', due), item_id)
 if not has_stream then return 'd' end
 

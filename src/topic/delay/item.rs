@@ -1,15 +1,45 @@
 //! Encodes delay queue items: an entry and its destination as a `MessagePack` array of strings.
 //!
-//! The elements are the 1-based index of the target among the script's streams, two reserved strings
-//! that readers ignore, then alternating field names and values. The encoding
+//! The elements are the [`Destination`], then alternating field names and values. The encoding
 //! matches `cmsgpack.pack`, so scripts can also create and modify items.
 
 use rmp::{decode, encode};
 
-use crate::wire::decimal;
+use crate::wire::{decimal, partition_of_hash};
 
 /// A name and a value.
 type OwnedField = (Vec<u8>, Vec<u8>);
+
+/// Selects one of the target streams of a delay queue.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Destination {
+    /// A fixed, 0-based index. Stored as a 1-based decimal number.
+    Stream(u32),
+    /// The hash of a key, which is mapped to a partition only when the item is due, because the topic can grow until
+    /// then. Stored as `#` and 16 hexadecimal digits.
+    KeyHash(u64),
+}
+
+impl Destination {
+    /// Returns the 0-based index among `streams` targets. Must agree with `publish_due.lua`.
+    pub(crate) fn index(self, streams: u32) -> u32 {
+        match self {
+            Self::Stream(index) => index,
+            Self::KeyHash(hash) => partition_of_hash(hash, streams),
+        }
+    }
+
+    fn parse(text: &[u8]) -> Option<Self> {
+        if let Some(digits) = text.strip_prefix(b"#") {
+            let mut hash = [0; 8];
+            hex::decode_to_slice(digits, &mut hash).ok()?;
+            return Some(Self::KeyHash(u64::from_be_bytes(hash)));
+        }
+
+        let number = u32::try_from(decimal::parse(text)?).ok()?;
+        number.checked_sub(1).map(Self::Stream)
+    }
+}
 
 /// Returns whether `id` has the form of a generated ID, which a name must not have.
 pub(crate) fn is_generated_id(id: &str) -> bool {
@@ -21,13 +51,19 @@ pub(crate) fn is_generated_id(id: &str) -> bool {
     })
 }
 
-/// Writes the item header for stream `target` (0-based). Call [`write_string`] twice for each of the
-/// `pairs` fields afterwards.
-pub(crate) fn write_header(out: &mut Vec<u8>, target: u32, pairs: usize) {
-    let _ = encode::write_array_len(out, 3 + 2 * pairs as u32); // Writing to a `Vec` cannot fail.
-    write_string(out, (u64::from(target) + 1).to_string().as_bytes());
-    write_string(out, b"");
-    write_string(out, b"~");
+/// Writes the item header. Call [`write_string`] twice for each of the `pairs` fields afterwards.
+pub(crate) fn write_header(out: &mut Vec<u8>, destination: Destination, pairs: usize) {
+    let _ = encode::write_array_len(out, 1 + 2 * pairs as u32); // Writing to a `Vec` cannot fail.
+    match destination {
+        Destination::Stream(index) => {
+            write_string(out, (u64::from(index) + 1).to_string().as_bytes())
+        }
+        Destination::KeyHash(hash) => {
+            let mut text = [b'#'; 17];
+            let _ = hex::encode_to_slice(hash.to_be_bytes(), &mut text[1..]); // The length is exact.
+            write_string(out, &text);
+        }
+    }
 }
 
 /// Appends a binary-safe string.
@@ -36,24 +72,17 @@ pub(crate) fn write_string(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// Returns the 0-based target and the fields of an item, or `None` if it is corrupt.
-pub(crate) fn parse(mut bytes: &[u8]) -> Option<(u32, Vec<OwnedField>)> {
+/// Returns the destination and the fields of an item, or `None` if it is corrupt.
+pub(crate) fn parse(mut bytes: &[u8]) -> Option<(Destination, Vec<OwnedField>)> {
     let count = decode::read_array_len(&mut bytes).ok()?;
     let mut read_string = || {
         let len = decode::read_str_len(&mut bytes).ok()? as usize;
         bytes.split_off(..len).map(<[u8]>::to_vec)
     };
 
-    let target = read_string()?;
-    // Skip the two reserved strings.
-    read_string()?;
-    read_string()?;
-
-    let target = u32::try_from(decimal::parse(&target)?)
-        .ok()?
-        .checked_sub(1)?;
-    let fields = (0..count.checked_sub(3)? / 2).map(|_| Some((read_string()?, read_string()?)));
-    Some((target, fields.collect::<Option<_>>()?))
+    let destination = Destination::parse(&read_string()?)?;
+    let fields = (0..count.checked_sub(1)? / 2).map(|_| Some((read_string()?, read_string()?)));
+    Some((destination, fields.collect::<Option<_>>()?))
 }
 
 #[cfg(all(test, not(loom)))]
@@ -63,7 +92,7 @@ mod tests {
 
     fn item(target: u32, fields: &[(&[u8], &[u8])]) -> Vec<u8> {
         let mut out = Vec::new();
-        write_header(&mut out, target, fields.len());
+        write_header(&mut out, Destination::Stream(target), fields.len());
         for (name, value) in fields {
             write_string(&mut out, name);
             write_string(&mut out, value);
@@ -74,9 +103,9 @@ mod tests {
     #[test]
     fn item_is_encoded_as_string_array() {
         let bytes = item(0, &[(b"b", b"\x00\xff"), (b"k", b"")]);
-        assert_eq!(bytes, b"\x97\xa11\xa0\xa1~\xa1b\xa2\x00\xff\xa1k\xa0");
+        assert_eq!(bytes, b"\x95\xa11\xa1b\xa2\x00\xff\xa1k\xa0");
         let bytes = item(65_535, &[]);
-        assert_eq!(bytes, b"\x93\xa565536\xa0\xa1~");
+        assert_eq!(bytes, b"\x91\xa565536");
     }
 
     #[test]
@@ -109,10 +138,10 @@ mod tests {
         let one: &[u8] = b"1";
         let many = vec![(one, one); 3000];
         let largest = vec![(&b""[..], one); 33_000]; // requires a 32-bit array length
-        for fields in [&few[..], &few[..6], &few[..7], &[], &many, &largest] {
+        for fields in [&few[..], &few[..7], &few[..8], &[], &many, &largest] {
             let bytes = item(3, fields);
             let owned = fields.iter().map(|(n, v)| (n.to_vec(), v.to_vec()));
-            assert!(parse(&bytes) == Some((3, owned.collect())));
+            assert!(parse(&bytes) == Some((Destination::Stream(3), owned.collect())));
             assert!(parse(&bytes[..bytes.len() - 1]).is_none());
 
             // Returns the length-prefixed strings, and whether repacking reproduces the item.
@@ -123,7 +152,7 @@ mod tests {
             let args = [&b"EVAL"[..], script.as_bytes(), b"0", &bytes];
             let reply = client.command(&args).unwrap();
             let mut expected = Vec::new();
-            let head: [&[u8]; 3] = [b"4", b"", b"~"];
+            let head: [&[u8]; 1] = [b"4"];
             let pairs = fields.iter().flat_map(|(n, v)| [*n, *v]);
             for part in head.into_iter().chain(pairs) {
                 expected.extend(format!("{}:", part.len()).into_bytes());
@@ -133,7 +162,7 @@ mod tests {
             let [texts, same, n] = reply.items() else {
                 panic!("{reply:?}")
             };
-            assert_eq!(n.text(), (3 + 2 * fields.len()).to_string());
+            assert_eq!(n.text(), (1 + 2 * fields.len()).to_string());
             assert!(*texts == Reply::Bulk(expected), "{} fields", fields.len());
             assert_eq!(same.int(), Some(1), "{} fields", fields.len());
         }

@@ -48,7 +48,9 @@ pub(crate) struct DelayQueue<'a, K> {
     pub(crate) items: &'a [u8],
     /// Dead-letter stream and common `XADD` arguments for corrupt items; see [`PUBLISH_DUE`].
     pub(crate) dead_letters: Option<(&'a [u8], &'a [&'a [u8]])>,
-    /// Stream keys, indexed by an item's target.
+    /// The topic's metadata, if the targets are all of its partitions.
+    pub(crate) meta: Option<&'a [u8]>,
+    /// Stream keys, indexed by an item's destination.
     pub(crate) targets: &'a [K],
     /// The trim mode and length limit of the streams.
     pub(crate) limit: Option<(Trim, u64)>,
@@ -94,7 +96,8 @@ impl<K: AsRef<[u8]>> DelayQueue<'_, K> {
     ) -> Result<PublishDueResult> {
         let (dead_letters, dead_letter_args) = self.dead_letters.unwrap_or((self.queue, &[]));
         let targets: Vec<_> = self.targets.iter().map(AsRef::as_ref).collect();
-        let keys = (self.queue, self.items, dead_letters, targets);
+        let meta = self.meta.unwrap_or(self.queue);
+        let keys = (self.queue, self.items, dead_letters, meta, targets);
         let limit = match self.limit {
             Some((Trim::Approx, n)) => ("~", n),
             Some((Trim::Exact, n)) => ("=", n),

@@ -406,7 +406,7 @@ fn acquire_locks(
     Ok(())
 }
 
-/// Reads the stored partition counts, because an item may target a partition that is new.
+/// Reads the stored partition counts, because a queue publishes nothing until all partitions are known.
 fn refresh_partitions(
     c: &mut Connection,
     topics: &mut [ScheduledTopic<'_>],
@@ -459,10 +459,15 @@ fn publish_due_items(
             }
             let limits = topic.limits.current();
             queue.update_skip(c, topic, targets.clone(), deadline)?;
+            let meta = topic.keys.topic_meta(&topic.name);
             let due = DelayQueue {
                 queue: queue.keys.queue.as_bytes(),
                 items: queue.keys.items.as_bytes(),
                 dead_letters: None,
+                meta: topic
+                    .settings
+                    .co_locate_partitions
+                    .then_some(meta.as_bytes()),
                 limit: Some((limits.append_trim(), limits.max_len)),
                 targets: &streams[targets.start as usize..targets.end as usize],
                 skip: &queue.skip,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{queue::PublishDueResult, *};
+use super::{item::Destination, queue::PublishDueResult, *};
 use crate::{
     error::{Result, ServerErrorKind},
     net::{Connection, Target, scripts::SCHEDULE},
@@ -12,6 +12,7 @@ use crate::{
 const LONG: Duration = Duration::from_secs(20);
 
 const QUEUE: &str = "re:dl:{t}";
+const META: &str = "re:m:{t}";
 const ITEMS: &str = "re:di:{t}";
 const DEAD_LETTERS: &str = "re:d:{t}:c";
 
@@ -37,7 +38,7 @@ fn streams(n: usize) -> Vec<String> {
 /// Builds an item for stream `target` with the single field `b`.
 fn item(target: u32, body: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    item::write_header(&mut out, target, 1);
+    item::write_header(&mut out, Destination::Stream(target), 1);
     item::write_string(&mut out, b"b");
     item::write_string(&mut out, body);
     out
@@ -96,6 +97,7 @@ impl Fixture {
             queue: QUEUE.as_bytes(),
             items: ITEMS.as_bytes(),
             dead_letters: letters.map(|key| (key.as_bytes(), &letter[..])),
+            meta: Some(META.as_bytes()),
             targets: &streams(targets),
             limit: None,
             skip: &Skip::default(),
@@ -199,7 +201,7 @@ fn binary_and_large_items_are_preserved() {
     fixture.add("3", -1, &item(0, b""));
 
     let mut many = Vec::new();
-    item::write_header(&mut many, 0, 3000);
+    item::write_header(&mut many, Destination::Stream(0), 3000);
     for n in 0..3000 {
         item::write_string(&mut many, format!("field-{n}").as_bytes());
         item::write_string(&mut many, if n % 2 == 0 { b"" } else { &all });
@@ -222,19 +224,51 @@ fn binary_and_large_items_are_preserved() {
 }
 
 #[test]
-fn a_move_ignores_the_limit_stored_in_an_item() {
+fn the_script_maps_a_hash_like_a_publisher() {
     let mut fixture = fixture();
-    for n in 0..10 {
-        fixture.add(&format!("0{n}"), -5, b"\x95\xa11\xa13\xa1=\xa1b\xa1x");
-        fixture.add(&format!("1{n}"), -5, b"\x95\xa12\xa13\xa1~\xa1b\xa1x");
-        fixture.add(&format!("2{n}"), -5, &item(2, b"x"));
+    for count in [1, 2, 7, 1000] {
+        // Lua's numbers cannot represent the larger ones.
+        for hash in [0, 1 << 32, (1 << 53) + 1, u64::MAX - 1, u64::MAX] {
+            let destination = Destination::KeyHash(hash);
+            let mut bytes = Vec::new();
+            item::write_header(&mut bytes, destination, 1);
+            item::write_string(&mut bytes, b"b");
+            item::write_string(&mut bytes, b"x");
+            assert_eq!(item::parse(&bytes).unwrap().0, destination);
+
+            fixture.command(&["FLUSHALL"]);
+            fixture.add("1", -5, &bytes);
+            fixture.run(count as usize, None).unwrap();
+            assert_eq!(
+                fixture.texts(destination.index(count)),
+                ["x"],
+                "{hash} % {count}"
+            );
+        }
     }
-    fixture.run(3, None).unwrap();
-    let lengths: Vec<_> = streams(3)
-        .iter()
-        .map(|key| fixture.count("XLEN", key))
-        .collect();
-    assert_eq!(lengths, [10, 10, 10]);
+}
+
+#[test]
+fn items_wait_during_a_hold_and_until_the_caller_knows_all_partitions() {
+    let mut fixture = fixture();
+    for (field, value, published) in [
+        ("partitions", "3", 0),
+        ("partitions", "2", 1),
+        ("partitions", "1", 1),
+        ("partitions", "65537", 1),
+        ("partitions", "1e3", 1),
+        ("delaysHeldUntilMs", "99999999999999", 0),
+        ("delaysHeldUntilMs", "1", 1),
+        ("delaysHeldUntilMs", "x", 1),
+    ] {
+        fixture.command(&["FLUSHALL"]);
+        fixture.command(&["HSET", META, field, value]);
+        fixture.add("1", -5, &item(0, b"x"));
+
+        let result = fixture.run(2, None).unwrap();
+        assert_eq!(result.published, published, "{field}={value}");
+        assert_eq!(result.next.is_some(), published == 0, "{field}={value}");
+    }
 }
 
 #[test]
@@ -253,10 +287,10 @@ fn corrupt_item_does_not_block_others() {
         ("cut", &cut),
         ("more", &more),
         ("number", b"\x07"),
-        ("nil inside", b"\x95\xa11\xa0\xa1~\xa1b\xc0"),
-        ("number inside", b"\x95\xa11\xa0\xa1~\xa1b\x07"),
-        ("odd", b"\x96\xa11\xa0\xa1~\xa1b\xa0\xa1c"),
-        ("no number", b"\x95\xa1x\xa0\xa1~\xa1b\xa0"),
+        ("nil inside", b"\x93\xa11\xa1b\xc0"),
+        ("number inside", b"\x93\xa11\xa1b\x07"),
+        ("odd", b"\x94\xa11\xa1b\xa0\xa1c"),
+        ("no number", b"\x93\xa1x\xa1b\xa0"),
     ];
     for (i, (_, bytes)) in bad.iter().enumerate() {
         fixture.add(&format!("0{i}"), -10, bytes);
@@ -264,7 +298,7 @@ fn corrupt_item_does_not_block_others() {
 
     fixture.add("10", -9, &item(1, b"wrong type"));
     fixture.add("11", -9, &item(7, b"unknown"));
-    fixture.add("12", -9, b"\x95\xa21x\xa0\xa1~\xa1b\xa0");
+    fixture.add("12", -9, b"\x93\xa21x\xa1b\xa0");
     fixture.add("13", -9, &item(1, b"wrong type"));
     fixture.command(&["ZADD", QUEUE, "5", "20"]); // without an item
     fixture.add("30", -1, &good);
@@ -502,6 +536,7 @@ fn replacing_the_last_skipped_item_does_not_skip_others() {
         queue: QUEUE.as_bytes(),
         items: ITEMS.as_bytes(),
         dead_letters: None,
+        meta: Some(META.as_bytes()),
         targets: &streams(2),
         limit: None,
         skip: &Skip {

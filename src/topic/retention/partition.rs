@@ -327,7 +327,7 @@ impl Partition {
         let mut trimmer = Trimmer {
             stream: key.as_bytes(),
             is_packed: topic.is_packed(),
-            trim: self.limits.trim,
+            trim: self.limits.effective_trim(topic.has_payloads()),
             counts: &topic.trims(self.usage.partition),
             timeout,
             should_continue: &mut |_| until.is_none_or(|until| clock::now() < until),

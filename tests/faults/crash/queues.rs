@@ -309,7 +309,7 @@ local function note(fields, from)
   accounted[p .. ' ' .. first] = true
 end
 for _, entry in ipairs(redis.call('XRANGE', KEYS[1], '-', '+')) do note(entry[2], 1) end
-for _, item in ipairs(redis.call('HVALS', KEYS[2])) do note(cmsgpack.unpack(item), 4) end
+for _, item in ipairs(redis.call('HVALS', KEYS[2])) do note(cmsgpack.unpack(item), 2) end
 for _, letter in ipairs(redis.call('XRANGE', KEYS[3], '-', '+')) do note(letter[2], 1) end
 
 local n = 0

@@ -424,3 +424,36 @@ fn publish_that_cannot_be_indexed_stores_nothing() {
         (0, 0)
     );
 }
+
+#[test]
+fn a_topic_keeps_only_max_len_payloads() {
+    for topic in [dropping(), TopicSettings::default()] {
+        let server = server();
+        let topic = topic.partitions(1).claim_check_above(1024).max_len(10);
+        let streams = open_eager(&server, "t", topic);
+        let consumer = recording(streams.consumer("t").name("c"), &Seen::default());
+        let _consumer = consumer.start().unwrap();
+
+        publish_large(&streams.publisher("t").unwrap(), 30);
+        wait_for_payloads_of_entries(&server, "re:s:{t}:0", 10);
+    }
+}
+
+#[test]
+fn a_process_without_the_setting_trims_exactly_once_its_consumer_finds_payloads() {
+    let server = server();
+    let topic = dropping().partitions(1).claim_check_above(1024).max_len(10);
+    publish_large(&open_eager(&server, "t", topic).publisher("t").unwrap(), 10);
+
+    let streams = open_eager(&server, "t", TopicSettings::default());
+    let publisher = streams.publisher("t").unwrap();
+    let consumer = recording(streams.consumer("t").name("c"), &Seen::default());
+    let _consumer = consumer.start().unwrap();
+
+    // The deletion of this payload shows that the process has found them.
+    run_command(&server, &["XTRIM", "re:s:{t}:0", "MAXLEN", "9"]);
+    wait_for_payloads_of_entries(&server, "re:s:{t}:0", 9);
+
+    publish_large(&publisher, 5);
+    assert_eq!(stream_len(&server, "t", 0), 10);
+}

@@ -226,7 +226,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     }));
 
     want.push(
-        "HMGET re:m:{t1} maxHistoryBytes maxLen trim clampReleaseThreshold retentionSeconds whenFull \
+        "HMGET re:m:{t1} maxHistoryBytes maxLen trim clampReleaseThreshold retentionSeconds rejectChosen whenFull \
          maxBacklog maxBacklogBytes retentionVersion partitions v sourceId"
             .into(),
     );
@@ -279,21 +279,29 @@ fn topic_creation_and_publish_match_redis_events_commands() {
 }
 
 #[test]
-fn xadd_uses_configured_trim_mode() {
+fn xadd_uses_recorded_trim_mode() {
     for (trim, words) in [
         (Trim::Approx, "MAXLEN ~ 1234567 "),
         (Trim::Exact, "MAXLEN 1234567 "),
         (Trim::None, ""),
     ] {
-        let stub = xadd_stub(|_| StubResponse::Reply(Reply::bulk("1-0")));
-        let mut topic = TopicSettings::default().partitions(1).trim(trim);
-        if trim != Trim::None {
-            topic = topic.max_len(1_234_567);
-        }
+        let value = move |field: &Vec<u8>| match &field[..] {
+            b"partitions" | b"v" => Reply::bulk("1"),
+            b"partitioner" => Reply::bulk("xxh3"),
+            b"maxLen" => Reply::bulk("1234567"),
+            b"trim" => Reply::bulk(format!("{trim:?}")),
+            _ => Reply::Nil,
+        };
+        let stub = Stub::start(move |args, _| match &args[0][..] {
+            b"HMGET" => StubResponse::Reply(Reply::Array(args[2..].iter().map(value).collect())),
+            b"EXISTS" => StubResponse::Reply(Reply::Int((args.len() == 2).into())),
+            b"XLEN" => StubResponse::Reply(Reply::Int(0)),
+            b"XADD" => StubResponse::Reply(Reply::bulk("1-0")),
+            _ => StubResponse::Default,
+        })
+        .unwrap();
 
-        let settings = Settings::default()
-            .url(stub.url())
-            .with_topic("orders", topic);
+        let settings = Settings::default().url(stub.url());
         let publisher = Streams::open(settings)
             .unwrap()
             .publisher("orders")

@@ -66,9 +66,18 @@ fn warnings(event: &str, topic: &str) -> usize {
 
 #[test]
 fn every_publishing_path_follows_the_record_at_start_and_while_running() {
+    assert_every_path_trims_exactly(Trim::Exact);
+}
+
+#[test]
+fn every_publishing_path_trims_exactly_with_external_payloads() {
+    assert_every_path_trims_exactly(Trim::Approx);
+}
+
+fn assert_every_path_trims_exactly(trim: Trim) {
     let server = server();
     let topic = "limits-paths";
-    let admin = create(&server, topic, exact(11_000));
+    let admin = create(&server, topic, exact(11_000).trim(trim));
     append(&server, topic, 11_000);
     let streams = process(&server.url(), topic, unset().claim_check_above(64 << 10));
     let publisher = streams.publisher(topic).unwrap();
@@ -136,46 +145,93 @@ fn every_publishing_path_follows_the_record_at_start_and_while_running() {
 }
 
 #[test]
-fn explicit_settings_raise_the_record_and_never_lower_it() {
+fn a_setting_that_differs_from_the_record_only_logs_its_command() {
     let server = server();
     let aged = |hours| exact(50).retention(HOUR * hours);
-    let pairs = [
-        (exact(5), exact(50)),
-        (exact(50), exact(50).trim(Trim::Approx)),
-        (unset().trim(Trim::Approx), unset().trim(Trim::None)),
-        (aged(1), aged(2)),
-        (
-            aged(1).clamp_release_threshold(0.0),
-            aged(1).clamp_release_threshold(0.9),
-        ),
-    ];
-    for (i, (small, large)) in pairs.into_iter().enumerate() {
-        let kept = format!("limits-kept{i}");
-        let raised = format!("limits-raised{i}");
-        let admin = create(&server, &kept, large.clone());
-        let expected = recorded(&admin, &kept);
-        let streams = process(&server.url(), &kept, small.clone());
-        publish(&streams, &kept, 0..10);
-        publish(&streams, &kept, 0..10);
-        assert_eq!(
-            (recorded(&admin, &kept), stream_len(&server, &kept, 0)),
-            (expected, 20)
-        );
-        assert_eq!(warnings("retention_setting_ignored", &kept), 1);
+    let rejecting = || unset().when_full(WhenFull::Reject);
+    let patient = aged(1).clamp_release_threshold(0.9);
 
-        create(&server, &raised, small);
-        let streams = process(&server.url(), &raised, large);
-        if i % 2 == 0 {
-            publish(&streams, &raised, 0..1);
-        } else {
-            drop(
-                recording(streams.consumer(&raised).name("c"), &Seen::default())
-                    .start()
-                    .unwrap(),
-            );
+    // Columns: the topic, the service's settings, the options of the command, and whether health is Degraded.
+    let rows = [
+        (unset(), unset().max_len(100), "--max-len 100", false),
+        (unset(), unset().max_len(10_000), "--max-len 10000", false),
+        (unset(), unset().max_len(20_000), "--max-len 20000", false),
+        (unset(), unset().max_backlog(5), "--max-backlog 5", false),
+        (unset(), unset().trim(Trim::Exact), "--trim exact", false),
+        (unset(), dropping(), "--when-full drop_oldest", false),
+        (exact(50), exact(5), "--max-len 5", false),
+        (exact(50), exact(500), "--max-len 500", true),
+        (exact(50), rejecting(), "--when-full reject", true),
+        (exact(50), unset().trim(Trim::None), "--trim none", true),
+        (aged(2), aged(1), "--retention 3600s", false),
+        (aged(1), aged(2), "--retention 7200s", true),
+        (aged(1), patient, "--clamp-release-threshold 0.9", true),
+    ];
+    for (i, (created, settings, options, is_degraded)) in rows.into_iter().enumerate() {
+        let topic = &format!("limits-differ{i}");
+        let admin = connect_admin(&server);
+        admin.create(topic, created).unwrap();
+        let expected = recorded(&admin, topic);
+
+        // A topic that was used counts even if it is empty now.
+        append(&server, topic, 1);
+        command_int(&server, &["XTRIM", &stream_key(topic, 0), "MAXLEN", "0"]);
+
+        let streams = process(&server.url(), topic, settings);
+        publish(&streams, topic, 0..10);
+        let consumer = recording(streams.consumer(topic).name("c"), &Seen::default());
+        let _consumer = consumer.start().unwrap();
+        assert_eq!(recorded(&admin, topic), expected, "{options}");
+        assert_eq!(stream_len(&server, topic, 0), 10, "{options}");
+
+        let command = format!("topics alter {topic} {options} --dry-run");
+        assert_eq!(warned(&command).len(), 1, "{command}");
+        let is_reported = || format!("{:?}", streams.health()).contains(&command);
+        assert_eq!(is_reported(), is_degraded, "{command}");
+
+        let alter = admin.alter(topic).when_full(WhenFull::Reject);
+        alter.apply().unwrap();
+        wait_until("health to recover", || !is_reported());
+    }
+}
+
+#[test]
+fn settings_choose_the_open_limits_of_a_topic_that_was_never_used() {
+    let server = server();
+    let rejecting = unset().when_full(WhenFull::Reject);
+
+    // Columns: the settings of the consumer that creates the topic; the resulting limits.
+    for (first, when_full, max_len) in [
+        (unset(), WhenFull::DropOldest, 5),
+        (unset().max_len(10_000), WhenFull::DropOldest, 10_000),
+        (rejecting, WhenFull::Reject, 5),
+    ] {
+        let topic = &unique_topic();
+        let creator = process(&server.url(), topic, first);
+        let consumer = recording(creator.consumer(topic).name("c"), &Seen::default());
+        let _consumer = consumer.start().unwrap();
+
+        for settings in [exact(5), exact(50)] {
+            let streams = process(&server.url(), topic, settings);
+            streams.publisher(topic).unwrap();
         }
-        assert_eq!(recorded(&admin, &raised), expected);
-        assert_eq!(warnings("retention_setting_ignored", &raised), 0);
+
+        // The creator reads the record again, and must not restore its own.
+        publish(&creator, topic, 0..1);
+        let limits = recorded(&creator.admin(), topic);
+        assert_eq!((limits.when_full, limits.max_len), (when_full, max_len));
+    }
+}
+
+#[test]
+fn imported_settings_raise_the_record_and_never_lower_it() {
+    let server = server();
+    let topic = "limits-imported";
+    let admin = create(&server, topic, exact(50));
+    for (configured, expected) in [(5, 50), (500, 500)] {
+        let settings = redis_events_settings(&server.url()).with_topic(topic, exact(configured));
+        publish(&Streams::open(settings).unwrap(), topic, 0..1);
+        assert_eq!(recorded(&admin, topic).max_len, expected);
     }
 }
 
@@ -211,6 +267,7 @@ fn a_stream_far_longer_than_the_record_is_not_cut() {
         ("limits-long-start", unset(), false),
         ("limits-long-running", unset(), true),
         ("limits-long-ignored", exact(5), false),
+        ("limits-long-larger", exact(5000), false),
     ] {
         let admin = create(&server, topic, exact(100));
         if !is_running {
@@ -401,9 +458,10 @@ fn alter_deletes_unprocessed_messages_only_when_forced() {
 #[test]
 fn denied_retention_write_warns_and_denied_length_check_fails() {
     let server = server();
+    let aged = || exact(10).retention(HOUR);
     for (topic, denied, settings, is_published) in [
-        ("limits-noscript", "-@scripting", exact(50), true),
-        ("limits-nohset", "-hset", exact(50), true),
+        ("limits-noscript", "-@scripting", aged(), true),
+        ("limits-nohset", "-hset", aged(), true),
         ("limits-noxlen", "-xlen", unset(), false),
     ] {
         let admin = create(&server, topic, exact(10));
@@ -428,7 +486,7 @@ fn denied_retention_write_warns_and_denied_length_check_fails() {
             reports.len() == 1 && reports[0].contains("ACL SETUSER"),
             "{reports:?}"
         );
-        assert_eq!(recorded(&admin, topic).max_len, 10);
+        assert_eq!(recorded(&admin, topic).retention, None);
     }
 }
 

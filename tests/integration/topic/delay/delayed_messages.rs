@@ -314,7 +314,7 @@ fn lost_cancel_reply_reports_unknown() {
 }
 
 #[test]
-fn partition_is_fixed_at_scheduling_time() {
+fn partition_of_a_keyless_message_is_fixed_at_scheduling_time() {
     let server = server();
     let streams = open(&server.url(), "grown", 2);
     let publisher = streams.publisher("grown").unwrap();
@@ -322,7 +322,7 @@ fn partition_is_fixed_at_scheduling_time() {
     let delayed: Vec<_> = names
         .iter()
         .map(|k| {
-            let m = Record::new("T", k).key(k);
+            let m = Record::new("T", k);
             publisher
                 .schedule(&m, DeliveryTime::After(ms(1500)))
                 .unwrap()

@@ -1,4 +1,5 @@
 //! Tests of the `topic::delay` module.
 
 mod delayed_messages;
+mod growth;
 mod names;

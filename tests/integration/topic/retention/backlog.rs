@@ -715,7 +715,7 @@ fn recorded_choice_decides() {
         (Some(None), None, true),
         (Some(None), Some(DropOldest), true),
         (Some(Some(DropOldest)), None, false),
-        (Some(Some(DropOldest)), Some(Reject), true),
+        (Some(Some(DropOldest)), Some(Reject), false),
         (None, None, false),
         (None, Some(Reject), true),
     ] {
@@ -728,8 +728,9 @@ fn recorded_choice_decides() {
         };
         match created {
             Some(choice) => assert!(connect_admin(&server).create(&topic, with(choice)).unwrap()),
-            None => add_old_topic(&server, &topic, 1),
+            None => add_old_topic(&server, &topic, 0),
         }
+        add_old_entries(&server, &topic, 0..1);
 
         let streams = open_fast(&server.url(), &topic, with(later));
         let publisher = streams.publisher(&topic).unwrap();

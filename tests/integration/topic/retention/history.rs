@@ -204,7 +204,12 @@ fn size_limit_applies_only_while_nobody_has_chosen_max_len() {
             one_partition(),
         ),
         ("created", explicit(), |_| {}, one_partition()),
-        ("raised", one_partition(), |_| {}, explicit()),
+        (
+            "chosen before the first message",
+            one_partition(),
+            |_| {},
+            explicit(),
+        ),
         (
             "altered",
             one_partition(),

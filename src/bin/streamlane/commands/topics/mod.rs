@@ -129,11 +129,12 @@ pub(crate) struct Create {
 /// Shows how many keys move to another partition and prompts for confirmation,
 /// because the count cannot be reduced. Running services follow within 5 seconds.
 /// To keep each key in order, let the consumers catch up, and publish nothing
-/// until 5 seconds after the change.
+/// until 5 seconds after the change. Delayed messages wait until then, and follow
+/// their key.
 ///
 /// JSON output: one object with "topic", "before", "partitions", "moved_percent"
 /// (or null), "reordered" (the ordered consumers with a backlog), "delayed",
-/// "applied".
+/// "pinned_by" (why those cannot follow their key, or null), "applied".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Grow {
@@ -142,7 +143,7 @@ pub(crate) struct Grow {
     /// New total number of partitions
     #[arg(value_parser = clap::value_parser!(u32).range(1..=65536))]
     partitions: u32,
-    /// Proceed although an ordered consumer has a backlog
+    /// Proceed although messages may be reordered
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -317,7 +318,7 @@ impl Grow {
         );
         let applied = out.confirm(global, &self.confirm, &action)?;
         if applied {
-            grow.apply()?;
+            progress::with_spinner("growing", || grow.apply())?;
             out.line("grown")?;
         }
 
@@ -328,6 +329,7 @@ impl Grow {
             "moved_percent": preview.moved_percent,
             "reordered": preview.reordered,
             "delayed": preview.delayed,
+            "pinned_by": preview.pinned_by,
             "applied": applied,
         }))?;
         Ok(Exit::Success)

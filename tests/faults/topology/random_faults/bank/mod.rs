@@ -3,6 +3,7 @@
 //! Nothing waits for replicas, and every other fault is a failover that loses writes. Each test injects
 //! `STREAMLANE_BANK_FAULTS` faults, or runs for `STREAMLANE_FAULT_SECONDS`. The topic grows before each of the first faults.
 //! `crashes` adds the crash of an instance to each fault, and `timers` schedules, replaces and cancels further transfers.
+//! The audit checks that the timers from before a growth stay in order with the messages of their keys.
 
 mod crashes;
 mod timers;
@@ -28,7 +29,7 @@ use streamlane::{
 
 use self::{
     crashes::CrashingInstance,
-    timers::{History, JOURNAL, is_timer},
+    timers::{History, JOURNAL},
 };
 use super::serial_guard;
 use super::{
@@ -45,6 +46,9 @@ const MAX_PARTITIONS: u32 = 8;
 const ACCOUNTS: u64 = 7;
 const TIMER_ACCOUNTS: u64 = 100;
 const MAX_TRANSFERS: u64 = 10_000_000;
+/// The number of the first transfer that the audit sends with the key of a timer.
+const FIRST_PROBE: u64 = 2 * MAX_TRANSFERS;
+const MAX_PROBES: usize = 100;
 const BALANCES: KeyedState<i64> = KeyedState::new("balances");
 /// The highest transfer number of each sender.
 const LATEST: KeyedState<u64> = KeyedState::new("latest");
@@ -57,8 +61,8 @@ struct Transfer {
 
 impl Transfer {
     fn numbered(n: u64) -> Self {
-        // Timers reach every partition, so their conflicts on the few accounts would overload a busy machine.
-        let (first, count) = if is_timer(n) {
+        // Timers and probes reach every partition, so their conflicts on the few accounts would overload a busy machine.
+        let (first, count) = if n >= FIRST_PROBE {
             (ACCOUNTS, TIMER_ACCOUNTS)
         } else {
             (0, ACCOUNTS)
@@ -72,9 +76,9 @@ impl Transfer {
     }
 }
 
-/// Excludes timers, because the audit would wait seconds for their replays.
+/// Excludes timers and probes, because the audit would wait seconds for their replays.
 fn needs_approval(n: u64) -> bool {
-    !is_timer(n) && n.is_multiple_of(23)
+    n < FIRST_PROBE && n.is_multiple_of(23)
 }
 
 fn needs_retry(n: u64) -> bool {
@@ -91,7 +95,7 @@ fn book(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
         tx.set(BALANCES, account, &balance)?;
     }
 
-    if !is_timer(n) {
+    if n < FIRST_PROBE {
         let latest = tx.get(LATEST, &from)?.unwrap_or(0);
         tx.set(LATEST, &from, &latest.max(n))?;
         timers::change_in_handler(n, tx)?;
@@ -336,14 +340,47 @@ impl Bank {
         Some(format!("{left} is not empty"))
     }
 
+    /// Sends a transfer with the key of each of the oldest waiting timers. Returns the numbers of both.
+    fn send_probes(&self) -> Vec<[u64; 2]> {
+        // A new client knows the final partition count.
+        let streams = retry(|| Streams::open(self.streams().settings().clone()));
+        let publisher = retry(|| streams.publisher(TRANSFERS));
+        let waiting = self.check_timers().waiting().into_iter().take(MAX_PROBES);
+
+        let mut pairs = Vec::new();
+        for (probe, (timer, key)) in (FIRST_PROBE..).zip(waiting) {
+            let record = Record::json("Transfer", &probe).unwrap().key(key);
+            let record = record.dedupe(probe.to_string(), HOUR);
+            retry(|| publisher.send(&record));
+            pairs.push([probe, timer]);
+        }
+        pairs
+    }
+
+    /// Checks that each timer has followed its probe, in the same partition.
+    fn check_key_order(&self, pairs: &[[u64; 2]]) {
+        let transfers = self.transfers();
+        let receipts = self.receipts();
+        let partition = |n| transfers.iter().find(|t| t.body == n).unwrap().partition;
+        let turn = |n| receipts.iter().position(|r| r.0 == n).unwrap();
+
+        assert!(!pairs.is_empty(), "no timer was waiting");
+        for &[probe, timer] in pairs {
+            assert_eq!(partition(timer), partition(probe), "timer {timer}");
+            assert!(turn(probe) < turn(timer), "{timer} has overtaken {probe}");
+        }
+    }
+
     /// Waits until all transfers and timers are booked, and checks them.
     fn audit(&self) {
         self.wait_or_fail(|| self.find_unbooked());
         self.wait_or_fail(|| self.check_timers().find_overdue());
+        let probes = self.send_probes();
         self.wait_or_fail(|| self.drain_timers());
         let timers = self.check_timers();
         assert_eq!(timers.find_unpublished(), None);
         self.wait_or_fail(|| self.find_unbooked());
+        self.check_key_order(&probes);
 
         // The receipts are a serial history that ends with the stored balances.
         let mut balances = BTreeMap::<_, i64>::new();
@@ -365,7 +402,7 @@ impl Bank {
             self.name,
             self.crashes(),
             self.sent,
-            receipts.iter().filter(|(n, _)| !is_timer(*n)).count(),
+            receipts.iter().filter(|(n, _)| *n < FIRST_PROBE).count(),
             timers.summary()
         );
     }

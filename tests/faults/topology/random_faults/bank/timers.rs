@@ -21,13 +21,13 @@ use crate::support::ms;
 
 /// The state key of the stream that has an [`Entry`] for each committed transaction.
 pub(super) const JOURNAL: &str = "journal";
-/// Lower numbers belong to the publisher's transfers.
+/// Lower numbers belong to the publisher's transfers and the audit's probes.
 const FIRST_NUMBER: u64 = 1 << 62;
 /// Only the audit makes such a timer due.
 const DISTANT: Duration = Duration::from_hours(365 * 24);
 const DELAYS: [Duration; 5] = [Duration::ZERO, ms(100), ms(1000), DISTANT, DISTANT];
 
-pub(super) fn is_timer(number: u64) -> bool {
+fn is_timer(number: u64) -> bool {
     number >= FIRST_NUMBER
 }
 
@@ -48,9 +48,14 @@ impl Timer {
     }
 
     /// The key depends on the name, so only growth moves a name to another partition.
+    fn key(&self) -> String {
+        self.name.clone().unwrap_or_else(|| self.number.to_string())
+    }
+
     fn record(&self) -> Record<'static> {
-        let key = self.name.clone().unwrap_or_else(|| self.number.to_string());
-        Record::json("Transfer", &self.number).unwrap().key(key)
+        Record::json("Transfer", &self.number)
+            .unwrap()
+            .key(self.key())
     }
 
     fn when(&self) -> DeliveryTime {
@@ -278,6 +283,15 @@ impl History {
         let mut fates = self.0.values();
         let fate = fates.find(|f| !f.is_distant() && f.is_awaited())?;
         Some(format!("not published when due: {fate:?}"))
+    }
+
+    /// Returns the number and key of each timer that still waits, oldest first.
+    pub(super) fn waiting(&self) -> Vec<(u64, String)> {
+        let mut fates: Vec<_> = self.0.values().filter(|f| f.is_awaited()).collect();
+        fates.sort_by_key(|f| f.scheduled_ms);
+
+        let timers = fates.into_iter().map(|f| &f.timer);
+        timers.map(|timer| (timer.number, timer.key())).collect()
     }
 
     pub(super) fn find_unpublished(&self) -> Option<String> {
