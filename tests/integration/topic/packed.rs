@@ -792,7 +792,7 @@ fn running_client_keeps_the_format_after_the_server_loses_all_data() {
 
     let set_up: [&dyn Fn(); 2] = [
         &|| {
-            publisher.dedicated().publish("k", "T", "1").unwrap();
+            publish(&streams, &topic, 1..2);
         },
         &|| {
             let consumer = streams.consumer(&topic).name("c");
