@@ -5,6 +5,7 @@
 //! accepted a write from a bare client.
 
 mod events;
+mod servers;
 mod service;
 mod traffic;
 
@@ -15,9 +16,10 @@ use std::{
 };
 
 use self::{
-    events::{EVENTS, Event, Servers},
-    service::{MODES, Service},
-    traffic::{Deliveries, PUBLISH_INTERVAL},
+    events::{EVENTS, Event},
+    servers::Servers,
+    service::Service,
+    traffic::{Deliveries, MODES, PUBLISH_INTERVAL},
 };
 use crate::{
     Bench, BenchResult,

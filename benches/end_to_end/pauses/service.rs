@@ -4,23 +4,17 @@ use std::collections::VecDeque;
 
 use streamlane::{
     Consumer, Message, Publisher, Settings, Streams,
-    config::{Delivery, TopicSettings},
+    config::TopicSettings,
     testing::{Direction, Fault, Relay},
 };
 
-use super::{events::Servers, traffic::Deliveries};
+use super::{
+    servers::{Servers, TOPIC},
+    traffic::{Deliveries, MODES, PARTITIONS},
+};
 use crate::BenchResult;
 
-pub(super) const MODES: [Delivery; 3] = [
-    Delivery::Ordered,
-    Delivery::LeasedQueue,
-    Delivery::WorkQueue,
-];
 pub(super) const INSTANCES: usize = 3;
-pub(super) const PARTITIONS: u32 = 12;
-const TOPIC: &str = "pauses";
-/// A key in the cluster slot of the topic.
-pub(super) const SLOT_KEY: &str = "probe:{pauses}";
 
 struct Instance {
     streams: Streams,

@@ -12,12 +12,19 @@ use std::{
 
 use streamlane::{
     Publisher, Record,
+    config::Delivery,
     testing::{PrivateServer, Reply},
 };
 
-use super::service::{MODES, PARTITIONS, SLOT_KEY};
+use super::servers::SLOT_KEY;
 use crate::{BenchResult, TYPE};
 
+pub(super) const MODES: [Delivery; 3] = [
+    Delivery::Ordered,
+    Delivery::LeasedQueue,
+    Delivery::WorkQueue,
+];
+pub(super) const PARTITIONS: u32 = 12;
 pub(super) const PUBLISH_INTERVAL: Duration = Duration::from_millis(5);
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 /// After this time without a reply, the probe reconnects.
