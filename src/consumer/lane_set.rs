@@ -65,6 +65,7 @@ pub(super) struct LaneTotals {
     pub(super) filtered: u64,
     pub(super) durations: HistogramSnapshot,
     pub(super) sizes: HistogramSnapshot,
+    pub(super) ages: HistogramSnapshot,
 }
 
 impl LaneTotals {
@@ -76,6 +77,7 @@ impl LaneTotals {
             filtered: self.filtered + m.get(LaneCounter::Filtered),
             durations: m.fold(self.durations, |sum, m| sum.plus(m.durations.snapshot())),
             sizes: m.fold(self.sizes, |sum, m| sum.plus(m.sizes.snapshot())),
+            ages: m.fold(self.ages, |sum, m| sum.plus(m.ages.snapshot())),
         }
     }
 }

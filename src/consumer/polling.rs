@@ -144,8 +144,8 @@ impl PollingConsumer {
         match self.queue.try_take() {
             None if self.queue.is_closed() => Err(self.stopped()),
             None => Ok(None),
-            Some(loan) => {
-                loan.start_timeout();
+            Some(mut loan) => {
+                loan.mark_polled();
                 Ok(Some(PolledBatch {
                     loan: Some(loan),
                     process: &self.process,

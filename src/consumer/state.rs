@@ -263,6 +263,7 @@ impl ConsumerStatus for ConsumerState {
             filtered: totals.filtered,
             durations: totals.durations,
             sizes: totals.sizes,
+            ages: totals.ages,
             errors: self.env.counters.errors.snapshot(),
             flush_failures: self.env.counters.flush_failures(),
             permit_waits: self.env.counters.permit_wait.snapshot(),

@@ -42,6 +42,15 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         }),
     ),
     Metric::new(
+        Histogram.named("streams.publish.duration", MS),
+        "Duration of each blocking call that publishes or schedules messages, including failed calls.",
+        Custom(&["topic"], |snapshot, out| {
+            for t in &snapshot.topics {
+                out.histogram(&[&t.published.topic], Some(&t.durations));
+            }
+        }),
+    ),
+    Metric::new(
         Counter.named("streams.publish.refused", MESSAGES),
         "Messages whose publish failed and that were definitely not stored.",
         Topic(|t| Some(t.published.refused)),
@@ -239,6 +248,15 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         Counter.named("streams.positions.flush_failures", "failures"),
         "Failed periodic position commits.",
         Consumer(|c| (!c.is_queue).then_some(c.flush_failures)),
+    ),
+    Metric::new(
+        Histogram.named("streams.message.age", MS),
+        "Age of the first message of each batch when its handler starts; compares the clocks of Redis and this process.",
+        Custom(BY_CONSUMER, |snapshot, out| {
+            for c in &snapshot.consumers {
+                out.ages(&[&c.topic, &c.name], &c.ages);
+            }
+        }),
     ),
     Metric::new(
         Histogram.named("streams.batch.duration", MS),

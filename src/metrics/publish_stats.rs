@@ -7,11 +7,15 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Instant,
 };
 
 use parking_lot::Mutex;
 
-use super::Cause;
+use super::{
+    Cause,
+    lane_stats::{DURATION_BOUNDS, Histogram},
+};
 use crate::{
     base::{LogThrottle, clock},
     error::{Error, ErrorKind, Outcome},
@@ -25,6 +29,8 @@ pub(crate) struct PublishCounts {
     /// Indexed by partition. Publishers clone the counters, so incrementing takes no lock.
     stored: Mutex<Vec<Arc<AtomicU64>>>,
     totals: [AtomicU64; COUNTER_COUNT],
+    /// The duration of each blocking call, in ns.
+    pub(crate) durations: Histogram,
     last_failure: Mutex<Option<LastFailure>>,
     /// The number of successful waits for durability, if the topic waits.
     confirmed: Mutex<Option<u64>>,
@@ -99,7 +105,32 @@ pub(crate) enum PublishCounter {
 /// Publish counters by topic name.
 pub(crate) type PublishCountsByTopic = Mutex<BTreeMap<String, Arc<PublishCounts>>>;
 
+/// Records the duration of a blocking call when it is dropped, so that every way to return is covered.
+#[must_use]
+pub(crate) struct PublishTimer<'a> {
+    durations: &'a Histogram,
+    started: Instant,
+}
+
+impl Drop for PublishTimer<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        let took = clock::now().duration_since(self.started);
+        self.durations
+            .record_shared(&DURATION_BOUNDS, took.as_nanos() as u64);
+    }
+}
+
 impl PublishCounts {
+    /// Starts timing a blocking call. Call it before any wait, and once however often the call resends.
+    #[inline]
+    pub(crate) fn time_call(&self) -> PublishTimer<'_> {
+        PublishTimer {
+            durations: &self.durations,
+            started: clock::now(),
+        }
+    }
+
     /// Returns the per-partition counters, creating any that are missing.
     pub(crate) fn stored(&self, partitions: usize) -> Vec<Arc<AtomicU64>> {
         let mut stored = self.stored.lock();

@@ -3,7 +3,9 @@
 use smallvec::SmallVec;
 
 use super::{
-    lane_stats::{DURATION_BOUNDS, DeadLetterCounts, HistogramSnapshot, SIZE_BOUNDS},
+    lane_stats::{
+        AGE_BOUNDS, Bounds, DURATION_BOUNDS, DeadLetterCounts, HistogramSnapshot, SIZE_BOUNDS,
+    },
     sample::{Instrument, InstrumentKind, Sample, Value},
     snapshot::{ConsumerSnapshot, LaneSnapshot, MetricsSnapshot, TopicSnapshot},
     trim_stats::{TrimReason, TrimStats},
@@ -135,33 +137,49 @@ pub(super) struct Emitter<'a> {
     visitor: &'a mut dyn FnMut(&Sample<'_>),
 }
 
+#[expect(clippy::cast_precision_loss, reason = "samples are floating-point")]
 impl Emitter<'_> {
     pub(super) fn number(&mut self, labels: &[&str], n: impl Into<Option<u64>>) {
         match (n.into(), self.instrument.kind) {
             (None, _) => {}
             (Some(n), InstrumentKind::Counter) => self.emit(labels, Value::Counter(n)),
-            (Some(n), _) => self.emit(labels, Value::Gauge(self.to_unit(n))),
+            (Some(n), _) => self.emit(labels, Value::Gauge(n as f64 / self.divisor())),
         }
     }
 
     pub(super) fn histogram(&mut self, labels: &[&str], histogram: Option<&HistogramSnapshot>) {
         let Some(histogram) = histogram else { return };
         let bounds = match self.instrument.unit {
-            MS => DURATION_BOUNDS,
-            _ => SIZE_BOUNDS,
+            MS => &DURATION_BOUNDS,
+            _ => &SIZE_BOUNDS,
         };
+        self.emit_histogram(labels, histogram, bounds, self.divisor());
+    }
+
+    /// Emits a histogram of ages, which are already in milliseconds.
+    pub(super) fn ages(&mut self, labels: &[&str], histogram: &HistogramSnapshot) {
+        self.emit_histogram(labels, histogram, &AGE_BOUNDS, 1.0);
+    }
+
+    /// Returns the number that converts a reader's value to the instrument's unit.
+    fn divisor(&self) -> f64 {
+        if self.instrument.unit == MS { 1e6 } else { 1.0 }
+    }
+
+    fn emit_histogram(
+        &mut self,
+        labels: &[&str],
+        histogram: &HistogramSnapshot,
+        bounds: &Bounds,
+        divisor: f64,
+    ) {
         let value = Value::Histogram {
-            bounds: &bounds.map(|bound| self.to_unit(bound)),
+            bounds: &bounds.map(|bound| bound as f64 / divisor),
             counts: &histogram.counts,
-            sum: self.to_unit(histogram.sum),
+            sum: histogram.sum as f64 / divisor,
             count: histogram.total(),
         };
         self.emit(labels, value);
-    }
-
-    #[expect(clippy::cast_precision_loss, reason = "samples are floating-point")]
-    fn to_unit(&self, n: u64) -> f64 {
-        n as f64 / if self.instrument.unit == MS { 1e6 } else { 1.0 }
     }
 
     fn emit(&mut self, labels: &[&str], value: Value<'_>) {

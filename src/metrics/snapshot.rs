@@ -26,6 +26,7 @@ pub(crate) struct MetricsSnapshot {
 
 pub(crate) struct TopicSnapshot {
     pub(crate) published: PublishStats,
+    pub(crate) durations: HistogramSnapshot,
     /// Whether the topic has an open buffered publisher.
     pub(crate) has_queue: bool,
 }
@@ -45,6 +46,7 @@ pub(crate) struct ConsumerSnapshot {
     pub(crate) filtered: u64,
     pub(crate) durations: HistogramSnapshot,
     pub(crate) sizes: HistogramSnapshot,
+    pub(crate) ages: HistogramSnapshot,
     pub(crate) errors: Vec<ErrorCount>,
     pub(crate) flush_failures: u64,
     pub(crate) permit_waits: HistogramSnapshot,

@@ -102,6 +102,7 @@ fn full() -> MetricsSnapshot {
         problems: vec![(Cause::Blocked, 1)],
         topics: vec![TopicSnapshot {
             published: published(SPECIAL_CHARS),
+            durations: times.snapshot(),
             has_queue: true,
         }],
         backlogs: vec![Backlog {
@@ -126,6 +127,7 @@ fn full() -> MetricsSnapshot {
             filtered: 5,
             durations: times.snapshot(),
             sizes: sizes.snapshot(),
+            ages: HistogramSnapshot::default(),
             errors: vec![ErrorCount {
                 action: "block",
                 type_name: "LedgerDown",

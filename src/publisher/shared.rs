@@ -164,6 +164,7 @@ impl Publisher {
     /// is safe to retry after any error.
     pub fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
         let shared = &*self.shared;
+        let _timer = shared.context.counts.time_call();
         let deadline = Deadline::after(self.timeout);
         if record.size() >= shared.context.min_writer_bytes || record.dedupe_marker().is_some() {
             let writer = shared.writer(deadline);
@@ -216,6 +217,7 @@ impl Publisher {
     ) -> Result<()> {
         let start = results.len();
         let context = &*self.shared.context;
+        let _timer = (!records.is_empty()).then(|| context.counts.time_call());
         let deadline = Deadline::after(self.timeout);
         match self.shared.writer(deadline) {
             Ok(mut writer) => writer.publish_batch(records, deadline, results),
@@ -273,6 +275,7 @@ impl Publisher {
     /// outcome the message may be scheduled. Set a [dedupe ID](Record::dedupe) to make retries safe.
     pub fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
         let shared = &*self.shared;
+        let _timer = shared.context.counts.time_call();
         let deadline = Deadline::after(self.timeout);
         let writer = shared.writer(deadline);
         let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;
@@ -295,6 +298,7 @@ impl Publisher {
         when: DeliveryTime,
     ) -> Result<()> {
         let shared = &*self.shared;
+        let _timer = shared.context.counts.time_call();
         let deadline = Deadline::after(self.timeout);
         let writer = shared.writer(deadline);
         let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;

@@ -331,6 +331,9 @@ impl Transaction {
     pub fn commit(self) -> Result<CommitResult> {
         let Self { outbox, parts } = self;
         let context = &outbox.context;
+        let messages = parts.messages.len() + parts.scheduled();
+        let _timer = (messages > 0).then(|| context.counts.time_call());
+
         let commit = if parts.messages.is_empty() {
             outbox.commit(&parts)
         } else {
@@ -344,7 +347,7 @@ impl Transaction {
             context.target.add_context(e.with_operation("outbox"))
         });
         if let Err(e) = &commit {
-            count_failed(&context.counts, e, parts.messages.len() + parts.scheduled());
+            count_failed(&context.counts, e, messages);
         }
         commit
     }

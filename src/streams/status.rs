@@ -153,7 +153,18 @@ impl Streams {
             .filter(|(_, sender)| Weak::strong_count(sender) > 0)
             .map(|(topic, _)| topic.clone())
             .collect();
-        let topics = self.publish_stats().into_iter();
+        let topics = self
+            .context
+            .counters
+            .published
+            .lock()
+            .iter()
+            .map(|(topic, counts)| TopicSnapshot {
+                published: counts.status(topic),
+                durations: counts.durations.snapshot(),
+                has_queue: buffered.contains(topic),
+            })
+            .collect();
 
         // If two consumers share a name, the earlier one has stopped, so keep the later.
         let mut consumers = BTreeMap::new();
@@ -171,12 +182,7 @@ impl Streams {
         let causes = Cause::ALL.iter().filter(|cause| **cause != Cause::Healthy);
         MetricsSnapshot {
             problems: causes.map(count).collect(),
-            topics: topics
-                .map(|published| TopicSnapshot {
-                    has_queue: buffered.contains(&published.topic),
-                    published,
-                })
-                .collect(),
+            topics,
             consumers: consumers.into_values().collect(),
             dead_letters: self.context.counters.dead_letters.snapshot(),
             trimmed: self.trim_stats(),

@@ -471,3 +471,22 @@ pub fn metrics_count_each_outcome_once(mode: Mode) {
     testing::eventually(WAIT_TIMEOUT, || values() == expected);
     assert_eq!(values(), expected, "{names:?}");
 }
+
+pub fn age_is_measured_from_the_publish_to_the_call(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let id = case.publish(0, &["a"])[0];
+    let age = || id.timestamp().elapsed().unwrap();
+    thread::sleep(ms(20));
+
+    let at_start = age();
+    let instance = case.start(|b| b);
+    wait_until("the call", || instance.metric("streams.consumed") == 1);
+
+    // The metric is rounded down to milliseconds.
+    let (count, measured) = instance::histogram(&instance.streams, "streams.message.age");
+    assert_eq!(count, 1);
+    assert!(
+        at_start < measured + ms(2) && measured <= age(),
+        "{measured:?}"
+    );
+}

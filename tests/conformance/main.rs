@@ -169,6 +169,7 @@ promises! {
     delivery::trimmed_messages_are_reported_as_a_gap except NEEDS_SERVER, RETRIES_ARE_NOT_TRIMMED;
     delivery::message_that_is_trimmed_during_its_call_is_still_retried except NEEDS_SERVER;
     delivery::metrics_count_each_outcome_once except NEEDS_SERVER;
+    delivery::age_is_measured_from_the_publish_to_the_call except NEEDS_SERVER;
     health::blocked_start_is_not_ready except NEEDS_SERVER;
     idle::idle_consumer_reports_a_frozen_server_within_five_seconds except NEEDS_SERVER;
     idle::idle_lanes_are_woken_by_a_pause_and_a_replay except NEEDS_SERVER;

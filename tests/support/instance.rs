@@ -1,6 +1,6 @@
 //! A running consumer, with the same interface for handlers and polling.
 
-use std::{panic, sync::Arc, thread};
+use std::{panic, sync::Arc, thread, time::Duration};
 
 use parking_lot::FairMutex;
 use streamlane::{
@@ -163,4 +163,19 @@ impl Drop for Instance {
     fn drop(&mut self) {
         let _ = self.streams.stop(); // Tests can end during an outage or a stuck call.
     }
+}
+
+/// Returns the count and the sum of a histogram of durations, over all labels.
+pub fn histogram(streams: &Streams, name: &str) -> (u64, Duration) {
+    let mut total_count = 0;
+    let mut total_ms = 0.0;
+    streams.metrics().visit(&mut |sample| {
+        if let Value::Histogram { count, sum, .. } = sample.value
+            && sample.instrument.name == name
+        {
+            total_count += count;
+            total_ms += sum;
+        }
+    });
+    (total_count, Duration::from_secs_f64(total_ms / 1e3))
 }

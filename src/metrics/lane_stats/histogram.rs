@@ -36,6 +36,12 @@ pub(crate) const DURATION_BOUNDS: Bounds = [
     30_000 * MILLISECOND,
 ];
 
+/// Bucket bounds for the ages of messages in milliseconds, from 1 ms to an hour. In nanoseconds, the sum would overflow
+/// during a replay of old messages.
+pub(crate) const AGE_BOUNDS: Bounds = [
+    1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 15_000, 60_000, 600_000, 3_600_000,
+];
+
 /// Bucket bounds for batch sizes.
 pub(crate) const SIZE_BOUNDS: Bounds = [
     1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10_000, 20_000, 50_000, 100_000,
@@ -108,7 +114,7 @@ mod tests {
 
     #[test]
     fn bounds_are_inclusive_and_overflow_is_counted() {
-        for bounds in [&DURATION_BOUNDS, &SIZE_BOUNDS] {
+        for bounds in [&DURATION_BOUNDS, &AGE_BOUNDS, &SIZE_BOUNDS] {
             assert!(bounds.is_sorted_by(|a, b| a < b));
             let h = Histogram::default();
             let mut expected = HistogramSnapshot::default();

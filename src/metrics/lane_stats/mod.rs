@@ -17,7 +17,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use parking_lot::Mutex;
@@ -26,7 +26,7 @@ use self::errors::ErrorCounters;
 pub(crate) use self::{
     dead_letters::{DeadLetterCounts, DeadLetterStats},
     errors::{ErrorAction, ErrorCount},
-    histogram::{DURATION_BOUNDS, Histogram, HistogramSnapshot, SIZE_BOUNDS},
+    histogram::{AGE_BOUNDS, Bounds, DURATION_BOUNDS, Histogram, HistogramSnapshot, SIZE_BOUNDS},
 };
 use super::{Cause, Fault};
 use crate::{
@@ -206,6 +206,8 @@ pub(crate) struct LaneStats {
     pub(crate) durations: Histogram,
     /// Number of messages in each uninterrupted run of deliveries.
     pub(crate) sizes: Histogram,
+    /// Age of the first message at the start of each such run, in ms.
+    pub(crate) ages: Histogram,
     /// The state and counters of each pool worker that has processed this lane's messages.
     workers: Mutex<BTreeMap<u32, Arc<Self>>>,
 }
@@ -243,6 +245,16 @@ impl LaneStats {
             .lock()
             .values()
             .fold(f(init, self), |acc, worker| f(acc, worker))
+    }
+
+    /// Records the age of a message that the application received `at` this time. Only the lane's thread may call this.
+    pub(crate) fn record_age(&self, id: StreamId, at: SystemTime) {
+        // The IDs of an existing stream need not be times.
+        if id.checked_timestamp().is_some() {
+            // The server's clock may be ahead of this one.
+            let age_ms = clock::unix_ms(at).saturating_sub(id.ms());
+            self.ages.record(&AGE_BOUNDS, age_ms);
+        }
     }
 
     /// Returns the worker that has been blocked or failing for the longest time, if the lane itself is running.

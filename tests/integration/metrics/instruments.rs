@@ -99,6 +99,7 @@ fn publishing(peaks: &mut Peaks) {
 
     let known = [
         "streams.published",
+        "streams.publish.duration",
         "streams.publish.repeated",
         "streams.publish.refused",
         "streams.delayed.scheduled",
@@ -235,6 +236,7 @@ fn consuming(peaks: &mut Peaks) {
         "streams.connections",
         "streams.batch.duration",
         "streams.batch.size",
+        "streams.message.age",
         "streams.in_flight.max",
         "streams.partitions.eligible",
         "streams.partitions.leased",
@@ -755,7 +757,11 @@ fn label_cardinality_is_bounded() {
     let with_others = labels();
     let others: Vec<_> = with_others.difference(&before).collect();
     assert!(others.iter().all(|labels| labels.contains("dropped-")));
-    assert_eq!(others.len(), 200 * 3, "two partitions each, and the topic");
+    assert_eq!(
+        others.len(),
+        200 * (2 + 1 + 17),
+        "two partitions each, the topic and its buckets"
+    );
 
     let drop_them = "for _, key in ipairs(redis.call('KEYS', '*{dropped-*}*')) do redis.call('UNLINK', key) end";
     server.command(&["EVAL", drop_them, "0"]).unwrap();

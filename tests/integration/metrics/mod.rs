@@ -1,3 +1,4 @@
 //! Tests of the `metrics` module.
 
 mod instruments;
+mod latency;

@@ -180,7 +180,13 @@ impl Caller {
         let stats = d.control.stats();
         self.context.start_call(ticket.attempt);
         stats.start_call(ticket.now_ms);
-        d.timer.start(d.next);
+
+        // A polled batch still has to wait for its poll, so `invoke` records its age.
+        let is_new_run = d.timer.start(d.next);
+        if is_new_run && !matches!(self.handlers.active(), Handler::Polled(_)) {
+            stats.record_age(d.batch.records()[d.next].id, clock::wall());
+        }
+
         let outcome = self.invoke(d, ticket.max_messages, attempts);
         stats.end_call();
 
@@ -273,7 +279,12 @@ impl Caller {
             Handler::Polled(lender) => {
                 let len = batch_len(records, max_messages);
                 let (arena, records) = batch.arena_with_records(start..start + len);
-                match lender.lend(arena, records, context, INTERRUPTS | PAUSE) {
+                let returned = lender.lend(arena, records, context, INTERRUPTS | PAUSE);
+                if let Some(polled_at) = lender.take_poll_time() {
+                    control.stats().record_age(records[0].id, polled_at);
+                }
+
+                match returned {
                     (processed, None) => (Ok(Ok(())), processed, None),
                     (processed, Some(failure)) => (Ok(Err(failure)), len, Some(processed)),
                 }

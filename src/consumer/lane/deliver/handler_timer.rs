@@ -20,13 +20,16 @@ pub(crate) struct HandlerTimer {
 }
 
 impl HandlerTimer {
-    /// Starts a run at message `start`, unless one is in progress.
+    /// Starts a run at message `start`. Returns `false` if one is already in progress.
     #[inline]
-    pub(crate) fn start(&mut self, start: usize) {
-        if self.since.is_none() {
-            self.since = Some(clock::now());
-            self.first = start;
+    pub(crate) fn start(&mut self, start: usize) -> bool {
+        if self.since.is_some() {
+            return false;
         }
+
+        self.since = Some(clock::now());
+        self.first = start;
+        true
     }
 
     /// Records the current run, which ends before message `end`.

@@ -12,13 +12,13 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use parking_lot::Mutex;
 
 use crate::{
-    base::{Deadline, LogThrottle, fork::Condvar, log, unwind},
+    base::{Deadline, LogThrottle, clock, fork::Condvar, log, unwind},
     handler::Failure,
     message::{Arena, Batch, Cancellation, IndexEntry, MessageContext},
     net::STOP,
@@ -167,6 +167,8 @@ pub(crate) struct Loan {
     is_requested: bool,
     /// How often the application has dropped the lane's batch since its last commit or failure.
     drops: u32,
+    /// When a poll returned the batch.
+    polled_at: Option<SystemTime>,
     processed: usize,
     failure: Option<Failure>,
 }
@@ -183,9 +185,10 @@ impl Loan {
         Batch::new(self.arena.received(), &self.records, &self.context, &|_| {})
     }
 
-    /// Starts `handler_timeout`. The wait for a poll does not count.
+    /// Records the poll, and starts `handler_timeout`. The wait for a poll does not count towards it.
     #[inline]
-    pub(crate) fn start_timeout(&self) {
+    pub(crate) fn mark_polled(&mut self) {
+        self.polled_at = Some(clock::wall());
         self.context.start_timeout(self.records[0].id);
     }
 
@@ -252,6 +255,11 @@ impl Lender {
         }
     }
 
+    /// Returns when the last loan was polled, or `None` if it was withdrawn.
+    pub(crate) fn take_poll_time(&mut self) -> Option<SystemTime> {
+        self.spare.as_mut()?.polled_at.take()
+    }
+
     /// Lends `arena` and blocks until it is returned. See [`Loan::take_result`].
     ///
     /// A loan that has not been polled is withdrawn if one of `signals` is set or the fence ends.
@@ -271,6 +279,7 @@ impl Lender {
                 slot: Arc::default(),
                 is_requested: false,
                 drops: 0,
+                polled_at: None,
                 processed: 0,
                 failure: None,
             })
