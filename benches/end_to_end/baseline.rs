@@ -4,16 +4,8 @@
 use std::{
     io::{self, ErrorKind, Read, Write},
     net::TcpStream,
-    os::{
-        fd::{AsFd, OwnedFd},
-        unix::net::UnixStream,
-    },
+    os::unix::net::UnixStream,
     path::Path,
-};
-
-use rustix::{
-    io::Errno,
-    net::{RecvFlags, recv},
 };
 
 use crate::{KEY, MAX_LEN, TYPE};
@@ -24,7 +16,6 @@ impl<T: Read + Write + Send> Duplex for T {}
 /// A connection and its receive buffer.
 pub(crate) struct RawConnection {
     socket: Box<dyn Duplex>,
-    descriptor: OwnedFd,
     buffer: Vec<u8>,
     filled: usize,
 }
@@ -33,7 +24,7 @@ impl RawConnection {
     pub(crate) fn tcp(port: u16) -> io::Result<Self> {
         let socket = TcpStream::connect(("127.0.0.1", port))?;
         socket.set_nodelay(true)?;
-        Ok(Self::of(socket.as_fd().try_clone_to_owned()?, socket))
+        Ok(Self::of(socket))
     }
 
     #[cfg(feature = "tls")]
@@ -50,18 +41,17 @@ impl RawConnection {
         let session = rustls::ClientConnection::new(config, "localhost".try_into()?)?;
         let tcp = Self::tcp(port)?;
         let stream = rustls::StreamOwned::new(session, tcp.socket);
-        Ok(Self::of(tcp.descriptor, stream))
+        Ok(Self::of(stream))
     }
 
     pub(crate) fn unix(path: &Path) -> io::Result<Self> {
         let socket = UnixStream::connect(path)?;
-        Ok(Self::of(socket.as_fd().try_clone_to_owned()?, socket))
+        Ok(Self::of(socket))
     }
 
-    fn of(descriptor: OwnedFd, socket: impl Duplex + 'static) -> Self {
+    fn of(socket: impl Duplex + 'static) -> Self {
         Self {
             socket: Box::new(socket),
-            descriptor,
             buffer: vec![0; 512 * 1024],
             filled: 0,
         }
@@ -82,19 +72,6 @@ impl RawConnection {
                 self.filled += n;
                 Ok(())
             }
-        }
-    }
-
-    /// Receives once, discards the data and returns its number of newlines.
-    pub(crate) fn line_ends(&mut self, flags: RecvFlags) -> io::Result<u64> {
-        match recv(&self.descriptor, &mut self.buffer[..], flags) {
-            Ok((_, 0)) => Err(ErrorKind::UnexpectedEof.into()),
-            Ok((_, n)) => {
-                let arrived = self.buffer[..n].iter();
-                Ok(arrived.map(|b| u64::from(*b == b'\n')).sum())
-            }
-            Err(Errno::AGAIN) => Ok(0),
-            Err(e) => Err(e.into()),
         }
     }
 

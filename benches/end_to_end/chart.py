@@ -9,20 +9,20 @@ import re
 import sys
 from html import escape
 
-COLORS = {"bare socket": "#8c959f", "redis crate": "#bc4c00", "streamlane": "#0969da"}
-LEFT, TOP, PLOT_WIDTH, PLOT_HEIGHT, PANEL_WIDTH = 60, 120, 350, 220, 440
+COLORS = {"bare socket": "#8c959f", "bare socket again": "#c4cbd3", "streamlane": "#0969da"}
+LEFT, TOP, PLOT_WIDTH, PLOT_HEIGHT, PANEL_WIDTH, PANEL_HEIGHT = 60, 136, 170, 150, 205, 230
 TIMELINE_WIDTH, TIMELINE_HEIGHT = 220, 120
 # As in pauses/mod.rs.
 LEAD_SECONDS, STEP_SECONDS = 3, 0.1
 
 
 def parse_percentiles(lines):
-    """Returns {path: {client: [(percentile, microseconds)]}}."""
+    """Returns {path: {load: {client: [(percentile, microseconds)]}}}."""
     paths, table, percentiles = {}, None, []
     for line in lines:
         if line.startswith("**"):
-            title = re.match(r"\*\*percentiles: (.+)\*\*", line)
-            table = paths.setdefault(title[1], {}) if title else None
+            title = re.match(r"\*\*percentiles: (.+); (.+)\*\*", line)
+            table = paths.setdefault(title[1], {}).setdefault(title[2], {}) if title else None
         elif table is not None and line.startswith("| "):
             label, *cells = (cell.strip() for cell in line.split("|")[1:-1])
             values = [float(cell.lstrip("p").split()[0]) for cell in cells]
@@ -55,26 +55,22 @@ def polyline(points, color, width=2.5):
     print(f'<polyline points="{points}" fill="none" stroke="{color}" stroke-width="{width}"/>')
 
 
-def draw_panel(left, title, table):
-    highest = max(us for points in table.values() for _, us in points)
-    unit = 10 ** math.floor(math.log10(highest / 5))
-    step = next(n * unit for n in (1, 2, 5, 10) if 5 * n * unit >= highest)
-    steps = math.ceil(highest / step)
-
+def draw_panel(left, top, load, table, decades):
     def x(percentile):
         return left + PLOT_WIDTH * math.log(50 / (100 - percentile), 500)
 
     def y(us):
-        return TOP + PLOT_HEIGHT * (1 - us / (steps * step))
+        return top + PLOT_HEIGHT * (decades[-1] - math.log10(us)) / (len(decades) - 1)
 
-    text(left, TOP - 14, title.capitalize(), bold=True)
-    for us in (n * step for n in range(steps + 1)):
+    text(left, top - 10, load, size=12)
+    for us in (10 ** n for n in decades):
         polyline([(left, y(us)), (left + PLOT_WIDTH, y(us))], "#d8dee4", 1)
-        text(left - 8, y(us) + 4, f"{us:g}", anchor="end")
+        if left == LEFT:
+            text(left - 6, y(us) + 4, f"{us} \u00b5s" if us < 1000 else f"{us // 1000} ms", size=11, anchor="end")
     for percentile in (50, 90, 99, 99.9):
-        text(x(percentile), y(0) + 20, f"p{percentile}", anchor="middle")
+        text(x(percentile), top + PLOT_HEIGHT + 16, f"p{percentile}", size=11, anchor="middle")
     for client, color in COLORS.items():
-        polyline([(x(p), y(us)) for p, us in table[client]], color)
+        polyline([(x(p), y(us)) for p, us in table[client]], color, 2)
 
 
 def begin(width, height, title, subtitle):
@@ -86,13 +82,23 @@ def begin(width, height, title, subtitle):
 
 
 def draw_latency(paths):
-    begin(PANEL_WIDTH * len(paths), TOP + PLOT_HEIGHT + 36, "Latency by percentile, in microseconds",
-          "100-byte messages. The handler receives 10,000 per second. Lower is better.")
+    columns = max(len(loads) for loads in paths.values())
+    begin(LEFT + PANEL_WIDTH * columns, TOP + PANEL_HEIGHT * len(paths) - 48, "Latency by percentile",
+          "From the time when a message is due, at 5,000 per second with default settings. Lower is better.")
     for i, (client, color) in enumerate(COLORS.items()):
-        polyline([(16 + 130 * i, 72), (40 + 130 * i, 72)], color)
-        text(46 + 130 * i, 76, client)
-    for i, (title, table) in enumerate(paths.items()):
-        draw_panel(LEFT + i * PANEL_WIDTH, title, table)
+        polyline([(16 + 160 * i, 72), (40 + 160 * i, 72)], color)
+        text(46 + 160 * i, 76, client)
+
+    # All panels share one logarithmic scale, so that they can be compared.
+    tables = [table for loads in paths.values() for table in loads.values()]
+    exponents = [math.log10(us) for table in tables for points in table.values() for _, us in points]
+    decades = range(math.floor(min(exponents)), math.floor(max(exponents)) + 2)
+
+    for row, (path, loads) in enumerate(paths.items()):
+        top = TOP + row * PANEL_HEIGHT
+        text(16, top - 30, path.capitalize(), bold=True)
+        for column, (load, table) in enumerate(loads.items()):
+            draw_panel(LEFT + column * PANEL_WIDTH, top, load, table, decades)
     print("</svg>")
 
 

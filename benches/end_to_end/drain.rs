@@ -134,34 +134,6 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     documents(bench)
 }
 
-/// Compares an ordered consumer and a work queue with their bare equivalents.
-pub(crate) fn compare_modes(bench: &Bench, body: &[u8], count: u32) -> BenchResult<()> {
-    let lane = DrainBench {
-        bench,
-        topic: QUEUE,
-        body,
-        count,
-        filled: &Cell::new(false),
-    };
-    let title = |mode| format!("throughput: {mode}, {} B, batches of {count}", body.len());
-
-    let cases = vec![
-        Case::baseline("bare socket", || lane.baseline()),
-        Case::new("batch handler", || lane.batches()),
-        Case::new("message handler", || lane.messages(true, sum)),
-    ];
-    compare(&bench.options, &title("ordered consumer"), &COLUMNS, cases)?;
-
-    let cases = vec![
-        Case::baseline("bare socket", || lane.baseline_group()),
-        Case::new("message handler", || lane.group_messages()),
-    ];
-    compare(&bench.options, &title("work queue"), &COLUMNS, cases)?;
-
-    bench.server.command(&["DEL", &stream(QUEUE)])?;
-    Ok(())
-}
-
 /// Returns the results of a bare consumer group (twice), a batch handler and a message handler.
 pub(crate) fn work_queue(bench: &Bench, body: &[u8], count: u32) -> BenchResult<Vec<Samples>> {
     let lane = DrainBench {

@@ -1,6 +1,6 @@
 //! CPU affinity, clocks and CPU time accounting.
 
-use std::{fs, num::NonZeroU64, str::FromStr};
+use std::{fs, hint::black_box, num::NonZeroU64, str::FromStr, sync::Arc, thread};
 
 use rustix::{
     thread::{CpuSet, clock_nanosleep_absolute, sched_getaffinity, sched_setaffinity},
@@ -18,6 +18,16 @@ pub(crate) enum Cores {
     Each,
     /// They share two cores.
     Two,
+}
+
+/// The server has its own core if there is one, as in production.
+impl Default for Cores {
+    fn default() -> Self {
+        match sched_getaffinity(None) {
+            Ok(allowed) if allowed.count() > 1 => Self::Each,
+            _ => Self::One,
+        }
+    }
 }
 
 impl FromStr for Cores {
@@ -78,6 +88,24 @@ fn pin(cpus: &[usize]) -> BenchResult<()> {
         set.set(*cpu);
     }
     Ok(sched_setaffinity(None, &set)?)
+}
+
+/// Calls `run`. With `is_busy`, another thread computes on the same cores meanwhile, and never blocks or yields.
+pub(crate) fn with_busy_thread<T>(is_busy: bool, run: impl FnOnce() -> T) -> T {
+    thread::scope(|scope| {
+        // Dropping this ends the thread, also after a panic.
+        let running = Arc::new(());
+        let watched = Arc::downgrade(&running);
+        if is_busy {
+            scope.spawn(move || {
+                while watched.strong_count() > 0 {
+                    black_box((0..1000_u64).map(black_box).sum::<u64>());
+                }
+            });
+        }
+
+        run()
+    })
 }
 
 /// A timestamp and the cumulative CPU times of this process and the server, in nanoseconds.

@@ -20,6 +20,7 @@ mod fleet;
 #[path = "../../tests/support/harness/mod.rs"]
 mod harness;
 mod headline;
+mod holds;
 mod lanes;
 mod large_messages;
 mod latency;
@@ -27,7 +28,9 @@ mod load;
 mod machine;
 mod meter;
 mod options;
+mod outage;
 mod overhead;
+mod paced;
 mod packed;
 mod pauses;
 mod publish;
@@ -45,7 +48,7 @@ mod timers;
 mod tls;
 mod transactions;
 
-use std::{error::Error, io, process::ExitCode};
+use std::{error::Error, io, process::ExitCode, time::Duration};
 
 use streamlane::{
     Settings, Streams,
@@ -62,6 +65,8 @@ pub(crate) const TYPE: &[u8] = b"OrderPlaced";
 pub(crate) const KEY: &[u8] = b"order-123456";
 /// The approximate `MAXLEN` of the publishing benchmarks.
 pub(crate) const MAX_LEN: u64 = 10_000;
+/// Ends a benchmark that hangs. No wait of a working one comes close.
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The benchmarks after the headline. Each runs the rows that `--only` selects.
 const GROUPS: &[fn(&Bench) -> BenchResult<()>] = &[
@@ -85,10 +90,13 @@ const GROUPS: &[fn(&Bench) -> BenchResult<()>] = &[
     transactions::measure,
     timers::measure,
     latency::measure,
+    outage::measure,
+    holds::measure,
 ];
 
 pub(crate) struct Bench {
     pub(crate) options: Options,
+    pub(crate) placement: Placement,
     pub(crate) server: PrivateServer,
     pub(crate) streams: Streams,
 }
@@ -124,7 +132,7 @@ impl Bench {
         let topic = || dropping().partitions(1);
         let unlimited = |partitions| dropping().partitions(partitions).max_len(100_000_000);
         let mut settings = Settings::default();
-        for name in [latency::TOPIC, publish::TOPIC, contention::TOPIC] {
+        for name in [buffered::TOPIC, publish::TOPIC, contention::TOPIC] {
             settings = settings.with_topic(name, topic().max_len(MAX_LEN));
         }
         for &body in &options.bodies {
@@ -149,6 +157,7 @@ impl Bench {
 
         Ok(Self {
             options,
+            placement,
             server,
             streams,
         })
@@ -168,14 +177,12 @@ impl Bench {
         }
     }
 
-    /// A connection of the `redis` crate.
-    pub(crate) fn connect_redis_crate(&self) -> BenchResult<redis::Connection> {
-        let url = if self.options.unix {
-            self.server.url()
-        } else {
-            self.server.tcp_url()
-        };
-        Ok(redis::Client::open(url)?.get_connection()?)
+    /// Starts another server on the cores of the first. It always uses plain TCP.
+    pub(crate) fn start_server(&self) -> BenchResult<PrivateServer> {
+        self.placement.for_server()?;
+        let server = PrivateServer::builder().tcp().start()?;
+        self.placement.for_client()?;
+        Ok(server)
     }
 
     pub(crate) fn server_pid(&self) -> BenchResult<u32> {
@@ -197,7 +204,7 @@ fn run() -> BenchResult<()> {
     headline::measure(&bench)?;
     if !bench.options.all && bench.options.only.is_none() {
         eprintln!(
-            "\nFor the pauses under failures and the other benchmarks, see `cargo bench -- --help`."
+            "\nFor throughput, the pauses under failures and the other benchmarks, see `cargo bench -- --help`."
         );
         return Ok(());
     }

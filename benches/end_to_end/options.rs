@@ -7,7 +7,7 @@ use crate::{BenchResult, machine::Cores};
 pub(crate) const HELP: &str = "\
 Compares streamlane with a bare socket on one private server. Usage: cargo bench -- [OPTIONS]
 
-By default, it measures publish latency, latency to the handler and throughput, in about three minutes.
+By default, it measures the latency of a publish and to the handler, on an idle and a busy core, in three to four minutes.
 
   --only TEXT      instead, run the rows whose title and label contain TEXT, such as 'batch handler' or a group below
   --all            run every benchmark, which takes a long time
@@ -15,8 +15,8 @@ By default, it measures publish latency, latency to the handler and throughput, 
   --save           record the run in benches/end_to_end/results.md, and redraw the charts in src/docs
   --unix           over a Unix socket instead of loopback TCP
   --tls            over TLS, compared with a bare rustls socket (needs --features tls)
-  --cores 1|1+1|2  server and client together on one core (default), on one each, or together on two
-  --rounds N       interleaved rounds (default 11, or 5 with --only or --all)
+  --cores 1|1+1|2  server and client together on one core, on one each (default, if there are two), or together on two
+  --rounds N       interleaved rounds (default 3, or 5 with --only or --all)
   --entries N      messages in a drained stream of 100 B bodies (default 300000)
 
 With --only or --all:
@@ -29,15 +29,15 @@ With --only or --all:
 
 Groups for --only:
 
-  publishing       'one publisher:' 'shared publisher:' buffered: 'full topics:' packed:
-  consuming        drain: group: polling: JSON: read-ahead: lanes: large: 'publish to handler:' 'slow jobs:'
+  publishing       'one publisher:' 'shared publisher:' buffered: enqueue: outage: 'full topics:' packed:
+  consuming        drain: group: polling: JSON: read-ahead: lanes: large: workers: spin: 'slow jobs:'
   state            transactions: wallet timers: positions:
-  operations       pauses: 'round trips:' scale: fleet: idle: renewals: cluster:
+  operations       pauses: holds: 'round trips:' scale: fleet: idle: renewals: cluster:
 
 Set STREAMLANE_TEST_SERVER to use a server other than `redis-server`.";
 
-/// As many as fit into three minutes. An odd number has a true median.
-const HEADLINE_ROUNDS: usize = 11;
+/// A round takes about a minute. With three, each client runs first once, and the median is a measured value.
+const HEADLINE_ROUNDS: usize = 3;
 
 #[derive(Clone, Debug)]
 #[allow(clippy::struct_excessive_bools, reason = "each is a flag")]
@@ -58,8 +58,6 @@ pub(crate) struct Options {
     pub(crate) entries: u64,
     /// The duration of one full-speed publishing round.
     pub(crate) window: Duration,
-    /// Messages per round of the latency benchmark.
-    pub(crate) paced: u64,
     /// The number of consumers of an idle service.
     pub(crate) idle_consumers: usize,
     /// The duration of one round of counting idle commands.
@@ -68,7 +66,7 @@ pub(crate) struct Options {
     pub(crate) slow_job: Duration,
     /// Calls per thread and round through the relay that delays replies.
     pub(crate) delayed_calls: u32,
-    /// The length of one second in the schedule of a staged deployment or failover.
+    /// The length of one second in the schedule of a paced load, or of a staged deployment or failover.
     pub(crate) event_second: Duration,
 }
 
@@ -79,7 +77,7 @@ impl Default for Options {
             save: false,
             unix: false,
             tls: false,
-            cores: Cores::One,
+            cores: Cores::default(),
             rounds: 5,
             bodies: vec![100, 1024],
             counts: vec![100, 1000],
@@ -89,7 +87,6 @@ impl Default for Options {
             only: None,
             entries: 300_000,
             window: Duration::from_millis(300),
-            paced: 15_000,
             delayed_calls: 200,
             idle_consumers: 50,
             idle_window: Duration::from_secs(10),
@@ -108,7 +105,6 @@ impl Options {
             rounds: 1,
             entries: 4000,
             window: Duration::from_millis(5),
-            paced: 500,
             delayed_calls: 2,
             fleets: vec![2],
             idle_consumers: 3,

@@ -10,7 +10,7 @@ use streamlane::{
 };
 
 use crate::{
-    Bench, BenchResult, KEY, MAX_LEN, TYPE,
+    Bench, BenchResult, KEY, TYPE,
     baseline::{command, fields, stream, xadd},
     drain,
     load::{self, run_single},
@@ -155,33 +155,6 @@ pub(crate) fn shared_batches(bench: &Bench, body: &[u8], n: usize) -> BenchResul
     run_single(bench, n, || {
         let ids = publisher.send_batch(&messages);
         Ok(ids.into_iter().try_for_each(|id| id.map(drop))?)
-    })
-}
-
-pub(crate) fn bare_latency(bench: &Bench, body: &[u8]) -> BenchResult<Histogram<u64>> {
-    let mut connection = bench.connect()?;
-    let bytes = xadd(TOPIC, body);
-    latency(bench, || {
-        connection.send(&bytes)?;
-        Ok(connection.ids(1)?)
-    })
-}
-
-pub(crate) fn shared_latency(bench: &Bench, body: &[u8]) -> BenchResult<Histogram<u64>> {
-    let publisher = bench.streams.publisher(TOPIC)?;
-    latency(bench, || {
-        Ok(publisher.publish(KEY, TYPE, body).map(drop)?)
-    })
-}
-
-pub(crate) fn redis_crate_latency(bench: &Bench, body: &[u8]) -> BenchResult<Histogram<u64>> {
-    let mut connection = bench.connect_redis_crate()?;
-    let key = stream(TOPIC);
-    latency(bench, || {
-        let mut xadd = redis::cmd("XADD");
-        xadd.arg((&key, "MAXLEN", "~", MAX_LEN, "*"))
-            .arg(&fields(body));
-        Ok(xadd.exec(&mut connection)?)
     })
 }
 

@@ -63,7 +63,7 @@ fn command_line(args: &[String]) -> String {
     words.join(" ")
 }
 
-/// Puts `run` in place of the earlier run that contains its first table, or else at the end.
+/// Puts `run` in place of the earlier run that has the same command or contains its first table, or else at the end.
 fn replace_run(results: &str, run: &str) -> BenchResult<String> {
     let title = run.lines().find(|line| line.starts_with("**"));
     let title = title.ok_or("no benchmark matches, so nothing was saved")?;
@@ -76,7 +76,9 @@ fn replace_run(results: &str, run: &str) -> BenchResult<String> {
         }
     }
 
-    match runs.iter_mut().find(|earlier| earlier.contains(title)) {
+    let is_replaced =
+        |earlier: &str| earlier.lines().next() == run.lines().next() || earlier.contains(title);
+    match runs.iter_mut().find(|earlier| is_replaced(earlier)) {
         Some(earlier) => run.clone_into(earlier),
         None => runs.push(run.into()),
     }

@@ -6,7 +6,7 @@ use streamlane::{config::StartFrom, consumer::ConsumerBuilder};
 
 use crate::{
     Bench, BenchResult,
-    baseline::{command, fields},
+    baseline::{RawConnection, command, fields},
 };
 
 /// Returns a builder for a new consumer that starts at the beginning of the topic.
@@ -23,10 +23,20 @@ pub(crate) fn group() -> String {
 
 /// Appends messages to a stream in pipelines of up to 1000.
 pub(crate) fn fill(bench: &Bench, key: &str, body: &[u8], messages: u64) -> BenchResult<()> {
+    fill_on(bench.connect()?, key, "*", body, messages)
+}
+
+/// Like [`fill`], for any server. `id` is the ID argument of `XADD`.
+pub(crate) fn fill_on(
+    mut connection: RawConnection,
+    key: &str,
+    id: &str,
+    body: &[u8],
+    messages: u64,
+) -> BenchResult<()> {
     let piece = (4 * 1024 * 1024 / body.len()).clamp(1, 1000);
-    let head: [&[u8]; 3] = [b"XADD", key.as_bytes(), b"*"];
+    let head: [&[u8]; 3] = [b"XADD", key.as_bytes(), id.as_bytes()];
     let one = command(&[&head[..], &fields(body)].concat());
-    let mut connection = bench.connect()?;
     let mut left = messages as usize;
     while left > 0 {
         let n = left.min(piece);

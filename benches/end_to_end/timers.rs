@@ -62,12 +62,8 @@ fn lateness(bench: &Bench, timers: u32, spread: Duration) -> BenchResult<Vec<f64
     });
     let consumer = builder.start()?;
 
-    // The first pass shows how long scheduling takes, so that the second ends before a timer is due.
-    let started = Instant::now();
-    schedule(&outbox, timers, |_| DISTANT)?;
-    let first_due = SystemTime::now() + 2 * started.elapsed();
+    let first_due = schedule_soon(&outbox, timers, spread)?;
     let due = |n| first_due + spread * n / timers;
-    schedule(&outbox, timers, |n| DeliveryTime::At(due(n)))?;
 
     let mut micros = Histogram::<u64>::new(3)?;
     for _ in 0..timers {
@@ -84,6 +80,21 @@ fn lateness(bench: &Bench, timers: u32, spread: Duration) -> BenchResult<Vec<f64
 
     let at = |quantile| micros.value_at_quantile(quantile) as f64 / 1e3;
     Ok(vec![at(0.5), at(0.99), at(1.0)])
+}
+
+/// Schedules timers that fall due evenly over `spread`, and returns when the first is due.
+pub(crate) fn schedule_soon(
+    outbox: &Outbox,
+    timers: u32,
+    spread: Duration,
+) -> BenchResult<SystemTime> {
+    // The first pass shows how long scheduling takes, so that the second ends before a timer is due.
+    let started = Instant::now();
+    schedule(outbox, timers, |_| DISTANT)?;
+    let first_due = SystemTime::now() + 2 * started.elapsed();
+    let due = |n| first_due + spread * n / timers;
+    schedule(outbox, timers, |n| DeliveryTime::At(due(n)))?;
+    Ok(first_due)
 }
 
 fn schedule(outbox: &Outbox, timers: u32, when: impl Fn(u32) -> DeliveryTime) -> BenchResult<()> {

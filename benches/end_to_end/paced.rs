@@ -1,0 +1,388 @@
+//! The load of the latency benchmarks: typed messages with keys at a fixed rate, to a topic with default settings that
+//! is consumed and trimmed.
+//!
+//! Each time starts when its message is due, so a slow call also counts against the messages that it delays.
+
+use std::{
+    io::Write,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    thread,
+    time::Duration,
+};
+
+use hdrhistogram::Histogram;
+use serde::{Deserialize, Serialize};
+use streamlane::{
+    MessageType, Record, Streams,
+    config::{BufferedPublisherSettings, ConsumerSettings, StartFrom, TopicSettings},
+    consumer::LaneState,
+    testing::eventually,
+};
+
+use crate::{
+    Bench, BenchResult, MAX_LEN, TIMEOUT, TYPE,
+    baseline::{RawConnection, Request, command, partition},
+    drain,
+    machine::{ClockSample, minimize_timer_slack, now_ns, sleep_until, with_busy_thread},
+    setup,
+};
+
+/// Messages per second, of all threads together.
+pub(crate) const RATE: u64 = 5000;
+pub(crate) const PARTITIONS: u32 = 16;
+/// The approximate size of an [`OrderPlaced`] as JSON.
+pub(crate) const BODY_BYTES: usize = 100;
+
+const TOPIC: &str = "paced";
+/// IDs from 2023. The library would keep the messages of the last two minutes instead of trimming them.
+const OLD_IDS: &str = "1700000000000-*";
+const KEYS: usize = 1024;
+/// Long enough for all threads to start before the first message is due.
+const HEAD_START_NS: u64 = 20_000_000;
+
+#[derive(Serialize, Deserialize)]
+struct OrderPlaced {
+    number: usize,
+    item: String,
+    cents: u64,
+}
+
+impl MessageType for OrderPlaced {
+    const MESSAGE_TYPE: &'static str = "OrderPlaced";
+}
+
+/// The conditions of a run, which are the same for each client.
+#[derive(Clone, Copy)]
+pub(crate) struct Load {
+    pub(crate) threads: usize,
+    pub(crate) partitions: u32,
+    /// Whether another thread of the client computes all the time.
+    pub(crate) is_busy: bool,
+    /// Excludes the warm-up.
+    pub(crate) duration: Duration,
+}
+
+impl Load {
+    pub(crate) fn label(self) -> String {
+        let plural = if self.threads == 1 { "" } else { "s" };
+        let core = if self.is_busy { "busy" } else { "idle" };
+        format!("{} thread{plural}, {core} core", self.threads)
+    }
+
+    fn measured(self) -> usize {
+        (self.duration.as_millis() as u64 * RATE / 1000) as usize
+    }
+
+    fn warm_up(self) -> usize {
+        self.measured() / 25
+    }
+
+    fn messages(self) -> usize {
+        self.warm_up() + self.measured()
+    }
+}
+
+/// The settings of the library in a run.
+#[derive(Clone)]
+pub(crate) struct Client {
+    /// Set to enqueue instead of blocking.
+    pub(crate) buffer: Option<BufferedPublisherSettings>,
+    pub(crate) consumer: ConsumerSettings,
+}
+
+impl Default for Client {
+    fn default() -> Self {
+        Self {
+            buffer: None,
+            consumer: ConsumerSettings::new(TOPIC)
+                .name(TOPIC)
+                .start_from(StartFrom::Now),
+        }
+    }
+}
+
+/// The result of a run. The histograms are in nanoseconds.
+pub(crate) struct Latencies {
+    /// Until the publishing call returns.
+    pub(crate) publish: Histogram<u64>,
+    /// Until the handler has the decoded message.
+    pub(crate) handler: Histogram<u64>,
+    /// The CPU time of this process per message, including any busy thread.
+    pub(crate) cpu_us: f64,
+}
+
+/// A timestamp for each message, or 0 until it is set. Setting one takes no lock.
+#[derive(Clone)]
+struct Timestamps(Arc<[AtomicU64]>);
+
+impl Timestamps {
+    fn new(load: Load) -> Self {
+        Self((0..load.messages()).map(|_| AtomicU64::new(0)).collect())
+    }
+
+    fn set(&self, number: usize) {
+        self.0[number].store(now_ns(), Relaxed);
+    }
+
+    fn is_complete(&self) -> bool {
+        self.0.iter().rev().all(|at| at.load(Relaxed) != 0)
+    }
+
+    fn since_due(&self, load: Load, start: u64) -> BenchResult<Histogram<u64>> {
+        let mut times = Histogram::new(3)?;
+        for (number, at) in self.0.iter().enumerate().skip(load.warm_up()) {
+            times.record(at.load(Relaxed).saturating_sub(due(start, number)))?;
+        }
+        Ok(times)
+    }
+}
+
+fn due(start: u64, number: usize) -> u64 {
+    start + number as u64 * 1_000_000_000 / RATE
+}
+
+/// Runs the load through the library. The threads share one publisher.
+pub(crate) fn library(bench: &Bench, load: Load, client: &Client) -> BenchResult<Latencies> {
+    // Each run has its own client, so that its background work cannot slow down a baseline.
+    let mut settings = bench
+        .streams
+        .settings()
+        .clone()
+        .with_consumer(client.consumer.clone());
+    if let Some(buffer) = &client.buffer {
+        settings = settings.with_buffered_publisher(TOPIC, buffer.clone());
+    }
+
+    with_full_topic(bench, load, || {
+        let streams = Streams::open(settings)?;
+        let handled = Timestamps::new(load);
+        let of_handler = handled.clone();
+        let consumer = streams
+            .consumer(TOPIC)
+            .name(TOPIC)
+            .json_handler(move |order: OrderPlaced, _| {
+                of_handler.set(order.number);
+                Ok(())
+            })
+            .start()?;
+
+        let is_running = || {
+            let lanes = consumer.partitions();
+            lanes.len() >= load.partitions as usize
+                && lanes.iter().all(|lane| lane.state == LaneState::Running)
+        };
+        if !eventually(TIMEOUT, is_running) {
+            return Err("the lanes did not start".into());
+        }
+
+        let publisher = streams.publisher(TOPIC)?;
+        let buffered = client
+            .buffer
+            .as_ref()
+            .map(|_| streams.buffered(TOPIC))
+            .transpose()?;
+        let send = |key: &str, order: &OrderPlaced| -> BenchResult<()> {
+            let record = Record::typed(order)?.key(key);
+            match &buffered {
+                Some(buffered) => Ok(buffered.enqueue(&record)?),
+                None => Ok(publisher.send(&record).map(drop)?),
+            }
+        };
+
+        let latencies = run(bench, load, vec![send; load.threads], &handled)?;
+        streams.stop()?;
+        Ok(latencies)
+    })
+}
+
+/// Runs the load with a bare socket for each publishing thread and each partition. They also encode and decode JSON.
+pub(crate) fn bare(bench: &Bench, load: Load) -> BenchResult<Latencies> {
+    with_full_topic(bench, load, || {
+        let handled = &Timestamps::new(load);
+        let senders = (0..load.threads).map(|_| Ok(bare_sender(bench.connect()?, load)));
+        let senders = senders.collect::<BenchResult<_>>()?;
+
+        thread::scope(|scope| {
+            let mut readers = Vec::new();
+            for p in 0..load.partitions {
+                let key = partition(TOPIC, p);
+                let newest = bench
+                    .server
+                    .command(&["XREVRANGE", &key, "+", "-", "COUNT", "1"])?;
+                let cursor = newest.items()[0].items()[0].text().into_bytes();
+                let count = (p as usize..load.messages())
+                    .step_by(load.partitions as usize)
+                    .count();
+                let connection = bench.connect()?;
+                readers
+                    .push(scope.spawn(move || read_bare(connection, &key, cursor, count, handled)));
+            }
+
+            let latencies = run(bench, load, senders, handled)?;
+            for reader in readers {
+                reader.join().map_err(|_| "a reader panicked")??;
+            }
+            Ok(latencies)
+        })
+    })
+}
+
+/// Returns a function that appends to the partitions in turn, and trims with each `XADD`.
+fn bare_sender(
+    mut connection: RawConnection,
+    load: Load,
+) -> impl FnMut(&str, &OrderPlaced) -> BenchResult<()> + Send {
+    // The command up to the value of `k`. The two empty arguments and `b` only make its count right.
+    let head = |p| {
+        let stream = partition(TOPIC, p);
+        let max_len = MAX_LEN.to_string();
+        let trim: [&[u8]; 6] = [
+            b"XADD",
+            stream.as_bytes(),
+            b"MAXLEN",
+            b"~",
+            max_len.as_bytes(),
+            b"*",
+        ];
+        let fields: [&[u8]; 6] = [b"t", TYPE, b"k", b"", b"b", b""];
+        let mut bytes = command(&[trim, fields].concat());
+        bytes.truncate(bytes.len() - b"$0\r\n\r\n$1\r\nb\r\n$0\r\n\r\n".len());
+        bytes
+    };
+    let heads: Vec<_> = (0..load.partitions).map(head).collect();
+
+    let mut body = Vec::new();
+    let mut bytes = Vec::new();
+    move |key, order| {
+        body.clear();
+        serde_json::to_writer(&mut body, order)?;
+
+        bytes.clone_from(&heads[order.number % heads.len()]);
+        write!(
+            bytes,
+            "${}\r\n{key}\r\n$1\r\nb\r\n${}\r\n",
+            key.len(),
+            body.len()
+        )?;
+        bytes.extend_from_slice(&body);
+        bytes.extend_from_slice(b"\r\n");
+
+        connection.send(&bytes)?;
+        Ok(connection.ids(1)?)
+    }
+}
+
+fn read_bare(
+    mut connection: RawConnection,
+    key: &str,
+    mut cursor: Vec<u8>,
+    mut left: usize,
+    handled: &Timestamps,
+) -> BenchResult<()> {
+    let mut request = Request::new(key, 100);
+    let deadline = now_ns() + TIMEOUT.as_nanos() as u64;
+    while left > 0 && now_ns() < deadline {
+        connection.send(request.after(&cursor))?;
+        left -= connection.entries(&mut cursor, |body| {
+            // `run` fails if a message is missing.
+            if let Ok(order) = serde_json::from_slice::<OrderPlaced>(body) {
+                handled.set(order.number);
+            }
+        })?;
+    }
+    Ok(())
+}
+
+/// Creates the topic for one run. Its partitions already have their default length, so all new messages cause trimming.
+fn with_full_topic(
+    bench: &Bench,
+    load: Load,
+    run: impl FnOnce() -> BenchResult<Latencies>,
+) -> BenchResult<Latencies> {
+    let topic = TopicSettings::default().partitions(load.partitions);
+    Streams::open(bench.streams.settings().clone())?
+        .admin()
+        .create(TOPIC, topic)?;
+
+    let length = MAX_LEN
+        .min(bench.options.entries / u64::from(PARTITIONS))
+        .max(1);
+    for p in 0..load.partitions {
+        setup::fill_on(
+            bench.connect()?,
+            &partition(TOPIC, p),
+            OLD_IDS,
+            &drain::body(BODY_BYTES),
+            length,
+        )?;
+    }
+
+    let latencies = run()?;
+
+    // Unlike `UNLINK`, `DEL` leaves no work that the server would do during the next run.
+    for key in bench
+        .server
+        .command(&["KEYS", &format!("*{{{TOPIC}}}*")])?
+        .items()
+    {
+        bench.server.command(&["DEL", &key.text()])?;
+    }
+    Ok(latencies)
+}
+
+/// Publishes with a thread for each sender, and waits until every message is handled.
+fn run<S>(
+    bench: &Bench,
+    load: Load,
+    senders: Vec<S>,
+    handled: &Timestamps,
+) -> BenchResult<Latencies>
+where
+    S: FnMut(&str, &OrderPlaced) -> BenchResult<()> + Send,
+{
+    let keys: Vec<_> = (0..KEYS).map(|n| format!("customer-{n}")).collect();
+    let published = Timestamps::new(load);
+    let before = ClockSample::now(bench.server_pid()?);
+    let start = before.at + HEAD_START_NS;
+
+    let publish = &|first: usize, mut send: S| -> BenchResult<()> {
+        minimize_timer_slack();
+        let mut order = OrderPlaced {
+            number: 0,
+            item: "tea ".repeat(16),
+            cents: 450,
+        };
+        for number in (first..load.messages()).step_by(load.threads) {
+            order.number = number;
+            sleep_until(due(start, number));
+            send(&keys[number % KEYS], &order)?;
+            published.set(number);
+        }
+        Ok(())
+    };
+
+    with_busy_thread(load.is_busy, || {
+        thread::scope(|scope| -> BenchResult<()> {
+            let spawn = |(first, send)| scope.spawn(move || publish(first, send));
+            let threads: Vec<_> = senders.into_iter().enumerate().map(spawn).collect();
+            for thread in threads {
+                thread.join().map_err(|_| "a publisher panicked")??;
+            }
+
+            if !eventually(TIMEOUT, || handled.is_complete()) {
+                return Err("timed out waiting for messages".into());
+            }
+            Ok(())
+        })
+    })?;
+
+    let after = ClockSample::now(bench.server_pid()?);
+    Ok(Latencies {
+        publish: published.since_due(load, start)?,
+        handler: handled.since_due(load, start)?,
+        cpu_us: (after.client - before.client) as f64 / 1e3 / load.messages() as f64,
+    })
+}
