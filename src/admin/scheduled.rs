@@ -9,7 +9,7 @@ use super::{
     client::{StoredLayout, TopicClient},
     entries::{StoredEntry, fetch_page, parse_entry},
     operation::Operation,
-    paging::MAX_PAGE_BYTES,
+    paging::{MAX_PAGE_BYTES, next_count},
 };
 use crate::{
     base::log,
@@ -88,6 +88,9 @@ struct Queue {
     first_partition: u32,
 }
 
+/// A queue, with the ID and the due time of one of its items.
+type Head<'a> = (&'a Queue, (Vec<u8>, f64));
+
 impl Schedule {
     /// Returns up to `limit` entries, earliest due time first.
     ///
@@ -117,22 +120,11 @@ impl Schedule {
                 .collect();
             heads.sort_by(|(_, (_, a)), (_, (_, b))| a.total_cmp(b));
 
-            let mut items = Vec::new();
-            let mut bytes = 0;
-            for (n, (queue, (id, due))) in (from..).zip(heads.iter().skip((from - first) as usize))
-            {
-                if n == from + limit as u64 || bytes >= MAX_PAGE_BYTES {
-                    return Ok(Page {
-                        items,
-                        next: Some(n),
-                    });
-                }
-                let entry = self.read(client, layout, queue, &String::from_utf8_lossy(id), *due)?;
-                bytes += entry.as_ref().map_or(0, |entry| entry.message.size());
-                items.extend(entry);
-            }
-
-            Ok(Page { items, next: None })
+            let heads = heads.get((from - first) as usize..).unwrap_or_default();
+            let (items, covered) =
+                self.read_page(client, layout, &heads[..heads.len().min(limit)])?;
+            let next = (covered < heads.len()).then_some(from + covered as u64);
+            Ok(Page { items, next })
         })
     }
 
@@ -145,7 +137,11 @@ impl Schedule {
         self.run(
             "show a scheduled message",
             |client, layout, queues| match find(client, queues, id)? {
-                Some((queue, due)) => self.read(client, layout, queue, id, due),
+                Some((queue, due)) => {
+                    let (mut items, _) =
+                        self.read_page(client, layout, &[(queue, (id.into(), due))])?;
+                    Ok(items.pop())
+                }
                 None => Ok(None),
             },
         )
@@ -253,19 +249,63 @@ impl Schedule {
         })
     }
 
-    /// Returns `None` if the item has left the queue.
-    fn read(
+    /// Reads the leading items that fit in a page, except those that have left their queue. Also returns the number of
+    /// `heads` that it has covered.
+    fn read_page(
+        &self,
+        client: &mut TopicClient<'_>,
+        layout: &StoredLayout,
+        heads: &[Head<'_>],
+    ) -> Result<(Vec<ScheduledEntry>, usize)> {
+        let mut items = Vec::new();
+        let mut bytes = 0;
+        let mut covered = 0;
+        let mut count = 1;
+        while covered < heads.len() && bytes < MAX_PAGE_BYTES {
+            // With a round trip for each, the items of a busy queue would fall due before they are read.
+            let chunk = &heads[covered..heads.len().min(covered + count)];
+            let replies = client.run_all(chunk, |(queue, (id, _))| {
+                commands::hget::<Vec<u8>>(&queue.items, id)
+            })?;
+
+            // A missing item gives no size, so the count grows gradually.
+            let reply_bytes = replies.iter().flatten().map(Vec::len).sum();
+            count = next_count(reply_bytes, chunk.len()).min(4 * count);
+
+            for ((queue, (id, due)), reply) in chunk.iter().zip(replies) {
+                if bytes >= MAX_PAGE_BYTES {
+                    break;
+                }
+
+                covered += 1;
+                if let Some(item) = reply {
+                    let entry = self.decode(
+                        client,
+                        layout,
+                        queue,
+                        &String::from_utf8_lossy(id),
+                        *due,
+                        item,
+                    )?;
+                    bytes += entry.message.size();
+                    items.push(entry);
+                }
+            }
+        }
+
+        Ok((items, covered))
+    }
+
+    /// Parses an item, and fetches its external payload.
+    fn decode(
         &self,
         client: &mut TopicClient<'_>,
         layout: &StoredLayout,
         queue: &Queue,
         id: &str,
         due_ms: f64,
-    ) -> Result<Option<ScheduledEntry>> {
-        let Some(bytes) = client.run(&commands::hget::<Vec<u8>>(&queue.items, id))? else {
-            return Ok(None);
-        };
-
+        bytes: Vec<u8>,
+    ) -> Result<ScheduledEntry> {
         let (destination, mut fields) =
             item::parse(&bytes).unwrap_or((Destination::Stream(0), vec![(b"item".into(), bytes)]));
 
@@ -306,13 +346,13 @@ impl Schedule {
 
         #[expect(clippy::cast_sign_loss, reason = "negative scores are due")]
         let due = StreamId::new(due_ms as u64, 0).timestamp();
-        Ok(Some(ScheduledEntry {
+        Ok(ScheduledEntry {
             id: id.into(),
             name: (!self.has_retries() && !item::is_generated_id(id)).then(|| id.into()),
             due,
             attempts: get("!attempts").and_then(decimal::parse).unwrap_or(0) as u32,
             message,
-        }))
+        })
     }
 }
 

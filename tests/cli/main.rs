@@ -3,6 +3,7 @@
 
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
+mod busy;
 mod cancellation;
 mod changes;
 mod cluster;

@@ -184,7 +184,8 @@ pub struct PartitionProgress {
     pub causes: Vec<Cause>,
     /// Whether the position is beyond the end of the stream, which is a case of [`Cause::Stopped`].
     pub is_ahead: bool,
-    /// Whether the messages that follow the position were deleted, which is a case of [`Cause::Lost`].
+    /// Whether the messages that follow the position were deleted, which is a case of [`Cause::Lost`]. It is `false`
+    /// while a running instance reports no problem, because that instance can be ahead of the position.
     pub has_gap: bool,
     /// The reports of the partition's lanes, sorted by cause. A work queue has a lane in each instance. A former
     /// owner is listed while its handler call is stalled.
@@ -472,8 +473,16 @@ fn complete_causes(progress: &mut ConsumerProgress, pauses: &Pauses, reporters: 
             p.causes.push(Cause::Unassigned);
         }
 
-        // Other libraries store no reports, so the default limit applies to them.
         let is_reported = owner.map_or(!reporters.is_empty(), |owner| reporters.contains(owner));
+
+        // A working lane is ahead of its stored position, so it may have processed the deleted messages. It reports a
+        // real loss itself, which adds a second cause here.
+        if is_reported && p.has_gap && p.causes == [Cause::Lost] {
+            p.has_gap = false;
+            p.causes.clear();
+        }
+
+        // Other libraries store no reports, so the default limit applies to them.
         let oldest = p.oldest.and_then(StreamId::checked_timestamp);
         let age = oldest.and_then(|oldest| progress.at.duration_since(oldest).ok());
         if !is_reported && p.causes.is_empty() && age > Some(Thresholds::default().degraded_lag) {

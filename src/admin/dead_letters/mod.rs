@@ -379,7 +379,7 @@ impl DeadLetters {
         self.operation.run("list dead letters", |client| {
             let mut entries = Vec::new();
             let mut bytes = 0;
-            let mut cursor = self.cursor(from);
+            let mut cursor = self.cursor(client, from)?;
             let next = loop {
                 match cursor.next(client)? {
                     Some(letter) if entries.len() < limit && bytes < MAX_PAGE_BYTES => {
@@ -431,7 +431,7 @@ impl DeadLetters {
                 }
             }
 
-            let mut cursor = self.cursor(None);
+            let mut cursor = self.cursor(client, None)?;
             let mut n = 0;
             while cursor.next(client)?.is_some() {
                 n += 1;
@@ -466,7 +466,7 @@ impl DeadLetters {
     /// Same as [`page`](Self::page). The deletion may be incomplete, and is safe to retry.
     pub fn delete_all(&self) -> Result<u64> {
         self.operation.run("delete dead letters", |client| {
-            let mut cursor = self.bounded_cursor(client)?;
+            let mut cursor = self.cursor(client, None)?;
             let mut n = 0;
             let mut ids = Vec::with_capacity(DELETE_CHUNK);
             loop {
@@ -563,7 +563,7 @@ impl DeadLetters {
         self.operation.run("replay dead letters", |client| {
             self.check_repeats(client)?;
 
-            let mut cursor = self.bounded_cursor(client)?;
+            let mut cursor = self.cursor(client, None)?;
             let interval = Duration::from_secs(1) / per_second;
             let pause = Interrupt::default();
             let mut due = clock::now();
@@ -609,23 +609,21 @@ impl DeadLetters {
         )
     }
 
-    fn cursor(&self, from: Option<StreamId>) -> DeadLetterCursor<'_> {
+    /// Returns a cursor that ends at the newest dead letter, because a consumer can add them faster than it reads.
+    fn cursor(
+        &self,
+        client: &mut TopicClient<'_>,
+        from: Option<StreamId>,
+    ) -> Result<DeadLetterCursor<'_>> {
         let (first, end) = self.filter.range();
-        DeadLetterCursor {
+        let last = client.run(&commands::last_id(self.stream_key()))?;
+        Ok(DeadLetterCursor {
             query: self,
             from: from.max(Some(first)),
-            end: Some(end),
+            end: last.min(Some(end)),
             count: INITIAL_COUNT,
             buffered: Vec::new().into_iter(),
-        }
-    }
-
-    /// Like [`cursor`](Self::cursor), but stops at the current end of the stream.
-    fn bounded_cursor(&self, client: &mut TopicClient<'_>) -> Result<DeadLetterCursor<'_>> {
-        let mut cursor = self.cursor(None);
-        let last = client.run(&commands::last_id(self.stream_key()))?;
-        cursor.end = cursor.end.min(last);
-        Ok(cursor)
+        })
     }
 
     /// Reads dead letters and their replay records, ignoring filters.

@@ -98,7 +98,10 @@ impl Admin {
     /// returns an error.
     pub fn recent(&self, topic: impl AsRef<str>, limit: usize) -> Result<Vec<StoredEntry>> {
         Operation::new(self, topic.as_ref()).run("read recent entries", |client| {
-            read_recent(client, limit.clamp(1, MAX_RECENT))
+            let layout = client.require_layout()?;
+            let infos = client.stream_infos(&layout.streams)?.into_iter();
+            let ends = infos.map(|info| info.unwrap_or_default().last).zip(0..);
+            read_recent(client, &layout, ends.collect(), limit)
         })
     }
 }
@@ -257,15 +260,18 @@ fn read_range(
     }
 }
 
-fn read_recent(client: &mut TopicClient<'_>, limit: usize) -> Result<Vec<StoredEntry>> {
-    let layout = client.require_layout()?;
-    // Get each partition's last ID first, to skip partitions that have only older entries.
-    let mut ends: Vec<_> = client
-        .stream_infos(&layout.streams)?
-        .into_iter()
-        .zip(0_u32..)
-        .filter_map(|(info, p)| Some((info?.newest?, p)))
-        .collect();
+/// Returns the newest entries up to `ends`, which has the highest ID and the number of each partition to read.
+///
+/// Without fixed ends, the partition that is read last would displace all others on a busy topic.
+fn read_recent(
+    client: &mut TopicClient<'_>,
+    layout: &StoredLayout,
+    mut ends: Vec<(StreamId, u32)>,
+    limit: usize,
+) -> Result<Vec<StoredEntry>> {
+    let limit = limit.clamp(1, MAX_RECENT);
+
+    // In this order, the partitions that have only older entries need no request.
     ends.sort_unstable_by_key(|end| Reverse(*end));
 
     let mut newest = Vec::new();
@@ -275,7 +281,7 @@ fn read_recent(client: &mut TopicClient<'_>, limit: usize) -> Result<Vec<StoredE
             break;
         }
 
-        let page = read_range(client, &layout, p, min_id, StreamId::MAX, true, limit)?;
+        let page = read_range(client, layout, p, min_id, end, true, limit)?;
         newest.extend(page.items);
         newest.sort_by_key(|e| Reverse((e.id, e.partition)));
         let n = page_len(&newest, client.context.fetch_payloads).min(limit);

@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use super::{StoredEntry, payloads::fetch_page, stored::parse_entry};
+use super::{StoredEntry, payloads::fetch_page, read_recent, stored::parse_entry};
 use crate::{
     admin::{
         Admin,
@@ -140,6 +140,32 @@ impl Tail {
     /// Returns the last ID read from a partition, or `None` if the partition does not exist.
     pub fn position(&self, partition: u32) -> Option<StreamId> {
         self.positions.get(partition as usize).copied()
+    }
+
+    /// Like [`Admin::recent`], for the entries up to the current positions of one partition or of all.
+    ///
+    /// [`next`](Self::next) continues after them, without a gap or a duplicate.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the topic was deleted, or if Redis is unreachable or returns an error.
+    pub fn recent(&self, partition: Option<u32>, limit: usize) -> Result<Vec<StoredEntry>> {
+        let read = || {
+            let deadline = self.context.deadline();
+            let mut connection = self.context.connect(&self.topic, deadline)?;
+            let mut client =
+                TopicClient::new(&self.context, &self.topic, &mut connection, deadline, false);
+            let layout = client.require_layout()?;
+
+            let ends = self
+                .positions
+                .iter()
+                .copied()
+                .zip(0..layout.streams.len() as u32);
+            let ends = ends.filter(|(_, p)| partition.is_none_or(|wanted| wanted == *p));
+            read_recent(&mut client, &layout, ends.collect(), limit)
+        };
+        read().map_err(|e| e.with_operation("read recent entries"))
     }
 
     fn read(&mut self, wait: Duration) -> Result<Vec<StoredEntry>> {

@@ -21,7 +21,7 @@ use crate::{
 
 /// The `BLOCK` timeout of each read.
 const WAIT: Duration = Duration::from_secs(1);
-/// The number of recent entries searched when filtering without `--from`.
+/// The most entries that are read without `--from`, which is the limit of [`TailReader::recent`].
 const MAX_RECENT: usize = 1000;
 
 /// Print the messages of a topic
@@ -172,13 +172,22 @@ impl Tail {
     /// Prints the newest entries before the tail position.
     fn recent(&self, admin: &Admin, reader: &TailReader, out: &mut Output) -> Result<()> {
         let wanted = self.lines.unwrap_or(10);
-        let searched = if self.is_filtered() {
+        let searched = if self.filters_by_content() {
             MAX_RECENT
         } else {
             wanted
         };
-        let mut recent = admin.recent(&self.topic, searched)?;
-        recent.retain(|e| Some(e.id()) <= reader.position(e.partition()) && self.matches(e));
+        let mut recent = reader.recent(self.partition, searched)?;
+        let is_cut_off = recent.len() == MAX_RECENT;
+        recent.retain(|e| self.matches(e));
+
+        // On a busy topic, these messages cover only seconds, so a short result does not show that there are no others.
+        if is_cut_off && recent.len() < wanted {
+            print_err(format_args!(
+                "only the newest {MAX_RECENT} messages were read; use --from to read more"
+            ));
+        }
+
         recent.truncate(wanted);
         recent.reverse();
 
@@ -214,11 +223,8 @@ impl Tail {
         Ok(())
     }
 
-    fn is_filtered(&self) -> bool {
-        self.partition.is_some()
-            || self.key.is_some()
-            || self.message_type.is_some()
-            || !self.headers.is_empty()
+    fn filters_by_content(&self) -> bool {
+        self.key.is_some() || self.message_type.is_some() || !self.headers.is_empty()
     }
 
     fn matches(&self, e: &StoredEntry) -> bool {
