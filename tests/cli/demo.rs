@@ -40,6 +40,7 @@ fn demo_verifies_all_messages_and_fits_80_columns() {
         "one at a time",
         "in batches",
         "p99.9",
+        "cargo bench",
         "published 3,333, handled 3,333, compared id by id:\n\
          lost 0, duplicated 0, reordered 0, unexpected 0, unpublished 0\n\
          OK: ",

@@ -51,7 +51,7 @@ use crate::{
 ///   lost          unprocessed messages were deleted or skipped
 ///   dead_letters  dead letters need a replay, or are at their limit
 ///
-/// `oldest age` is the age of the oldest unprocessed entry, and `backlog` is the
+/// `oldest age` is the age of the oldest uncommitted entry, and `backlog` is the
 /// used share of the topic's limit. `skipped`, `dead` (dead-lettered) and `lost`
 /// count from when the partition was assigned to its owner. Unless you name a
 /// topic, a consumer with nothing to report takes one line.

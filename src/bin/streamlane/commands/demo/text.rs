@@ -56,7 +56,15 @@ fn write_latencies(report: &DemoReport, f: &mut Formatter<'_>) -> fmt::Result {
     if report.phases.iter().any(|p| p.phase == Phase::Batches) {
         writeln!(f, "  * includes queueing behind earlier messages")?;
     }
-    Ok(())
+
+    writeln!(
+        f,
+        "  The README's figures are from `cargo bench`, at a fixed rate. This load"
+    )?;
+    writeln!(
+        f,
+        "  runs at full speed, and .ci/demo uses a quick, less optimized build."
+    )
 }
 
 fn write_stored(report: &DemoReport, f: &mut Formatter<'_>) -> fmt::Result {

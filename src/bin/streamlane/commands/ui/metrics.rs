@@ -50,7 +50,7 @@ pub(super) fn render(overview: &Overview) -> String {
     );
     let mut ages = Gauge::new(
         "oldest_age_seconds",
-        "Age of the oldest unread or pending message.",
+        "Age of the oldest uncommitted message.",
     );
     let mut instances = Gauge::new("instances", "Instances that have a heartbeat.");
     let mut states = Gauge::new(

@@ -26,6 +26,10 @@ use crate::{
     overview::{self, Overview, Problem, TopicStatus, mode, rates::format_rate},
 };
 
+/// Redis holds only the committed progress, so the ages and lags of a consumer that keeps up look like a latency.
+const COMMIT_NOTE: &str = "Age and lag include processed messages until their commit, by default for up to a second. \
+                           For latency, see the consumer's metric streams.message.age.";
+
 /// The number of partition links on each side of the current partition.
 const PARTITION_LINKS: u32 = 8;
 
@@ -266,8 +270,9 @@ fn consumer_page(snapshot: &Snapshot, scope: &Scope, consumer: &ConsumerProgress
         .column("Pending", "number wide", |p| {
             p.pending.map_or("-".into(), with_commas)
         })
-        .column("Oldest unread", "number wide", age)
-        .column("Lag", "number", overview::lag);
+        .column("Oldest uncommitted", "number wide", age)
+        .column("Lag", "number", overview::lag)
+        .note(COMMIT_NOTE);
 
     let lanes = consumer.partitions.iter().flat_map(|p| {
         p.lanes
@@ -433,10 +438,11 @@ fn consumers(snapshot: &Snapshot, mut all: Vec<&ConsumerProgress>) -> Markup {
         .column("Dead letters", "number wide", |c| {
             with_commas(c.dead_letters)
         })
-        .column("Oldest unread", "number wide", |c| {
+        .column("Oldest uncommitted", "number wide", |c| {
             duration(overview::max_age(c))
         })
         .column("Lag", "number", |c| overview::total_lag(c))
+        .note(COMMIT_NOTE)
         .titled("Consumers")
 }
 

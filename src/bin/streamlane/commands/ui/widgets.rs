@@ -24,6 +24,7 @@ const MAX_OPEN_PROBLEMS: usize = 8;
 pub(super) struct Table<'a, T> {
     rows: &'a [T],
     columns: Vec<Column>,
+    note: Option<&'static str>,
 }
 
 struct Column {
@@ -37,6 +38,7 @@ impl<'a, T> Table<'a, T> {
         Self {
             rows,
             columns: Vec::new(),
+            note: None,
         }
     }
 
@@ -55,6 +57,12 @@ impl<'a, T> Table<'a, T> {
         self
     }
 
+    /// Adds a remark below the rows.
+    pub(super) fn note(mut self, text: &'static str) -> Self {
+        self.note = Some(text);
+        self
+    }
+
     pub(super) fn titled(&self, title: &str) -> Markup {
         html! {
             section.card {
@@ -66,6 +74,7 @@ impl<'a, T> Table<'a, T> {
                             tr { @for column in &self.columns { td class=(column.class) { (column.cells[row]) } } }
                         }
                     }
+                    @if let Some(note) = self.note { div.row { small { (note) } } }
                 }
             }
         }
@@ -164,7 +173,7 @@ pub(super) fn charts(snapshot: &Snapshot, scope: &Scope) -> Markup {
     html! {
         div.charts {
             (chart("Messages per second", &rates))
-            (chart("Lag", &[series("unread messages", |s| Some(s.lag? as f64))]))
+            (chart("Lag", &[series("uncommitted messages", |s| Some(s.lag? as f64))]))
         }
     }
 }
