@@ -275,6 +275,7 @@ impl Forwarder {
     /// Like [`send`](Self::send), but counts a failure and names its source.
     fn forward(&self, source: &SourcePosition, messages: &[Record<'_>]) -> Result<ForwardResult> {
         let context = &*self.shared.context;
+        let _timer = context.counts.time_call();
         let result = self.send(source, messages);
         if let Err(e) = &result {
             for _ in messages {

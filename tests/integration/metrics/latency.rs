@@ -77,6 +77,29 @@ fn each_blocking_publish_is_timed_once() {
 }
 
 #[test]
+fn forwarding_is_timed_as_a_publish() {
+    let server = server();
+    let streams = Streams::open(settings(&server.url(), "source", 1)).unwrap();
+    streams
+        .publisher("source")
+        .unwrap()
+        .publish("k", "T", "x")
+        .unwrap();
+
+    let forwarder = streams.forwarder("target").unwrap();
+    let builder = streams
+        .consumer("source")
+        .name("c")
+        .forwarding_handler(forwarder, |_, out| {
+            out.push(Record::new("T", "y"));
+            Ok(())
+        });
+    builder.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+
+    assert_eq!(histogram(&streams, "streams.publish.duration").0, 2);
+}
+
+#[test]
 fn age_includes_the_wait_for_a_poll() {
     let server = server();
     let streams = Streams::open(settings(&server.url(), "aged", 1)).unwrap();
