@@ -128,7 +128,7 @@ fn preview_counts_in_short_pages() {
 
 #[test]
 fn due_timers_are_published_in_short_calls_of_one_round_trip() {
-    for (count, bytes, limit) in [(200, 1, 40), (12, 50_000, 3)] {
+    for (count, bytes, limit) in [(400, 1, 40), (36, 50_000, 3)] {
         let server = server();
         let relay = RoundTrips::to(&server);
         let streams = open(relay.url(), "t", 1);
@@ -156,6 +156,7 @@ fn due_timers_are_published_in_short_calls_of_one_round_trip() {
         let most = most_per_script(&server, monitor, "XADD", |_| 1);
         assert!((1..=limit).contains(&most), "{most} of {bytes} bytes");
 
+        // A poll can come between any two calls, so one pair is enough.
         let is_call =
             |request: &String| request.contains("EVALSHA") && request.contains("re:s:{t}:0");
         assert!(
