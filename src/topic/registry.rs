@@ -93,6 +93,27 @@ impl TopicRegistry {
             return Ok(());
         }
 
+        if self.server.is_served_by(c.address()) || self.server.outage().is_some() {
+            return self.register_missing(c, topics, deadline);
+        }
+
+        // No publish waits for this check, so it can wait for the handshake of a distant node.
+        let timeout = deadline.timeout();
+        let connection = self.server.connect(&self.client_name, None, timeout);
+        let restored = connection
+            .and_then(|mut c| self.register_missing(&mut c, topics, Deadline::after(timeout)));
+        if let Err(e) = restored {
+            log::debug!("failed to check the topic registry, will retry: {e}");
+        }
+        Ok(())
+    }
+
+    fn register_missing(
+        &self,
+        c: &mut Connection,
+        topics: &[&str],
+        deadline: Deadline,
+    ) -> Result<()> {
         let scores = self.run(c, &commands::zmscore(&self.key, topics), deadline)?;
         let scores = scores.unwrap_or_else(|e| {
             log::debug!("failed to check the topic registry, will retry: {e}");

@@ -104,7 +104,9 @@ fn publisher_reaches_the_registry_and_the_partitions_on_a_distant_node() {
 
     let spread = TopicSettings::default().co_locate_partitions(false);
     let settings = Settings::default().url(near.tcp_url());
-    let settings = settings.connect_timeout(CONNECT_TIMEOUT);
+    let settings = settings
+        .connect_timeout(CONNECT_TIMEOUT)
+        .topic_refresh(SHORT);
     let streams = Streams::open(settings.with_topic(topic, spread.partitions(8))).unwrap();
     let publisher = streams.publisher(topic).unwrap();
     wait_until("the registration", || exists(far, REGISTRY));
