@@ -67,10 +67,8 @@ fn waiting_for_the_leases_of_a_previous_process_is_reported(mode: Mode) {
         (Status::Degraded, false)
     );
     assert_eq!(progress(&case).partitions[0].cause(), Cause::Unassigned);
-    assert!(
-        health.to_string().contains("previous process of a"),
-        "{health}"
-    );
+    let mut reasons = health.problems.iter().map(ToString::to_string);
+    assert!(reasons.any(|reason| reason.contains("previous process of a")));
 
     let e = instance.with(|c| c.drain(10 * SHORT)).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Timeout);

@@ -106,6 +106,7 @@ fn late_shutdown_does_not_release_new_owners_lease() {
 
         let builder = builder
             .shutdown_timeout(Duration::from_secs(1))
+            .handler_timeout(Duration::from_secs(2))
             .block_timeout(ms(100));
         (builder.handler(handle).start().unwrap(), streams)
     };
@@ -119,11 +120,11 @@ fn late_shutdown_does_not_release_new_owners_lease() {
     publish_to(&publisher, "late-release", 0, &["slow"]);
     first.wait_for(1);
 
-    // Only a process with the same name can take the partition of the running call.
+    // The running call loses its partition after `handler_timeout`.
     let _ = retired.stop();
     let released = Switch::default();
     released.turn_on();
-    let (successor, _streams) = start("a", &second, &released);
+    let (successor, _streams) = start("b", &second, &released);
     second.wait_for(1);
 
     let new_lease = claim();
