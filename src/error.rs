@@ -304,6 +304,11 @@ impl Error {
             .is_some_and(|reply| reply.contains(text))
     }
 
+    /// Returns `true` if the server has refused a connection because of `maxclients`.
+    pub(crate) fn is_client_limit(&self) -> bool {
+        self.reply_contains("max number of clients")
+    }
+
     /// Parses a reply such as `MOVED 3999 127.0.0.1:6381`.
     pub(crate) fn redirect(&self) -> Option<Redirect<'_>> {
         let mut words = self.server_reply()?.split(' ');

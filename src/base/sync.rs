@@ -25,13 +25,6 @@ pub(crate) fn spin() {
     std::hint::spin_loop();
 }
 
-/// Yields to other threads. Does nothing under loom, whose own yield forces a thread switch and
-/// would hide interleavings.
-pub(crate) fn pause() {
-    #[cfg(not(loom))]
-    std::thread::yield_now();
-}
-
 /// Loom-backed versions of `parking_lot`'s `Mutex` and `Condvar`, and of `OnceLock`.
 ///
 /// Waits never time out, so code that relies on a timeout is reported as a deadlock.

@@ -37,7 +37,7 @@ causes! {
     Unreachable = "unreachable",
     /// Requests wait until a cluster slot has migrated to another node.
     Migrating = "migrating",
-    /// Redis rejects a read or a write, or the consumer's set-up is faulty.
+    /// Redis rejects a read, a write or a new connection, or the consumer's set-up is faulty.
     Refused = "refused",
     /// A consumer has not started to read yet.
     Starting = "starting",

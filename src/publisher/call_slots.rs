@@ -1,6 +1,9 @@
 //! Lets the threads that share a handle make their calls at the same time, up to a limit.
 
-use std::ops::{Deref, DerefMut};
+use std::{
+    ops::{Deref, DerefMut},
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 
@@ -10,6 +13,7 @@ use crate::{
         fork::{Condvar, Process},
     },
     error::{Error, ErrorKind, Result},
+    net::Dialer,
 };
 
 /// The limit is per handle, so that a slow topic cannot starve another.
@@ -18,11 +22,13 @@ pub(crate) const MAX_CONCURRENT_CALLS: usize = 64;
 /// The state of one call, such as its buffers. It holds a pooled socket only during the call.
 pub(crate) trait CallSlot {
     /// Takes a socket from the pool, if it has one.
-    fn check_out(&mut self);
+    fn check_out(&mut self) {}
 
     /// Returns the socket to the pool. Also called after a panic.
-    fn check_in(&mut self);
+    fn check_in(&mut self) {}
 }
+
+impl CallSlot for Dialer {}
 
 /// A bounded number of [`CallSlot`]s, which are created on demand.
 pub(crate) struct CallSlots<T> {
@@ -37,6 +43,13 @@ struct SlotsState<T> {
     /// How many more calls may start.
     free: usize,
     waiting: usize,
+}
+
+/// One slot, which makes it a lock with a deadline that may be held during I/O.
+impl<T: CallSlot> Default for CallSlots<T> {
+    fn default() -> Self {
+        Self::new(1)
+    }
 }
 
 impl<T: CallSlot> CallSlots<T> {
@@ -82,6 +95,26 @@ impl<T: CallSlot> CallSlots<T> {
         Ok(SlotGuard {
             slots: self,
             slot: Some(slot),
+        })
+    }
+}
+
+impl<T: CallSlot + Default> CallSlots<T> {
+    /// Takes a slot if one is free now.
+    pub(super) fn try_acquire(&self) -> Option<SlotGuard<'_, T>> {
+        self.acquire(Duration::ZERO.into(), T::default).ok()
+    }
+
+    /// Like [`Self::acquire`], but the error reports that the call has waited for `holders`.
+    pub(super) fn acquire_after(
+        &self,
+        holders: &str,
+        deadline: Deadline,
+    ) -> Result<SlotGuard<'_, T>> {
+        self.process.check()?;
+        self.acquire(deadline, T::default).map_err(|_| {
+            let reason = format!("waited {} ms for {holders}", deadline.timeout().as_millis());
+            Error::new(ErrorKind::Timeout, "publish", reason)
         })
     }
 }

@@ -9,7 +9,8 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{
-    context::{PublishContext, lock_until},
+    call_slots::CallSlots,
+    context::PublishContext,
     encoder::{Encoder, parse_xadd_reply},
     multiplexer::{Multiplexer, Transport},
     shared_search::SharedSearch,
@@ -28,7 +29,6 @@ type SharedMultiplexer = Arc<Multiplexer<XaddTransport>>;
 
 /// One multiplexed connection per server, and a pool for the requests that are not multiplexed.
 pub(crate) struct PublisherConnections {
-    client_name: String,
     /// How long a multiplexed connection may leave its requests without any reply.
     max_silence: Duration,
     /// By cluster node. The only key outside a cluster is `None`.
@@ -38,10 +38,9 @@ pub(crate) struct PublisherConnections {
 }
 
 impl PublisherConnections {
-    pub(crate) fn new(client_name: String, context: &Context) -> Self {
+    pub(crate) fn new(client_name: &str, context: &Context) -> Self {
         Self {
-            pools: array::from_fn(|_| context.new_handle_pool(&client_name)),
-            client_name,
+            pools: array::from_fn(|_| context.new_handle_pool(client_name)),
             max_silence: attempt_timeout(context.settings.publish_timeout).max(MIN_SILENCE),
             nodes: Mutex::default(),
         }
@@ -50,7 +49,6 @@ impl PublisherConnections {
     /// Returns a set with the same pools, and its own multiplexed connections.
     pub(super) fn dedicated(&self) -> Self {
         Self {
-            client_name: self.client_name.clone(),
             max_silence: self.max_silence,
             nodes: Mutex::default(),
             pools: self.pools.clone(),
@@ -85,32 +83,35 @@ impl PublisherConnections {
         target: &Target,
         deadline: Deadline,
     ) -> Result<SharedMultiplexer> {
-        let mut dialer = lock_until(&node.dialer, deadline, "other callers to connect")
-            .map_err(|e| context.add_context(e))?;
-        match node.multiplexer() {
-            Some(multiplexer) => Ok(multiplexer),
-            None => Ok(self.multiplex(context.dial(
-                &mut dialer,
-                target,
-                &self.client_name,
-                None,
-                deadline,
-            )?)),
+        // A caller with a long timeout keeps the dialer throughout an outage.
+        let dialer = match target.fast_failure(deadline) {
+            Some(e) => node.dialer.try_acquire().ok_or(e),
+            None => node
+                .dialer
+                .acquire_after("other callers to connect", deadline),
+        };
+        let mut dialer = dialer.map_err(|e| context.add_context(e))?;
+        if let Some(multiplexer) = node.multiplexer() {
+            return Ok(multiplexer);
         }
+
+        let pool = self.pool(&context.topic.settings);
+        let connection = context.dial(&mut dialer, target, Some(pool), None, deadline)?;
+        Ok(self.multiplex(connection))
     }
 
     /// Makes `connection` the multiplexed connection to its server.
     pub(super) fn multiplex(&self, connection: Connection) -> SharedMultiplexer {
         let is_in_cluster = connection.is_in_cluster();
         let node = self.node(is_in_cluster.then(|| connection.address().clone()));
-        if let Some(mut dialer) = node.dialer.try_lock() {
+        if let Some(mut dialer) = node.dialer.try_acquire() {
             dialer.clear();
         }
 
         let transport = XaddTransport {
             connection: Duplex::new(connection),
             is_in_cluster,
-            search: SharedSearch::default(),
+            search: SharedSearch::new(&self.pools[0]),
         };
         let multiplexer = Arc::new(Multiplexer::new(transport, self.max_silence));
         let _previous = node.current.lock().replace(Arc::clone(&multiplexer));
@@ -123,7 +124,7 @@ impl PublisherConnections {
 pub(super) struct MultiplexedNode {
     current: Mutex<Option<SharedMultiplexer>>,
     /// Serializes connection attempts.
-    dialer: Mutex<Dialer>,
+    dialer: CallSlots<Dialer>,
 }
 
 impl MultiplexedNode {

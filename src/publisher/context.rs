@@ -2,8 +2,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use parking_lot::{Mutex, MutexGuard};
-
 use super::{
     marker::{Dedupe, check_marker},
     record::Record,
@@ -15,7 +13,7 @@ use crate::{
     config::{AclRole, AclRules},
     error::{Error, ErrorKind, Result},
     metrics::PublishCounts,
-    net::{Connection, Dialer, Interrupt, Target},
+    net::{Connection, Dialer, Interrupt, Pool, Target},
     services::{Context, SetupQueue},
     topic::{
         ActiveTopics, ClientRole, StreamKeys, Topic, ensure_topic, retention::grant_first_credit,
@@ -203,21 +201,26 @@ impl PublishContext {
     }
 
     /// Connects to `target`. A library thread passes its `interrupt` and connects directly. Other callers use
-    /// [`Target::dial`], which can connect in the background.
+    /// [`Target::dial`], which can connect in the background. While the server refuses connections, the result can be
+    /// one from `pool`.
     ///
     /// The client name gets a unique suffix, which identifies the connection before it is killed.
     pub(crate) fn dial(
         &self,
         dialer: &mut Dialer,
         target: &Target,
-        name: &str,
+        pool: Option<&Pool>,
         interrupt: Option<&Arc<Interrupt>>,
         deadline: Deadline,
     ) -> Result<Connection> {
+        let borrow = &|time| pool?.wait_for(target, deadline, time);
+        let name = pool.map_or(&*self.client_name, Pool::client_name);
         let name = format!("{name}:{}", hex::encode(random::bytes::<6>()));
         let c = match interrupt {
-            Some(_) => target.connect_until(&name, interrupt, self.connect_timeout, deadline),
-            None => target.dial(dialer, &name, self.connect_timeout, deadline),
+            Some(_) => {
+                target.connect_until(borrow, &name, interrupt, self.connect_timeout, deadline)
+            }
+            None => target.dial(dialer, borrow, &name, self.connect_timeout, deadline),
         };
         for topic in self.topics.all() {
             topic.tails.on_connect();
@@ -266,18 +269,6 @@ impl PublishContext {
         self.target
             .add_context(e.with_operation("publish").with_key(&self.topic.name))
     }
-}
-
-/// Locks a shared connection. On timeout, the error reports that the call waited for `holders`.
-pub(crate) fn lock_until<'a, T>(
-    mutex: &'a Mutex<T>,
-    deadline: Deadline,
-    holders: &str,
-) -> Result<MutexGuard<'a, T>> {
-    mutex.try_lock_for(deadline.remaining()).ok_or_else(|| {
-        let reason = format!("waited {} ms for {holders}", deadline.timeout().as_millis());
-        Error::new(ErrorKind::Timeout, "publish", reason)
-    })
 }
 
 /// Limits the timeout of a handle to the range of `publish_timeout`.

@@ -102,7 +102,8 @@ impl Publisher {
     /// Returns a handle whose calls block for at most `timeout` instead of `publish_timeout`. It shares the
     /// connections of this one, and does not block.
     ///
-    /// The timeout is limited to the range from 1 ms to 1 hour. Below a second, it is accurate to about a millisecond.
+    /// The timeout is limited to the range from 1 ms to 1 hour. Below a second, it is accurate to about a millisecond,
+    /// and calls fail at once while Redis is known to be down.
     /// A call that times out does not fail other calls, but its message may still be stored; see
     /// [timeouts](crate::guide::publishing#timeouts).
     ///

@@ -12,20 +12,21 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{
-    context::lock_until,
+    call_slots::{CallSlot, CallSlots},
     encoder::Encoder,
     recovery::{Doubt, SendResult},
     search::{Findings, OldConnection, Search, Wanted},
 };
 use crate::{
-    base::Deadline,
+    base::{Deadline, clock},
     error::Result,
-    net::{Dialer, RedirectState},
+    net::{Dialer, Pool, RedirectState},
 };
 
 /// The searches for the messages of one connection.
-#[derive(Default)]
 pub(super) struct SharedSearch {
+    /// Lends a connection if the server refuses a new one.
+    pool: Arc<Pool>,
     by_stream: Mutex<BTreeMap<Box<[u8]>, Arc<PartitionSearch>>>,
 }
 
@@ -33,7 +34,7 @@ pub(super) struct SharedSearch {
 struct PartitionSearch {
     wanted: Mutex<Vec<Wanted>>,
     /// Held by the caller that searches.
-    turn: Mutex<Turn>,
+    turn: CallSlots<Turn>,
 }
 
 #[derive(Default)]
@@ -44,6 +45,8 @@ struct Turn {
     completed: Vec<Arc<CompletedSearch>>,
 }
 
+impl CallSlot for Turn {}
+
 struct CompletedSearch {
     tokens: BTreeSet<u64>,
     findings: Findings,
@@ -51,6 +54,13 @@ struct CompletedSearch {
 }
 
 impl SharedSearch {
+    pub(super) fn new(pool: &Arc<Pool>) -> Self {
+        Self {
+            pool: Arc::clone(pool),
+            by_stream: Mutex::default(),
+        }
+    }
+
     /// Finds out whether a message was stored. It stays in doubt if that is impossible before the deadline.
     #[cold]
     pub(super) fn resolve(
@@ -69,7 +79,7 @@ impl SharedSearch {
         partition.wanted.lock().push(doubt.wanted());
 
         partition
-            .resolve(encoder, &doubt, deadline)
+            .resolve(&self.pool, encoder, &doubt, deadline)
             .unwrap_or_else(|e| {
                 doubt.cause = Some(e);
                 SendResult::InDoubt(doubt)
@@ -78,8 +88,16 @@ impl SharedSearch {
 }
 
 impl PartitionSearch {
-    fn resolve(&self, encoder: &Encoder, doubt: &Doubt, deadline: Deadline) -> Result<SendResult> {
-        let mut turn = lock_until(&self.turn, deadline, "the search of another caller")?;
+    fn resolve(
+        &self,
+        pool: &Pool,
+        encoder: &Encoder,
+        doubt: &Doubt,
+        deadline: Deadline,
+    ) -> Result<SendResult> {
+        let mut turn = self
+            .turn
+            .acquire_after("the search of another caller", deadline)?;
         loop {
             let mut completed = turn.completed.iter();
             if let Some(search) =
@@ -91,7 +109,7 @@ impl PartitionSearch {
                 return Ok(doubt.decide(encoder, &search.findings, search.old));
             }
 
-            match self.search(&mut turn.dialer, encoder, doubt, deadline) {
+            match self.search(&mut turn.dialer, pool, encoder, doubt, deadline) {
                 Ok(search) => turn.completed.push(Arc::new(search)),
                 Err(e) => {
                     let e = encoder.add_context(e, doubt.stamp.partition);
@@ -106,6 +124,7 @@ impl PartitionSearch {
     fn search(
         &self,
         dialer: &mut Dialer,
+        pool: &Pool,
         encoder: &Encoder,
         doubt: &Doubt,
         deadline: Deadline,
@@ -114,7 +133,7 @@ impl PartitionSearch {
         let context = encoder.context();
         let partition = doubt.stamp.partition;
         let target = encoder.target(partition);
-        let mut connection = context.dial(dialer, &target, &context.client_name, None, deadline)?;
+        let mut connection = context.dial(dialer, &target, Some(pool), None, deadline)?;
 
         let mut search = Search {
             connection: &mut connection,
@@ -125,9 +144,15 @@ impl PartitionSearch {
         let old = search.close(doubt.error.details(), doubt.late_until)?;
 
         let wanted = self.wanted.lock().clone();
+        let findings = search.find(&wanted)?;
+        if target.refusal().is_some() {
+            // The resends may get no other connection.
+            pool.put(connection, clock::coarse_ms());
+        }
+
         Ok(CompletedSearch {
             tokens: wanted.iter().map(|message| message.stamp.token).collect(),
-            findings: search.find(&wanted)?,
+            findings,
             old,
         })
     }

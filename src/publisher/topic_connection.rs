@@ -58,7 +58,6 @@ pub(crate) struct FirstWait(Option<Result<WaitReply>>);
 #[derive(Debug)]
 pub(crate) struct TopicConnection {
     context: Arc<PublishContext>,
-    client_name: String,
     /// None until the topic is known to exist.
     encoder: Option<Arc<Encoder>>,
     connection: Option<Connection>,
@@ -76,7 +75,6 @@ pub(crate) struct TopicConnection {
 impl TopicConnection {
     pub(crate) fn new(context: Arc<PublishContext>) -> Self {
         Self {
-            client_name: context.client_name.clone(),
             context,
             encoder: None,
             connection: None,
@@ -100,7 +98,6 @@ impl TopicConnection {
     /// Creates a connection that borrows a socket from `pool` for each call.
     pub(crate) fn pooled(context: &Arc<PublishContext>, pool: &Arc<Pool>) -> Self {
         Self {
-            client_name: pool.client_name().to_owned(),
             pool: Some(Arc::clone(pool)),
             ..Self::new(Arc::clone(context))
         }
@@ -454,7 +451,7 @@ impl TopicConnection {
             return context.dial(
                 &mut self.dialer,
                 &context.target,
-                &self.client_name,
+                self.pool.as_deref(),
                 interrupt,
                 deadline,
             );
@@ -468,7 +465,7 @@ impl TopicConnection {
         let mut connection = context.dial(
             &mut self.dialer,
             reachable.as_ref().unwrap_or(&context.target),
-            &self.client_name,
+            self.pool.as_deref(),
             interrupt,
             deadline,
         )?;

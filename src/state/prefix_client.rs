@@ -13,7 +13,7 @@ use crate::{
         Connection, Dialer, Pool, Repeat, Target, is_silent, retry_on_dead_socket, retry_write,
         scripts::{self, Script},
     },
-    publisher::{CallSlot, CallSlots, MAX_CONCURRENT_CALLS},
+    publisher::{CallSlots, MAX_CONCURRENT_CALLS},
     services::{Context, SetUp},
     wire::client_name,
 };
@@ -27,16 +27,10 @@ pub(crate) struct PrefixClient {
     /// The scripts that the set-up caches.
     scripts: Vec<&'static Script>,
     pool: Arc<Pool>,
+    /// A call takes a connection for each attempt, so its only state is an unfinished connection attempt.
     slots: CallSlots<Dialer>,
     /// Closes the surplus connections, even if the handle outlives its `Streams`.
     _watcher: Arc<ServiceHandle>,
-}
-
-/// A call takes a connection for each attempt, so its only state is an unfinished connection attempt.
-impl CallSlot for Dialer {
-    fn check_out(&mut self) {}
-
-    fn check_in(&mut self) {}
 }
 
 impl SetUp for PrefixClient {
@@ -136,6 +130,7 @@ impl PrefixClient {
         self.target
             .dial(
                 dialer,
+                &|time| self.pool.wait_for(&self.target, deadline, time),
                 self.pool.client_name(),
                 self.connect_timeout,
                 deadline,

@@ -139,7 +139,7 @@ impl Streams {
         let mut open = self.publishers.connections.lock();
         let connections = open.upgrade().unwrap_or_else(|| {
             let name = client_name(&["streams-pub", &self.context.pod]);
-            Arc::new(PublisherConnections::new(name, &self.context))
+            Arc::new(PublisherConnections::new(&name, &self.context))
         });
         *open = Arc::downgrade(&connections);
         drop(open);

@@ -93,6 +93,11 @@ impl Streams {
             targets.push(Arc::clone(&self.context.target));
         }
 
+        // The open connections work, so the process stays ready. A lane that has none reports that itself.
+        if let Some(refusal) = targets.iter().find_map(|target| target.refusal()) {
+            problems.push(Problem::new(Status::Degraded, Cause::Refused, refusal));
+        }
+
         let threads = consumers.iter().flat_map(|c| c.liveness_failures());
         let (primary_conflict, sentinel_error) = match self.context.target.topology_problem() {
             Some(TopologyProblem::MultiplePrimaries(conflict)) => (Some(conflict), None),

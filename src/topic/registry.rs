@@ -151,6 +151,7 @@ impl TopicRegistry {
         let mut dialer = std::mem::take(&mut *self.dialer.lock());
         let connection = self.server.dial(
             &mut dialer,
+            &|_| None,
             &self.client_name,
             connect_timeout,
             Deadline::after(timeout),

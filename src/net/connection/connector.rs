@@ -132,6 +132,7 @@ impl Connector<'_> {
             socket,
             address: address.clone(),
             breaker: Arc::clone(breaker),
+            _counted: breaker.count_connection(),
             listener: Arc::clone(&self.listener),
             process: Process::default(),
             broken: AtomicBool::new(false),

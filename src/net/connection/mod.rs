@@ -191,6 +191,11 @@ impl Connection {
         }
     }
 
+    /// Returns whether an attempt to open another connection to this server has failed within `time`.
+    pub(super) fn has_dial_failed_within(&self, time: Duration) -> bool {
+        self.channel.node.breaker.has_failed_within(time)
+    }
+
     /// Returns whether any connection has seen the server become a replica since this one was
     /// opened.
     #[inline]

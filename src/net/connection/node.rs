@@ -32,6 +32,8 @@ pub(in crate::net) trait ErrorListener: Send + Sync {
 pub(in crate::net) struct NodeConnection {
     pub(super) socket: Arc<Socket>,
     pub(super) breaker: Arc<CircuitBreaker>,
+    /// See [`CircuitBreaker::count_connection`].
+    pub(super) _counted: Arc<()>,
     pub(super) address: Address,
     pub(super) server: HelloReply,
     pub(super) listener: Arc<dyn ErrorListener>,

@@ -336,7 +336,7 @@ impl Handshake<'_> {
         let text = self.without_secrets(text);
         let e = Error::server("connect", text.as_bytes()).with_kind(ErrorKind::Connect);
         let hint = match e.server_error_kind() {
-            _ if text.contains("max number of clients") => ": the `maxclients` limit is reached",
+            _ if e.is_client_limit() => ": the `maxclients` limit is reached",
             Some(ServerErrorKind::Auth) if self.options.credentials().is_none() => {
                 ": a password is required but none is configured"
             }

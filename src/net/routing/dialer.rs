@@ -2,135 +2,185 @@
 //!
 //! Otherwise a timeout shorter than a handshake would never connect, and each attempt would count as an outage.
 
-use std::time::{Duration, Instant};
+use std::{
+    fmt,
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
 
-use crossbeam_channel::{Receiver, Sender};
+use parking_lot::Mutex;
 
 use crate::{
     base::{
         MIN_SILENCE, clock,
+        fork::Condvar,
         thread::{ThreadRole, spawn},
     },
     error::{Error, ErrorKind, Result},
     net::connection::Connection,
 };
 
+/// How long the attempts continue after the last call. A caller therefore starts at most one thread in this time, and
+/// an unused handle soon stops connecting.
+const LINGER: Duration = MIN_SILENCE;
+
+/// Makes one attempt.
+pub(super) type Connect = Arc<dyn Fn() -> Result<Connection> + Send + Sync>;
+
 /// Holds connection attempts between calls. Keep it beside the connection that it replaces.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Dialer {
-    attempts: Option<Box<Attempts>>,
+    attempts: Option<Arc<Attempts>>,
 }
 
-#[derive(Debug)]
+#[derive(Default)]
 struct Attempts {
-    sender: Sender<FinishedAttempt>,
-    finished: Receiver<FinishedAttempt>,
-    /// The number of the latest attempt.
+    state: Mutex<AttemptState>,
+    finished: Condvar,
+}
+
+#[derive(Default)]
+struct AttemptState {
+    /// The function and time of the last call. The calls of a spread topic can choose different servers.
+    last_call: Option<(Connect, Instant)>,
+    /// The number of the latest thread. Earlier ones exit after their attempt.
     latest: u64,
-    /// When the next attempt starts, even if the latest is still running. An attempt can hang after the server is back.
-    next_start: Instant,
+    /// When another thread takes over, because an attempt can hang after the server is back. `None` if no thread is
+    /// retrying.
+    replace_at: Option<Instant>,
+    connection: Option<Connection>,
+    failures: u64,
     last_error: Option<Error>,
 }
 
-struct FinishedAttempt {
-    number: u64,
-    result: Result<Connection>,
-}
-
 impl Dialer {
-    /// Waits up to `time` for the attempt of an earlier call, or for a new one that runs `connect`.
-    /// Returns `None` if the attempt continues.
+    /// For the next [`LINGER`], the thread calls `connect` after each failure. That must limit its own rate.
+    pub(super) fn keep_retrying(&mut self, connect: &Connect) {
+        let attempts = self.attempts.get_or_insert_default();
+        attempts.state.lock().last_call = Some((Arc::clone(connect), clock::now()));
+    }
+
+    /// Waits up to `time` for the result of an attempt, and returns `None` if the attempts continue.
+    ///
+    /// With `fails_fast`, waits only if no thread was retrying, because the server may then be back unnoticed.
     pub(super) fn wait(
         &mut self,
         time: Duration,
-        connect: &(impl FnOnce() -> Result<Connection> + Clone + Send + 'static),
+        fails_fast: bool,
+        connect: &Connect,
     ) -> Option<Result<Connection>> {
         let deadline = clock::after(time);
-        let attempts = self
-            .attempts
-            .get_or_insert_with(|| Box::new(Attempts::new()));
-        let inherited = attempts.latest;
-        loop {
-            if let Err(e) = attempts.start_if_due(connect.clone()) {
-                return Some(Err(e));
-            }
+        let attempts = Arc::clone(self.attempts.get_or_insert_default());
+        let mut state = attempts.state.lock();
+        let earlier_failures = state.failures;
+        let may_wait = !fails_fast || state.replace_at.is_none();
 
-            // After its deadline, the caller could not use a connection. Leave any result for the next call.
-            if clock::now() >= deadline {
+        loop {
+            let now = clock::now();
+
+            // After its deadline, the caller could not use a connection. Leave it for the next call.
+            if now >= deadline && state.connection.is_some() {
                 return None;
             }
-            let Ok(attempt) = attempts
-                .finished
-                .recv_deadline(deadline.min(attempts.next_start))
-            else {
-                continue;
-            };
-            if attempt.number == attempts.latest {
-                attempts.next_start = clock::now();
+
+            // The server may have closed a connection that was opened for an earlier call.
+            if let Some(mut connection) = state.connection.take()
+                && connection.check_idle().is_ok()
+            {
+                self.clear();
+                return Some(Ok(connection));
             }
 
-            // The result of an earlier call's attempt may be outdated.
-            let is_own = attempt.number > inherited;
-            match attempt.result {
-                Ok(mut connection) => {
-                    if is_own || connection.check_idle().is_ok() {
-                        self.clear();
-                        return Some(Ok(connection));
-                    }
-                }
-                Err(e) => {
-                    attempts.last_error = Some(e.clone());
-                    if is_own {
-                        return Some(Err(e));
-                    }
-                }
+            if state.failures > earlier_failures {
+                return state.last_error.clone().map(Err);
             }
+
+            let replace_at = match state.start_if_due(&attempts, connect) {
+                Ok(at) => at,
+                Err(e) => return Some(Err(e)),
+            };
+            if !may_wait || now >= deadline {
+                return None;
+            }
+            attempts
+                .finished
+                .wait_until(&mut state, deadline.min(replace_at));
         }
     }
 
     /// Returns the latest failure since the last connection.
     pub(super) fn last_error(&self) -> Option<Error> {
-        self.attempts.as_ref()?.last_error.clone()
+        self.attempts.as_ref()?.state.lock().last_error.clone()
     }
 
-    /// Discards the results of the current attempts, because no connection is needed any more.
+    /// Ends the attempts and discards their results, because no connection is needed any more.
     pub(crate) fn clear(&mut self) {
         self.attempts = None;
     }
 }
 
-impl Attempts {
-    fn new() -> Self {
-        let (sender, finished) = crossbeam_channel::unbounded();
-        Self {
-            sender,
-            finished,
-            latest: 0,
-            last_error: None,
-            next_start: clock::now(),
-        }
+impl fmt::Debug for Dialer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Dialer").finish_non_exhaustive()
     }
+}
 
-    fn start_if_due(
-        &mut self,
-        connect: impl FnOnce() -> Result<Connection> + Send + 'static,
-    ) -> Result<()> {
-        if clock::now() < self.next_start || !self.finished.is_empty() {
-            return Ok(());
+impl AttemptState {
+    /// Starts a thread unless one is making progress, and returns when to check again.
+    fn start_if_due(&mut self, attempts: &Arc<Attempts>, connect: &Connect) -> Result<Instant> {
+        if let Some(at) = self.replace_at.filter(|at| clock::now() < *at) {
+            return Ok(at);
         }
 
         let number = self.latest + 1;
-        let sender = self.sender.clone();
-        let run = move || {
-            let result = connect();
-            let _ = sender.send(FinishedAttempt { number, result });
-        };
+        let attempts = Arc::downgrade(attempts);
+        let connect = Arc::clone(connect);
+        let run = move || retry(&attempts, number, connect);
         spawn(ThreadRole::Background("connect"), run).map_err(|e| Error::io("connect", e))?;
 
         self.latest = number;
-        self.next_start = clock::after(MIN_SILENCE);
-        Ok(())
+        Ok(*self.replace_at.insert(clock::after(MIN_SILENCE)))
     }
+
+    /// Records a result of thread `number`, and returns its next attempt if it should make one.
+    fn finish(&mut self, number: u64, result: Result<Connection>) -> Option<Connect> {
+        let may_retry = result.as_ref().is_err_and(is_worth_retrying);
+        match result {
+            Ok(connection) => self.connection = Some(connection),
+            Err(e) => {
+                self.failures += 1;
+                self.last_error = Some(e);
+            }
+        }
+        if number != self.latest {
+            return None;
+        }
+
+        self.replace_at = None;
+        let (connect, called_at) = self.last_call.clone()?;
+        let continues = may_retry && self.connection.is_none() && clock::now() < called_at + LINGER;
+        self.replace_at = continues.then(|| clock::after(MIN_SILENCE));
+        continues.then_some(connect)
+    }
+}
+
+/// The work of thread `number`.
+fn retry(attempts: &Weak<Attempts>, number: u64, first: Connect) {
+    let mut next = Some(first);
+    while let Some(connect) = next {
+        let result = connect();
+        let Some(attempts) = attempts.upgrade() else {
+            return;
+        };
+
+        next = attempts.state.lock().finish(number, result);
+        attempts.finished.notify_one();
+    }
+}
+
+/// Returns whether the failure of an attempt can end without a change of the settings.
+pub(super) fn is_worth_retrying(e: &Error) -> bool {
+    e.kind() == ErrorKind::Connect && e.is_retryable()
 }
 
 /// Returns the error of a call with `timeout` whose attempt continues.

@@ -15,7 +15,7 @@ use std::{
 use smallvec::SmallVec;
 
 use super::{
-    dialer::still_connecting,
+    dialer::{Connect, still_connecting},
     link::{Link, MAX_RETAINED_BYTES},
     router::Router,
     slot_map::redirect_target,
@@ -244,13 +244,15 @@ impl KeyRouter {
             let address = node.clone();
             let name = self.client_name.clone();
             let interrupt = self.interrupt.child();
-            let connect = move || {
+            let connect: Connect = Arc::new(move || {
                 let connection = router.connect_node(&address, &name, &interrupt, connect_timeout);
                 interrupt.detach_all(); // The connection may later be lent to a thread with another interrupt.
                 connection
-            };
+            });
             let unfinished = || still_connecting(by.timeout()).with_endpoint(node.to_string());
-            let mut connection = dialer.wait(timeout, &connect).ok_or_else(unfinished)??;
+            let mut connection = dialer
+                .wait(timeout, false, &connect)
+                .ok_or_else(unfinished)??;
             connection.attach(&self.interrupt);
             Ok(connection)
         });

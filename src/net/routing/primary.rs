@@ -14,7 +14,7 @@ use crate::{
     net::{
         connection::{Connection, ConnectionSet, Connector},
         handshake::RequiredRole,
-        transport::{Interrupt, REROUTE, circuit_breaker},
+        transport::{CircuitBreaker, Interrupt, REROUTE, circuit_breaker},
     },
 };
 
@@ -81,16 +81,23 @@ impl Primary {
             };
 
             let is_discovering = selected.is_none();
-            let result = match selected {
+            let result = match &selected {
                 Some(Ok(primary)) => {
-                    connector.connect(&primary, RequiredRole::Primary, deadline.remaining())
+                    connector.connect(primary, RequiredRole::Primary, deadline.remaining())
                 }
-                Some(Err(e)) => Err(e),
+                Some(Err(e)) => Err(e.clone()),
                 None => Err(timeout_error(connector, deadline)),
             };
             if result.is_err() {
                 interrupt.pause(RETRY_DELAY.min(deadline.remaining()));
             }
+
+            // A primary that only refuses connections gets no successor, and the caller may be able to borrow one.
+            let is_refusing = selected.and_then(Result::ok).is_some_and(|primary| {
+                CircuitBreaker::of(&primary, connector.options)
+                    .refusal()
+                    .is_some()
+            });
 
             let mut state = self.0.lock();
             if let Some(at) = state
@@ -112,6 +119,7 @@ impl Primary {
                 Err(e) => {
                     // At startup the cause is more likely a wrong setting than a failover.
                     let is_outage = state.has_connected
+                        && !is_refusing
                         && e.kind() == ErrorKind::Connect
                         && e.server_error_kind() != Some(ServerErrorKind::Auth);
                     (e, is_discovering || is_outage)

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::target::Target;
 use crate::{
     base::{Deadline, exponential, jittered},
-    error::{Error, Outcome, Result},
+    error::{Error, ErrorKind, Outcome, Result},
     net::transport::Interrupt,
 };
 
@@ -104,6 +104,11 @@ impl RedirectState {
     /// Sleeps before the attempt that follows `e`. Returns `false` if there is no time for it.
     #[cold]
     pub(crate) fn back_off(&mut self, e: &Error, deadline: Deadline) -> bool {
+        // `Target::dial` has already waited for as long as a short call should.
+        if deadline.is_short() && e.kind() == ErrorKind::Connect && !e.is_node_failure() {
+            return false;
+        }
+
         let mut remaining = deadline.remaining();
         let Some(delay) = self.next_delay(e) else {
             return !remaining.is_zero();

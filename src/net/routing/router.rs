@@ -236,15 +236,21 @@ impl Router {
         outage.or_else(|| self.cluster.rejection(server))
     }
 
+    /// Returns the circuit breaker of the server for `slot`, if that server is known.
+    pub(super) fn breaker(&self, slot: u16) -> Option<Arc<CircuitBreaker>> {
+        let server = match &self.options.addresses[..] {
+            [only] => self.owner(slot).unwrap_or_else(|| only.clone()),
+            _ => self.owner(slot)?,
+        };
+        Some(CircuitBreaker::of(&server, &self.options))
+    }
+
     /// Like [`Self::outage`], but keeps the server's reply to the last connection attempt.
     pub(super) fn outage_error(&self, slot: u16) -> Option<Error> {
         let outage = self.outage(slot)?;
-        let server = match &self.options.addresses[..] {
-            [only] => self.owner(slot).or_else(|| Some(only.clone())),
-            _ => self.owner(slot),
-        };
-        let failure =
-            server.and_then(|server| CircuitBreaker::of(&server, &self.options).outage_error());
+        let failure = self
+            .breaker(slot)
+            .and_then(|breaker| breaker.outage_error());
         Some(failure.unwrap_or_else(|| Error::new(ErrorKind::Connect, "connect", outage)))
     }
 

@@ -1,6 +1,6 @@
 //! Queries several servers at once, so that a slow or broken one cannot hide the others.
 
-use std::{thread, time::Duration};
+use std::{sync::mpsc, thread, time::Duration};
 
 use super::view::View;
 use crate::{
@@ -44,7 +44,7 @@ pub(super) fn survey<'a>(
         read(&mut connection, deadline.remaining())
     };
     let no_thread = |e| Error::io("connect", e).with_kind(ErrorKind::Connect);
-    let (sender, receiver) = crossbeam_channel::unbounded();
+    let (sender, receiver) = mpsc::channel();
 
     thread::scope(|scope| {
         // Sending cannot fail, because the receiver outlives the threads.
@@ -79,7 +79,7 @@ pub(super) fn survey<'a>(
         let mut end = None;
         loop {
             let received = match end {
-                Some(end) => receiver.recv_deadline(end).ok(),
+                Some(end) => receiver.recv_timeout(clock::until(end)).ok(),
                 None => receiver.recv().ok(),
             };
             let Some((host, result)) = received else {

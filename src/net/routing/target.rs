@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    dialer::{Dialer, still_connecting},
+    dialer::{Connect, Dialer, is_worth_retrying, still_connecting},
     key_router::KeyRouter,
     monitor::TopologyProblem,
     router::Router,
@@ -11,13 +11,20 @@ use super::{
 use crate::{
     base::{Deadline, fork::Process},
     config::{AclRole, AclRules, Address, ConnectOptions},
-    error::{Error, ErrorKind, Result},
+    error::{Error, Result},
     net::{
         connection::{Connection, ErrorListener},
         transport::Interrupt,
     },
     wire::slot_of,
 };
+
+/// The longest wait for another call's connection between two attempts. A server that accepts connections again is
+/// noticed about as soon as after an outage.
+const MAX_BORROW_WAIT: Duration = Duration::from_millis(500);
+
+/// Waits up to the given time for an open connection that another call has finished with.
+type Borrow<'a> = &'a dyn Fn(Duration) -> Option<Connection>;
 
 /// The server that currently serves one hash slot. Outside a cluster, that is the primary.
 #[derive(Clone, Debug)]
@@ -191,6 +198,21 @@ impl Target {
         }
     }
 
+    /// Describes why the server accepts no new connection, if it still serves the open ones. That is not an outage.
+    pub(crate) fn refusal(&self) -> Option<String> {
+        self.process.check().ok()?;
+        self.router.breaker(self.slot)?.refusal()
+    }
+
+    /// Returns the error of a call that should not wait for a connection: the server is down, and few outages end
+    /// within a short timeout.
+    pub(crate) fn fast_failure(&self, deadline: Deadline) -> Option<Error> {
+        if !deadline.is_short() {
+            return None;
+        }
+        self.router.outage_error(self.slot)
+    }
+
     /// Opens a connection. In a cluster, it routes each command by its key.
     ///
     /// `timeout` covers the circuit breaker, DNS, connecting, the handshake and cluster discovery.
@@ -233,31 +255,41 @@ impl Target {
 
     /// Connects for a blocking call, retrying until about its deadline. The circuit breaker limits the retry rate.
     ///
-    /// If the call has less time than `connect_timeout`, the attempts run in the background, and the next call
-    /// with the same `dialer` continues the last one.
+    /// If the call has a short timeout, or less time than `connect_timeout`, the attempts run in the background, and
+    /// the next call with the same `dialer` continues them. While the server refuses connections, the call also tries
+    /// to `borrow` one.
     pub(crate) fn dial(
         &self,
         dialer: &mut Dialer,
+        borrow: Borrow<'_>,
         client_name: &str,
         connect_timeout: Duration,
         deadline: Deadline,
     ) -> Result<Connection> {
         self.process.check()?;
-        if deadline.timeout() >= connect_timeout {
+        if deadline.timeout() >= connect_timeout && !deadline.is_short() {
             dialer.clear();
-            return self.connect_until(client_name, None, connect_timeout, deadline);
+            return self.connect_until(borrow, client_name, None, connect_timeout, deadline);
         }
 
         let target = self.clone();
         let name = client_name.to_owned();
-        let connect = move || target.connect(&name, None, connect_timeout);
+        let connect: Connect = Arc::new(move || target.connect(&name, None, connect_timeout));
 
         // A request that is sent too late times out, which could close each new connection in turn.
         let divisor = if deadline.is_short() { 2 } else { 8 };
         let reserve = deadline.timeout() / divisor;
+        let time_left = || deadline.remaining().saturating_sub(reserve);
         loop {
-            let Some(result) = dialer.wait(deadline.remaining().saturating_sub(reserve), &connect)
-            else {
+            let has_failed = dialer.last_error().is_some();
+            if let Some(connection) = self.try_borrow(borrow, has_failed, time_left()) {
+                dialer.clear();
+                return Ok(connection);
+            }
+
+            dialer.keep_retrying(&connect);
+            let fails_fast = self.fast_failure(deadline).is_some();
+            let Some(result) = dialer.wait(time_left(), fails_fast, &connect) else {
                 let cause = dialer
                     .last_error()
                     .or_else(|| self.router.outage_error(self.slot));
@@ -269,7 +301,7 @@ impl Target {
                     self.adopt(&mut connection);
                     return Ok(connection);
                 }
-                Err(e) if e.kind() != ErrorKind::Connect || !e.is_retryable() => return Err(e),
+                Err(e) if !is_worth_retrying(&e) => return Err(e),
                 Ok(_) | Err(_) => {}
             }
         }
@@ -278,13 +310,19 @@ impl Target {
     /// Connects on this thread, retrying until the deadline or an interrupt.
     pub(crate) fn connect_until(
         &self,
+        borrow: Borrow<'_>,
         client_name: &str,
         interrupt: Option<&Arc<Interrupt>>,
         connect_timeout: Duration,
         deadline: Deadline,
     ) -> Result<Connection> {
-        let mut last_error = None;
+        let mut last_error: Option<Error> = None;
         loop {
+            let has_failed = last_error.is_some();
+            if let Some(connection) = self.try_borrow(borrow, has_failed, deadline.remaining()) {
+                return Ok(connection);
+            }
+
             // The last attempt may be too short to find the cause.
             let is_near_deadline = deadline.remaining() < deadline.timeout() / 8;
             match self.connect(
@@ -302,6 +340,21 @@ impl Target {
                 done => return done,
             }
         }
+    }
+
+    /// Calls `borrow` if the caller's last attempt `has_failed`, or the next one would probably be refused.
+    fn try_borrow(
+        &self,
+        borrow: Borrow<'_>,
+        has_failed: bool,
+        time_left: Duration,
+    ) -> Option<Connection> {
+        if !has_failed && self.refusal().is_none() {
+            return None;
+        }
+
+        // Leave time for an attempt, because no other call may have a connection.
+        borrow(MAX_BORROW_WAIT.min(time_left / 2))
     }
 
     /// Adds the endpoint and ACL rules to an error if it has none, and updates the slot map from the error.

@@ -3,6 +3,9 @@
 //! While a server is down, all threads together make one attempt at a time. The delay after a failure is a tenth
 //! of the outage so far, from 10 ms to 1 s. The first success releases all waiters, and attempts are then
 //! unrestricted until the next failure.
+//!
+//! Attempts also fail at `maxclients` or the open file limit, while the open connections still get replies. Such a
+//! *refusal* limits the attempts in the same way, but is not an outage.
 
 use std::{
     collections::HashMap,
@@ -52,6 +55,8 @@ struct ServerOutage {
     since: Instant,
     failures: u64,
     last_error: Error,
+    /// Whether the server has replied since the first failure, and no connection has failed after that.
+    is_alive: bool,
 }
 
 impl DialLimiter {
@@ -80,6 +85,9 @@ impl DialLimiter {
     fn on_connection_lost(&mut self) {
         if let Some(last_success) = self.last_success.take() {
             self.next = last_success;
+        }
+        if let Some(down) = &mut self.down {
+            down.is_alive = false;
         }
     }
 
@@ -110,9 +118,12 @@ impl DialLimiter {
             since: started_at,
             failures: 0,
             last_error: error.clone(),
+            is_alive: false,
         });
         down.failures += 1;
         down.last_error.clone_from(error);
+        // With TLS, the server cannot send this reply, so only the next one on an open connection shows that it is alive.
+        down.is_alive |= error.is_client_limit();
 
         // An error such as a wrong password does not end soon.
         if error.is_retryable() {
@@ -146,6 +157,8 @@ pub(in crate::net) struct CircuitBreaker {
     awaits_reply: AtomicBool,
     /// Whether `limiter` may have an outage.
     may_be_down: AtomicBool,
+    /// Each open connection holds a clone.
+    connections: Arc<()>,
 }
 
 #[derive(Debug)]
@@ -156,6 +169,7 @@ struct BreakerState {
     last_timeout: Option<(Instant, String)>,
     log: OutageLog,
     last_attempt: Instant,
+    last_failure: Option<Instant>,
 }
 
 impl BreakerState {
@@ -207,12 +221,14 @@ impl CircuitBreaker {
                 last_timeout: None,
                 log: OutageLog::default(),
                 last_attempt: now,
+                last_failure: None,
             }),
             attempts: AtomicU64::new(0),
             demotions: AtomicU64::new(0),
             is_private: false,
             awaits_reply: AtomicBool::new(false),
             may_be_down: AtomicBool::new(false),
+            connections: Arc::default(),
         }
     }
 
@@ -235,11 +251,46 @@ impl CircuitBreaker {
         self.demotions.fetch_max(seen + 1, Ordering::Relaxed);
     }
 
+    /// Counts a connection as open for as long as the result exists.
+    pub(in crate::net) fn count_connection(&self) -> Arc<()> {
+        Arc::clone(&self.connections)
+    }
+
+    /// Returns whether only new connections fail.
+    fn is_refusal(&self, down: &ServerOutage) -> bool {
+        // Any other reply, such as that of a replica, means that the open connections are of no use either.
+        let e = &down.last_error;
+        let may_be_limit = e.is_client_limit() || e.server_error_kind().is_none();
+        may_be_limit && down.is_alive && Arc::strong_count(&self.connections) > 1
+    }
+
+    /// Describes the current refusal, if any.
+    pub(in crate::net) fn refusal(&self) -> Option<String> {
+        let state = self.state.lock();
+        let down = state
+            .limiter
+            .down
+            .as_ref()
+            .filter(|down| self.is_refusal(down))?;
+        Some(format!(
+            "new connections to {} fail: {}",
+            self.endpoint,
+            down.last_error.reason()
+        ))
+    }
+
+    /// Returns whether an attempt has failed within `time`, even if a later one has succeeded.
+    pub(in crate::net) fn has_failed_within(&self, time: Duration) -> bool {
+        let last_failure = self.state.lock().last_failure;
+        last_failure.is_some_and(|at| at.elapsed() < time)
+    }
+
     /// Describes the current outage, if any.
     pub(in crate::net) fn outage(&self) -> Option<String> {
         let now = clock::now();
         let state = self.state.lock();
-        let Some(down) = &state.limiter.down else {
+        let down = state.limiter.down.as_ref();
+        let Some(down) = down.filter(|down| !self.is_refusal(down)) else {
             let reason = state.recent_timeout(now)?;
             return Some(format!("{}: {reason}", self.endpoint));
         };
@@ -287,7 +338,7 @@ impl CircuitBreaker {
             self.state.lock().last_timeout = None;
         }
         if self.may_be_down.load(Ordering::Relaxed) {
-            self.end_abandoned_outage(clock::now());
+            self.on_reply_after_failure(clock::now());
         }
     }
 
@@ -297,10 +348,14 @@ impl CircuitBreaker {
         state.limiter.down.is_some() && clock::now() >= state.last_attempt + ABANDONED_OUTAGE
     }
 
-    /// Ends an outage without recent attempts. While the open connections suffice, no attempt could end it.
     #[cold]
-    fn end_abandoned_outage(&self, now: Instant) {
+    fn on_reply_after_failure(&self, now: Instant) {
         let mut state = self.state.lock();
+        if let Some(down) = &mut state.limiter.down {
+            down.is_alive = true;
+        }
+
+        // While the open connections suffice, no attempt could end the outage.
         if now >= state.last_attempt + ABANDONED_OUTAGE {
             state.limiter.down = None;
         }
@@ -317,7 +372,8 @@ impl CircuitBreaker {
     /// Waits for permission to connect.
     ///
     /// Fails with [`ErrorKind::Stopped`] if interrupted, or at `deadline` with an
-    /// [`ErrorKind::Connect`] that describes the outage.
+    /// [`ErrorKind::Connect`] that describes the outage. During a refusal it waits only briefly, because the caller
+    /// may have other work, or can borrow an open connection.
     pub(in crate::net) fn acquire(
         &self,
         interrupt: &Arc<Interrupt>,
@@ -333,6 +389,11 @@ impl CircuitBreaker {
 
             let now = clock::now();
             let mut state = self.state.lock();
+            let deadline = match &state.limiter.down {
+                Some(down) if self.is_refusal(down) => deadline.min(started_at + MIN_RETRY_DELAY),
+                _ => deadline,
+            };
+
             let next = match state.limiter.try_acquire(now, jittered(RETRY_INTERVAL)) {
                 Ok(()) => {
                     state.last_attempt = now;
@@ -369,6 +430,7 @@ impl CircuitBreaker {
     fn timeout_error(&self, limiter: &DialLimiter, started_at: Instant, now: Instant) -> Error {
         let waited = clock::ceil_ms(now - started_at);
         let message = match &limiter.down {
+            Some(down) if self.is_refusal(down) => down.last_error.reason().to_string(),
             Some(down) => format!(
                 "the server has been down for {:.1} s: {}",
                 now.saturating_duration_since(down.since).as_secs_f64(),
@@ -457,6 +519,7 @@ impl DialPermit<'_> {
         let now = clock::now();
         let (permit, waiting) = {
             let mut state = self.breaker.state.lock();
+            state.last_failure = Some(now);
             let is_recorded =
                 state
                     .limiter
@@ -533,6 +596,33 @@ mod tests {
         breaker.state.lock().last_attempt -= ABANDONED_OUTAGE;
         breaker.on_reply();
         assert_eq!(breaker.outage(), None);
+    }
+
+    #[test]
+    fn failed_attempt_is_a_refusal_only_while_open_connections_work() {
+        let limit = Error::server("connect", b"ERR max number of clients reached");
+        let closed = Error::new(ErrorKind::Connect, "connect", "closed");
+        let replica = Error::server("connect", b"READONLY");
+        for (error, is_open, has_reply, is_refusal) in [
+            (&limit, true, false, true),
+            (&limit, false, true, false),
+            (&closed, true, true, true),
+            (&closed, true, false, false),
+            (&replica, true, true, false),
+        ] {
+            let breaker = CircuitBreaker::new("a:1", clock::now());
+            let _connection = is_open.then(|| breaker.count_connection());
+            let permit = breaker.acquire(&Arc::default(), clock::after(LONG));
+            permit.unwrap().failed(error);
+            if has_reply {
+                breaker.on_reply();
+            }
+            assert_eq!(breaker.refusal().is_some(), is_refusal, "{error}");
+            assert_eq!(breaker.outage().is_none(), is_refusal, "{error}");
+
+            breaker.on_connection_lost();
+            assert!(breaker.outage().is_some(), "{error}");
+        }
     }
 
     /// The result of a simulated connection attempt.

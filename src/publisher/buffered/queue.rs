@@ -5,11 +5,12 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
+        mpsc::SyncSender,
     },
     time::Duration,
 };
 
-use crossbeam_channel::{SendTimeoutError, Sender, TrySendError, bounded};
+use crossbeam_channel::{Sender, TrySendError, bounded};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
@@ -42,7 +43,7 @@ pub(super) struct SharedQueue {
     pub(super) notifier: Notifier,
     pub(super) interrupt: Arc<Interrupt>,
     pub(super) accounting: Mutex<Accounting>,
-    /// Notified when messages complete or the sender exits.
+    /// Notified when messages leave the queue or complete, and when the sender exits.
     pub(super) completed: Condvar,
     closing: AtomicBool,
     /// When a handler of this topic last had to wait for the queue, on the coarse clock.
@@ -91,7 +92,7 @@ impl SharedQueue {
     pub(super) fn enqueue(
         &self,
         message: &Record<'_>,
-        receipt: Option<Sender<Result<StreamId>>>,
+        receipt: Option<SyncSender<Result<StreamId>>>,
         policy: OverflowPolicy,
     ) -> Result<()> {
         let mut queued = self.pool.take();
@@ -127,6 +128,7 @@ impl SharedQueue {
     #[cold]
     pub(super) fn reject_if_late(&self) -> Result<()> {
         let late = self.accounting.lock().withdraw();
+        self.completed.notify_all();
         let Some(mut queued) = late else {
             return Ok(());
         };
@@ -158,6 +160,7 @@ impl SharedQueue {
         mut queued: BoxedMessage,
         policy: OverflowPolicy,
     ) -> Result<(), (BoxedMessage, Error)> {
+        let mut deadline = None;
         loop {
             queued = match self.queue.try_send(queued) {
                 Ok(()) => return Ok(()),
@@ -172,10 +175,13 @@ impl SharedQueue {
                 OverflowPolicy::DropOldest => self.drop_oldest(),
                 OverflowPolicy::Fail => return Err((queued, self.full_error(Duration::ZERO))),
                 OverflowPolicy::Block(time) => {
-                    return self.queue.send_timeout(queued, time).map_err(|e| match e {
-                        SendTimeoutError::Timeout(queued) => (queued, self.full_error(time)),
-                        SendTimeoutError::Disconnected(queued) => (queued, self.closed_error()),
-                    });
+                    let left = clock::until(*deadline.get_or_insert_with(|| clock::after(time)));
+                    if left.is_zero() {
+                        return Err((queued, self.full_error(time)));
+                    }
+
+                    // The channel's own wait yields before it sleeps.
+                    drop(self.wait_until(left, |_| !self.queue.is_full()));
                 }
             }
         }

@@ -1,6 +1,9 @@
 //! Queued messages, encoded once into pooled buffers.
 
-use std::thread::{self, ThreadId};
+use std::{
+    sync::mpsc::SyncSender,
+    thread::{self, ThreadId},
+};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 
@@ -55,7 +58,7 @@ pub(super) struct QueuedMessage {
     /// Whether an attempt may have stored the message.
     pub(super) may_be_stored: bool,
     encode_buffers: EncodeBuffers,
-    receipt: Option<Sender<Result<StreamId>>>,
+    receipt: Option<SyncSender<Result<StreamId>>>,
 }
 
 /// Upper bound on the bytes a field needs for its name and RESP framing.
@@ -71,7 +74,7 @@ impl QueuedMessage {
         &mut self,
         context: &PublishContext,
         record: &Record<'_>,
-        receipt: Option<Sender<Result<StreamId>>>,
+        receipt: Option<SyncSender<Result<StreamId>>>,
     ) -> Result<()> {
         let entry = context.entry(record, &mut self.encode_buffers)?;
         self.fields.clear();

@@ -1,8 +1,11 @@
 //! Per-message results for buffered publishing.
 
-use std::time::Duration;
+use std::{
+    sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel},
+    time::Duration,
+};
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use parking_lot::Mutex;
 
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
@@ -14,15 +17,16 @@ use crate::{
 #[derive(Debug)]
 #[must_use = "the message may not be stored; call `wait`"]
 pub struct Receipt {
-    receiver: Receiver<Result<StreamId>>,
+    /// Unlike crossbeam's, this channel does not yield before it sleeps. The mutex only keeps the receipt `Sync`.
+    receiver: Mutex<Receiver<Result<StreamId>>>,
     cached: Option<Result<StreamId>>,
 }
 
 impl Receipt {
-    pub(super) fn new() -> (Sender<Result<StreamId>>, Self) {
-        let (sender, receiver) = bounded(1);
+    pub(super) fn new() -> (SyncSender<Result<StreamId>>, Self) {
+        let (sender, receiver) = sync_channel(1);
         let receipt = Self {
-            receiver,
+            receiver: Mutex::new(receiver),
             cached: None,
         };
         (sender, receipt)
@@ -46,7 +50,7 @@ impl Receipt {
     /// [`is_final`](Self::is_final) distinguishes the two.
     pub fn wait(&mut self, timeout: Duration) -> Result<StreamId> {
         if self.cached.is_none() {
-            self.cached = match self.receiver.recv_timeout(timeout) {
+            self.cached = match self.receiver.get_mut().recv_timeout(timeout) {
                 Ok(result) => Some(result),
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => {

@@ -135,6 +135,8 @@ impl BatchSender {
                 }
                 accounting.has_pending_flush() || closing
             };
+            // Callers may be waiting for room in the queue.
+            shared.completed.notify_all();
 
             let (more, wait) = match self.batch.first() {
                 None if self.deferred.is_active() => {

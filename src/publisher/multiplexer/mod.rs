@@ -41,7 +41,7 @@ use self::{
 use crate::{
     base::{
         Deadline, TICK_MS, clock,
-        sync::{self, AtomicU32, Mutex, MutexGuard, Ordering},
+        sync::{Mutex, MutexGuard, Ordering},
     },
     error::{Error, ErrorKind, Outcome, Result},
     net::IDLE_CHECK_MS,
@@ -83,8 +83,6 @@ pub(super) struct Multiplexer<T: Transport> {
     state: Mutex<MultiplexerState<T::Reply>>,
     /// Locked only by the reader.
     reader_state: Mutex<ReaderState<T::Reply>>,
-    /// Number of callers that have their result but have not returned yet. Only a batching hint.
-    returning: AtomicU32,
     max_silence: Duration,
     /// Coarse time of the last read, or of the first request after an idle period. Written under the state lock.
     last_active_ms: AtomicU64,
@@ -113,7 +111,6 @@ impl<T: Transport> Multiplexer<T> {
                 replies: ReplyReader::with_limit(MAX_REPLY_BYTES),
                 to_wake: Vec::with_capacity(16),
             }),
-            returning: AtomicU32::new(0),
             max_silence,
             last_active_ms: AtomicU64::new(clock::coarse_ms()),
         }
@@ -181,23 +178,14 @@ impl<T: Transport> Multiplexer<T> {
 
         if state.has_writer {
             state.queue.extend_from_slice(command);
-        } else if self.returning.load(Ordering::Relaxed) > 0 {
-            // Returning callers are likely to publish again. Yield so that their commands share
-            // this write.
-            state.has_writer = true;
-            state.queue.extend_from_slice(command);
-            drop(state);
-            sync::pause();
-            state = self.write_queue(self.state.lock(), &call);
         } else {
+            // Yielding here would let more callers share the write, but beside a busy thread it costs a time slice.
             state.has_writer = true;
             state = self.write(state, command, deadline, check_idle);
             state = self.write_queue(state, &call);
         }
 
-        let result = self.wait_for_reply(state, &call);
-        self.returning.fetch_sub(1, Ordering::Relaxed);
-        Some(result)
+        Some(self.wait_for_reply(state, &call))
     }
 
     /// Writes `bytes`, optionally checking the idle connection first. An error fails the
@@ -237,7 +225,7 @@ impl<T: Transport> Multiplexer<T> {
             self.fail(&mut state, e);
         } else if state.is_dead() {
             // The reader saw a failure during this write and left these requests to the writer.
-            self.fail_pending(&mut state);
+            Self::fail_pending(&mut state);
         }
 
         state
@@ -319,7 +307,7 @@ impl<T: Transport> Multiplexer<T> {
         }
 
         drop(state);
-        Err(self.timeout_error(call, outcome))
+        Err(Self::timeout_error(call, outcome))
     }
 
     /// Reads until this caller's reply arrives, then passes on the reader role.
@@ -371,7 +359,7 @@ impl<T: Transport> Multiplexer<T> {
                 let outcome = state.abandon(call.waiter);
                 Self::stop_reading(&mut state);
                 drop(state);
-                return Err(self.timeout_error(call, outcome));
+                return Err(Self::timeout_error(call, outcome));
             };
 
             let next = state.pass_reader_role();
@@ -383,15 +371,6 @@ impl<T: Transport> Multiplexer<T> {
             }
             return result;
         }
-    }
-
-    fn complete(
-        &self,
-        waiter: &Waiter<T::Reply>,
-        result: Result<T::Reply>,
-    ) -> WaiterState<T::Reply> {
-        self.returning.fetch_add(1, Ordering::Relaxed);
-        waiter.set(WaiterState::Done(result))
     }
 
     /// Dispatches buffered replies to pending requests in order. The reader's own reply goes to the
@@ -426,10 +405,9 @@ impl<T: Transport> Multiplexer<T> {
             }
 
             if Arc::ptr_eq(&waiter, reader) {
-                self.returning.fetch_add(1, Ordering::Relaxed);
                 *own_reply = Some(result);
             } else {
-                let before = self.complete(&waiter, result);
+                let before = waiter.set(WaiterState::Done(result));
                 debug_assert!(
                     !matches!(before, WaiterState::Read | WaiterState::Write),
                     "a reply overwrote a role assignment"
@@ -456,8 +434,7 @@ impl<T: Transport> Multiplexer<T> {
     }
 
     #[cold]
-    fn timeout_error(&self, call: &Call<'_, T::Reply>, outcome: Outcome) -> Error {
-        self.returning.fetch_add(1, Ordering::Relaxed);
+    fn timeout_error(call: &Call<'_, T::Reply>, outcome: Outcome) -> Error {
         let description = format!(
             "no reply within {} ms",
             clock::ceil_ms(call.deadline.timeout())
@@ -472,12 +449,12 @@ impl<T: Transport> Multiplexer<T> {
             // Unblock the reader and writer.
             self.transport.shutdown();
         }
-        self.fail_pending(state);
+        Self::fail_pending(state);
     }
 
     /// Fails all pending requests except those in the current write, whose outcome only the writer
     /// knows.
-    fn fail_pending(&self, state: &mut MultiplexerState<T::Reply>) {
+    fn fail_pending(state: &mut MultiplexerState<T::Reply>) {
         let in_flight = state.written..state.submitted;
         let ConnectionStatus::Dead(reason) = &state.status else {
             return;
@@ -495,7 +472,7 @@ impl<T: Transport> Multiplexer<T> {
             };
             if let Some(waiter) = request.waiter.take() {
                 let e = reason.clone().with_outcome(outcome);
-                self.complete(&waiter, Err(e)); // May overwrite a role, which is no longer needed.
+                waiter.set(WaiterState::Done(Err(e))); // May overwrite a role, which is no longer needed.
                 waiter.condvar.notify_one();
             }
             false

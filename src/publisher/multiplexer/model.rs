@@ -211,7 +211,6 @@ fn assert_idle(mux: &Multiplexer<Echo>) {
     assert!(s.queue.is_empty(), "commands were left in the queue");
     assert!(s.is_dead() || s.written == s.submitted);
     assert!(s.pending.iter().all(|t| t.waiter.is_none()));
-    assert_eq!(mux.returning.load(Ordering::Relaxed), 0);
 }
 
 fn check(preemptions: Option<usize>, run: impl Fn() + Send + Sync + 'static) {
@@ -444,28 +443,6 @@ fn model_new_calls_overlap_returning_callers() {
         let other = thread::spawn(move || both(&other, *b"cd"));
         both(&mux, *b"ab");
         other.join().unwrap();
-        assert_idle(&mux);
-    });
-}
-
-/// Forces every writer to yield for batching, including one whose deadline has expired.
-#[test]
-fn model_writer_yields_for_batching() {
-    check(Some(3), || {
-        let mut mux = Echo::slow();
-        mux.transport.expired = vec![b'h'];
-        mux.returning.store(1, Ordering::Relaxed);
-        let mux = Arc::new(mux);
-        let long_call = [b'a', b'b'].map(|letter| {
-            let mux = Arc::clone(&mux);
-            thread::spawn(move || call(&mux, letter, CallTimeout::Long))
-        });
-        let _ = call(&mux, b'h', CallTimeout::Expired);
-        for long_call in long_call {
-            long_call.join().unwrap().unwrap().unwrap();
-        }
-
-        mux.returning.fetch_sub(1, Ordering::Relaxed);
         assert_idle(&mux);
     });
 }

@@ -1,12 +1,13 @@
 //! Tests of the `net` module.
 //!
-//! `credentials`, `distance` and `tls` test connection setup, `error_replies` and `reply_formats` unusual
+//! `credentials`, `distance`, `max_clients` and `tls` test connection setup, `error_replies` and `reply_formats` unusual
 //! replies, and `outages` and `sockets` failed servers and connections. `work` tests the size of background requests.
 
 mod credentials;
 mod distance;
 mod error_replies;
 mod failovers;
+mod max_clients;
 mod outages;
 mod reply_formats;
 mod sockets;

@@ -289,13 +289,18 @@ fn outcomes_match_what_the_server_stored() {
         relay.heal();
     }
 
+    // A large message borrows a connection, as a batch does.
+    dedicated
+        .send_batch(&[Record::new("T", "ok")])
+        .remove(0)
+        .unwrap();
     relay.fault_existing(Direction::Requests, Fault::BlackHole);
     let partial = dedicated.publish("k", "T", vec![0; 16 * MB]);
     assert_publish_fails(partial, ErrorKind::Timeout, Outcome::NotApplied);
 
     relay.heal();
     dedicated.publish("k", "T", "ok").unwrap();
-    assert_eq!(stream_len(&server, "t", 0), 9);
+    assert_eq!(stream_len(&server, "t", 0), 10);
 }
 
 #[test]

@@ -143,6 +143,26 @@ fn call_concurrently(server: &PrivateServer, relay: &Relay, api: &Api) {
 }
 
 #[test]
+fn threads_take_turns_on_one_connection_while_the_server_refuses_more() {
+    for create in POOLED {
+        let server = server();
+        let relay = Relay::to(&server).unwrap();
+        let streams = open_with_timeout(&relay.url(), TOPIC, WAIT_TIMEOUT);
+        let api = create(&streams);
+        (api.call)().unwrap();
+
+        // The delay makes the calls overlap.
+        relay.fault_existing(Direction::Replies, Fault::Delay(ms(5)));
+        run_command(&server, &["CONFIG", "SET", "maxclients", "1"]);
+        thread::scope(|s| {
+            for _ in 0..THREADS {
+                s.spawn(|| (0..3).for_each(|_| (api.call)().expect(api.name)));
+            }
+        });
+    }
+}
+
+#[test]
 fn threads_that_share_a_handle_do_not_wait_for_each_other() {
     for create in POOLED {
         let server = server();

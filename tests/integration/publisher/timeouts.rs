@@ -1,6 +1,7 @@
 //! A caller's timeout limits its own call. Connections are opened, replaced and searched independently of it.
 
 use std::{
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     thread,
     time::{Duration, Instant},
 };
@@ -51,6 +52,95 @@ fn short_timeout_does_not_mark_the_server_as_down() {
         relay.heal();
         wait_until(way, || send().is_ok());
     });
+}
+
+/// Checks that many calls take far less time than they would if each one waited for half of [`TIMEOUT`].
+fn assert_fails_at_once(way: &str, send: &dyn Fn() -> Result<StreamId>) {
+    let start = Instant::now();
+    for _ in 0..1000 {
+        assert_eq!(send().unwrap_err().outcome(), Outcome::NotApplied, "{way}");
+        assert!(start.elapsed() < 100 * TIMEOUT, "{way}");
+    }
+}
+
+#[test]
+fn short_calls_fail_at_once_while_the_server_is_down() {
+    let server = server();
+    for_each_blocking_api(&server, TIMEOUT, |way, _, streams, send| {
+        server.kill();
+        wait_until(way, || send().unwrap_err().kind() == ErrorKind::Connect);
+        wait_until(way, || streams.health().cause == Cause::Unreachable);
+        assert_fails_at_once(way, send);
+
+        server.restart().unwrap();
+        wait_until(way, || send().is_ok());
+    });
+}
+
+#[test]
+fn short_calls_do_not_wait_for_a_patient_caller_that_connects() {
+    let server = server();
+    let streams = open_with_timeout(&server.url(), "t", 2 * WAIT_TIMEOUT);
+    let patient = streams.publisher("t").unwrap();
+    let hasty = patient.clone().with_timeout(TIMEOUT);
+    let send = || hasty.publish("k", "T", "hasty");
+
+    server.kill();
+    wait_until("the outage", || {
+        send().unwrap_err().kind() == ErrorKind::Connect
+    });
+    thread::scope(|s| {
+        s.spawn(|| patient.publish("k", "T", "patient").unwrap());
+        thread::sleep(SHORT);
+        assert_fails_at_once("hasty", &send);
+        server.restart().unwrap();
+    });
+}
+
+#[test]
+fn short_calls_start_at_most_one_thread_per_second() {
+    crate::support::process::run_isolated(|| {
+        static THREADS: AtomicU64 = AtomicU64::new(0);
+        config::on_thread_start(|role| {
+            THREADS.fetch_add(u64::from(role.to_string() == "connect"), Relaxed);
+        })
+        .unwrap();
+
+        let server = server();
+        let streams = open(&server.url(), "t", 1);
+        let publisher = streams.publisher("t").unwrap().with_timeout(ms(2));
+        server.kill();
+
+        let start = Instant::now();
+        while start.elapsed() < 2 * SECOND {
+            publisher.publish("k", "T", "x").unwrap_err();
+            thread::sleep(ms(1));
+        }
+        let threads = THREADS.load(Relaxed);
+        assert!(
+            (1..=1 + start.elapsed().as_secs()).contains(&threads),
+            "{threads}"
+        );
+    });
+}
+
+#[test]
+fn dedicated_publisher_stores_the_messages_of_calls_that_time_out() {
+    let server = server();
+    let streams = open_with_timeout(&server.url(), "t", HOUR);
+    let publisher = streams
+        .publisher("t")
+        .unwrap()
+        .with_timeout(ms(5))
+        .dedicated();
+
+    server.pause().unwrap();
+    for _ in 0..10 {
+        let result = publisher.publish("k", "T", "x");
+        assert_publish_fails(result, ErrorKind::Timeout, Outcome::Unknown);
+    }
+    server.resume().unwrap();
+    wait_until("the messages", || stream_len(&server, "t", 0) == 10);
 }
 
 /// Closes all connections, and checks that `send` uses a new one whose handshake outlasts several calls.

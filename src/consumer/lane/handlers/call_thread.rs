@@ -6,11 +6,13 @@
 use std::{
     cell::Cell,
     ptr,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::Ordering::Relaxed,
+        mpsc::{self, Sender},
+    },
     time::Duration,
 };
-
-use crossbeam_channel::{Sender, bounded, unbounded};
 
 use super::kinds::{Handler, HandlerFactory, factory_failure, handle_batch};
 use crate::{
@@ -24,6 +26,7 @@ use crate::{
     services::ConsumerEnv,
 };
 
+/// Unlike crossbeam's, the standard channels do not yield before they sleep.
 type CallThread = Sender<Box<dyn FnOnce() + Send>>;
 
 thread_local! {
@@ -89,7 +92,7 @@ fn call(
     stats.call_timer.start(records[0].id, timeout);
     context.timeout = Some((timeout, Arc::clone(&stats)));
 
-    let (sender, returned) = bounded(1);
+    let (sender, returned) = mpsc::sync_channel(1);
     let consumer = Arc::clone(env);
     let _ = thread.send(Box::new(move || {
         CONSUMER.set(Arc::as_ptr(&consumer));
@@ -137,7 +140,7 @@ fn call(
 }
 
 fn start_thread(env: &ConsumerEnv) -> HandlerResult<CallThread> {
-    let (sender, calls): (CallThread, _) = unbounded();
+    let (sender, calls): (CallThread, _) = mpsc::channel();
     // Dropping the result of an abandoned call runs user code.
     let run = move || {
         for call in calls {
