@@ -7,14 +7,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
 use crate::{
-    base::{Deadline, clock},
+    base::{
+        Deadline, clock,
+        lock::{Mutex, SlowMutex},
+    },
     error::Result,
 };
 
-type Slot<V> = Arc<Mutex<Option<Loaded<V>>>>;
+type Slot<V> = Arc<SlowMutex<Option<Loaded<V>>>>;
 
 struct Loaded<V> {
     value: V,

@@ -2,15 +2,13 @@
 
 use std::{collections::BTreeSet, time::Instant};
 
-use parking_lot::Mutex;
-
 use super::{
     Admin,
     client::{MAX_SCAN_AGE, StoredLayout, TopicClient},
     context::MemoryCache,
 };
 use crate::{
-    base::clock,
+    base::{clock, lock::Mutex},
     config::Trim,
     error::{Error, ErrorKind, Result},
     net::commands,

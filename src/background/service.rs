@@ -2,15 +2,13 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use parking_lot::Mutex;
-
 use super::{
     lock::{BackgroundLock, release_locks},
     round::Round,
     task_pool::{ExitSignal, NextStep, Task, TaskPool},
 };
 use crate::{
-    base::{OutageLog, clock, fork, log},
+    base::{OutageLog, clock, fork, lock::Mutex, log},
     error::Error,
     net::{Interrupt, PooledConnection, STOP, Target},
     wire::client_name,

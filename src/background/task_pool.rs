@@ -13,11 +13,12 @@ use std::{
 };
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     base::{
-        LogThrottle, clock, log,
+        LogThrottle, clock,
+        lock::{Mutex, MutexGuard},
+        log,
         thread::{RESTART_DELAY, ThreadRole, log_panic, spawn},
         unwind,
     },

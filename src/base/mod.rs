@@ -14,6 +14,7 @@ mod deadline;
 pub(crate) mod escape;
 pub(crate) mod fence;
 pub(crate) mod fork;
+pub(crate) mod lock;
 pub(crate) mod log;
 mod log_throttle;
 pub(crate) mod os;

@@ -3,8 +3,7 @@
 
 #[cfg(not(loom))]
 pub(crate) use {
-    super::fork::Condvar,
-    parking_lot::{Mutex, MutexGuard},
+    super::lock::{Condvar, Mutex, MutexGuard},
     std::sync::{
         OnceLock,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence},
@@ -25,7 +24,7 @@ pub(crate) fn spin() {
     std::hint::spin_loop();
 }
 
-/// Loom-backed versions of `parking_lot`'s `Mutex` and `Condvar`, and of `OnceLock`.
+/// Loom-backed versions of `Mutex`, `Condvar` and `OnceLock`.
 ///
 /// Waits never time out, so code that relies on a timeout is reported as a deadlock.
 #[cfg(loom)]

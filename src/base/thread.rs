@@ -7,9 +7,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-
-use super::{log, log_throttle::LogThrottle, unwind};
+use super::{lock::Mutex, log, log_throttle::LogThrottle, unwind};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The delay before background work restarts after a panic. Prevents a busy loop.

@@ -10,12 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
 use super::lane::{LOCAL_PAUSE, LOST, LaneId, LaneResources, LaneSpec, STORED_PAUSE, WAKE};
 use crate::{
     background::ExitSignal,
-    base::{clock, unwind},
+    base::{clock, lock::Mutex, unwind},
     error::{Error, ErrorKind, Result},
     health::LagTracker,
     metrics::{HistogramSnapshot, LaneCounter, LaneState, LaneStats},

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use parking_lot::Mutex;
-
 use crate::{
-    base::fork::PerProcess,
+    base::{fork::PerProcess, lock::Mutex},
     error::{Error, ErrorKind, Result},
     services::Context,
 };

@@ -4,11 +4,11 @@ use std::{
     collections::BTreeMap, error::Error as StdError, marker::PhantomData, sync::Arc, time::Duration,
 };
 
-use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::error::{StoreError, check_id};
 use crate::{
+    base::lock::{Mutex, SlowMutex},
     error::Error,
     message::{Message, Scratch, encode::JsonEncoder},
     state::{Command, CommitResult, Condition, Outbox},
@@ -65,7 +65,7 @@ pub struct RedisViewStore<V> {
     outbox: Outbox,
     key: String,
     /// By fence key. Concurrent fenced writes for one partition would replace each other's token.
-    fence_locks: Arc<Mutex<BTreeMap<String, Arc<Mutex<()>>>>>,
+    fence_locks: Arc<Mutex<BTreeMap<String, Arc<SlowMutex<()>>>>>,
     view: PhantomData<fn() -> V>,
 }
 

@@ -6,11 +6,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
 use super::diagnosis::EVENT_WINDOW;
 use crate::{
-    base::clock,
+    base::{clock, lock::Mutex},
     metrics::{LaneCounter, LaneStats},
 };
 

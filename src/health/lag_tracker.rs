@@ -3,14 +3,12 @@
 
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
 use super::{
     PartitionStatus,
     group_lag::{self, GroupSample, LagAnchor, PendingSample},
 };
 use crate::{
-    base::{CheckBackoff, clock},
+    base::{CheckBackoff, clock, lock::Mutex},
     metrics::{LaneState, LaneStats},
     net::commands::StreamInfo,
     wire::{Position, StreamId},

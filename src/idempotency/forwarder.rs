@@ -2,7 +2,6 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use parking_lot::Mutex;
 use redis::Value;
 
 use super::{
@@ -10,7 +9,7 @@ use super::{
     source::{MarkerId, SourceNames, SourcePosition},
 };
 use crate::{
-    base::{Deadline, LogThrottle, clock, log},
+    base::{Deadline, LogThrottle, clock, lock::Mutex, log},
     error::{Error, ErrorKind, Outcome, Result},
     handler::HandlerResult,
     message::Message,

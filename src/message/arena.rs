@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
-use crate::wire::resp::ByteRange;
+use crate::{base::lock::Mutex, wire::resp::ByteRange};
 
 /// Offsets into an arena are 32 bits wide.
 const MAX_BYTES: usize = u32::MAX as usize;

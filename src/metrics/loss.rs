@@ -2,14 +2,12 @@
 
 use std::fmt::{self, Display};
 
-use parking_lot::Mutex;
-
 use super::{
     gap::{Gap, GapCause},
     lane_stats::LaneStats,
 };
 use crate::{
-    base::{LogThrottle, log},
+    base::{LogThrottle, lock::Mutex, log},
     wire::StreamId,
 };
 

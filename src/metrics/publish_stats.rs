@@ -10,14 +10,12 @@ use std::{
     time::Instant,
 };
 
-use parking_lot::Mutex;
-
 use super::{
     Cause,
     lane_stats::{DURATION_BOUNDS, Histogram},
 };
 use crate::{
-    base::{LogThrottle, clock},
+    base::{LogThrottle, clock, lock::Mutex},
     error::{Error, ErrorKind, Outcome},
     wire::RoundRobin,
 };

@@ -2,9 +2,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use parking_lot::Mutex;
-
 use super::loss::{Loss, report_loss};
+use crate::base::lock::Mutex;
 
 /// Why messages were deleted from a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

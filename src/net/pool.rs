@@ -8,8 +8,6 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-
 use super::{
     commands,
     connection::{Connection, Routing},
@@ -17,7 +15,7 @@ use super::{
     transport::Interrupt,
 };
 use crate::{
-    base::{Deadline, clock},
+    base::{Deadline, clock, lock::Mutex},
     error::{Error, ErrorKind, Outcome, Result},
 };
 

@@ -5,12 +5,11 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-
 use crate::{
     base::{
         Deadline,
-        fork::{Condvar, Process},
+        fork::Process,
+        lock::{Condvar, Mutex},
     },
     error::{Error, ErrorKind, Result},
     net::Dialer,

@@ -6,8 +6,6 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-
 use super::{
     call_slots::CallSlots,
     context::PublishContext,
@@ -17,7 +15,7 @@ use super::{
     topic_connection::requires_reconnect,
 };
 use crate::{
-    base::{Deadline, MIN_SILENCE, attempt_timeout},
+    base::{Deadline, MIN_SILENCE, attempt_timeout, lock::Mutex},
     config::{Address, TopicSettings},
     error::{Error, Result},
     net::{Connection, Dialer, Duplex, Pool, Target},

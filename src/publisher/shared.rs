@@ -10,8 +10,6 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-
 use super::{
     call_slots::{CallSlots, MAX_CONCURRENT_CALLS, SlotGuard},
     connections::{PublisherConnections, TopicRoutes},
@@ -27,7 +25,7 @@ use super::{
     topic_writer::{TopicWriter, error_of, merge_errors},
 };
 use crate::{
-    base::Deadline,
+    base::{Deadline, lock::Mutex},
     error::{Error, ErrorKind, Result},
     net::{
         RedirectState, Target, is_redirect,

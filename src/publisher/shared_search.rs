@@ -9,8 +9,6 @@ use std::{
     sync::Arc,
 };
 
-use parking_lot::Mutex;
-
 use super::{
     call_slots::{CallSlot, CallSlots},
     encoder::Encoder,
@@ -18,7 +16,7 @@ use super::{
     search::{Findings, OldConnection, Search, Wanted},
 };
 use crate::{
-    base::{Deadline, clock},
+    base::{Deadline, clock, lock::Mutex},
     error::Result,
     net::{Dialer, Pool, RedirectState},
 };

@@ -6,10 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
 use crate::{
-    base::clock,
+    base::{clock, lock::Mutex},
     config::{Commit, ConsumerSettings, Delivery, ResolvedSettings, Settings, TopicSettings},
     message::Filter,
     metrics::{ConsumerCounters, TrimCounters},

@@ -6,11 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
 use crate::{
     background::WAKE,
-    base::{clock, fork::Condvar, log, unwind},
+    base::{
+        clock,
+        lock::{Condvar, Mutex},
+        log, unwind,
+    },
     error::{Error, Result},
     health::{FailedStart, HealthContext, PartitionStatus, SampleTarget},
     metrics::ConsumerSnapshot,

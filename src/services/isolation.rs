@@ -7,9 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
-use crate::base::clock;
+use crate::base::{clock, lock::Mutex};
 
 /// How long other suspects wait for the call of a suspect, after up to two, three, and more crashes.
 const WAIT_SECONDS: [u64; 3] = [10, 80, 640];

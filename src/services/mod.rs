@@ -31,8 +31,6 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-
 pub(crate) use self::{
     consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK, STOP_RETRY_DELAY},
     consumers::{ConsumerSet, ConsumerStatus, RunningConsumer},
@@ -44,7 +42,7 @@ pub(crate) use self::{
 use self::{counters::TopicCounters, state_exchange::StateExchange, topic_watcher::TopicWatcher};
 use crate::{
     background::{ServiceHandle, TaskPool},
-    base::{clock, jittered, log, random},
+    base::{clock, jittered, lock::Mutex, log, random},
     config::{AclRole, AclRules, ConsumerSettings, Settings, TopicSettings, command_builder},
     error::{Error, ErrorKind, Result},
     health::Sampler,

@@ -10,9 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
-use crate::{base::clock, wire::hash_of};
+use crate::{
+    base::{clock, lock::Mutex},
+    wire::hash_of,
+};
 
 /// The reservations of one client, by ticket. A lower ticket is older.
 #[derive(Default)]

@@ -6,13 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::{Mutex, MutexGuard};
-
 use crate::{
     base::{
-        Deadline, LogThrottle, clock,
-        fork::Condvar,
-        jittered, log,
+        Deadline, LogThrottle, clock, jittered,
+        lock::{Condvar, Mutex, MutexGuard},
+        log,
         thread::{ThreadRole, spawn},
         unwind,
     },

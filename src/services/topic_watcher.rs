@@ -7,14 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
 use super::{
     consumers::ConsumerSet, counters::TopicCounters, registrations::restore_registrations,
 };
 use crate::{
     background::{Round, RoundErrors, Service},
-    base::{Deadline, LogThrottle, OutageLog, clock, log},
+    base::{Deadline, LogThrottle, OutageLog, clock, lock::Mutex, log},
     error::{Error, ErrorKind, Result},
     net::{
         Connection, Pool,

@@ -12,12 +12,10 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-
 use super::consumer_env::ConsumerEnv;
 use crate::{
     background::{NextStep, Task, TaskPool},
-    base::{clock, jittered, log},
+    base::{clock, jittered, lock::Mutex, log},
     error::{Error, ErrorKind, Result},
     net::{
         Interrupt, PooledConnection, STOP,

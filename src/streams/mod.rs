@@ -14,7 +14,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use parking_lot::Mutex;
+use crate::base::lock::Mutex;
 
 use serde::de::DeserializeOwned;
 

@@ -9,7 +9,6 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
@@ -18,7 +17,7 @@ use super::{
     transactions::{MemoryTransactions, text_of},
 };
 use crate::{
-    base::{clock, unwind},
+    base::{clock, lock::Mutex, unwind},
     config::{ResolvedSettings, Settings},
     consumer::{
         ConsumerBuilder,

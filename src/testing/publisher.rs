@@ -7,11 +7,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use parking_lot::Mutex;
-
 use super::message::{TestMessage, next_id};
 use crate::{
-    base::clock,
+    base::{clock, lock::Mutex},
     config::{Settings, TopicSettings},
     error::{Error, ErrorKind, Outcome, Result},
     handler::HandlerResult,

@@ -10,7 +10,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
 use socket2::{SockAddr, Socket};
 
 use super::{
@@ -18,7 +17,10 @@ use super::{
     listener::{Listener, Port},
     resp::connect,
 };
-use crate::base::{clock, fork::Condvar};
+use crate::base::{
+    clock,
+    lock::{Condvar, Mutex},
+};
 
 /// One of the two directions through a [`Relay`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

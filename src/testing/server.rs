@@ -11,7 +11,6 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use socket2::SockAddr;
@@ -23,7 +22,7 @@ use super::{
     sleep,
 };
 use crate::{
-    base::{clock, os::MAX_SOCKET_PATH},
+    base::{clock, lock::Mutex, os::MAX_SOCKET_PATH},
     config::Secret,
 };
 

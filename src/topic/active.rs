@@ -7,8 +7,6 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-
 use super::{
     limits::LimitsCache,
     metadata::TopicRef,
@@ -17,7 +15,7 @@ use super::{
 };
 use crate::{
     background::TaskPool,
-    base::clock,
+    base::{clock, lock::Mutex},
     config::TopicSettings,
     metrics::TrimCounters,
     net::{Interrupt, Target},

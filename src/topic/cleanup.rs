@@ -5,10 +5,8 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-
 use crate::{
-    base::LogThrottle,
+    base::{LogThrottle, lock::Mutex},
     config::{AckDelete, ConsumerSettings},
 };
 

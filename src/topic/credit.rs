@@ -12,13 +12,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::limits::RetentionLimits;
 use crate::{
     background::WAKE,
-    base::{clock, fork::Condvar},
+    base::{
+        clock,
+        lock::{Condvar, Mutex},
+    },
     error::Error,
     metrics::Backlog,
     net::{Interrupt, Target},

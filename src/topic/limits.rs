@@ -15,10 +15,8 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-
 use crate::{
-    base::{Deadline, LogThrottle, log},
+    base::{Deadline, LogThrottle, lock::Mutex, log},
     config::{EntryFormat, FormattedDuration, FormattedSize, TopicSettings, Trim, WhenFull},
     error::{Error, Result},
     net::{

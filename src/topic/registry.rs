@@ -8,10 +8,8 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-
 use crate::{
-    base::{Deadline, log},
+    base::{Deadline, lock::Mutex, log},
     error::Result,
     net::{
         Connection, Dialer, Target,

@@ -1,9 +1,10 @@
 //! Whether a topic is ready for publishing, and the attempt that callers wait for if it is not.
 
-use parking_lot::Mutex;
-
 use crate::{
-    base::{Deadline, fork::Condvar},
+    base::{
+        Deadline,
+        lock::{Condvar, Mutex},
+    },
     error::{Error, ErrorKind, Result},
 };
 

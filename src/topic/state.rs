@@ -9,8 +9,6 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-
 use super::{
     cleanup::Cleanup,
     consumer_scan::ScanRecord,
@@ -23,7 +21,7 @@ use super::{
 };
 use crate::{
     background::{ExitGuard, ExitSignal, TaskPool, WAKE, exit_signal},
-    base::{Deadline, LogThrottle, log, random},
+    base::{Deadline, LogThrottle, lock::Mutex, log, random},
     config::{AckDelete, TopicSettings},
     error::Result,
     message::SourceId,

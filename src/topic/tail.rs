@@ -10,11 +10,9 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-
 use crate::{
     background::Round,
-    base::{clock, random},
+    base::{clock, lock::Mutex, random},
     error::Result,
     metrics::{Loss, report_loss},
     net::{

@@ -16,14 +16,13 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 #[cfg(feature = "tracing")]
 pub use self::tracing_hooks::TracingHooks;
 pub use crate::wire::Traceparent;
 use crate::{
-    base::{LogThrottle, clock, log, unwind},
+    base::{LogThrottle, clock, lock::Mutex, log, unwind},
     message::{Message, Text},
     wire::StreamId,
 };

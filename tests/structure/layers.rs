@@ -83,6 +83,39 @@ fn internal_types_have_methods_only_in_their_own_module() {
     assert_none(&check_all_crates(misplaced_impls));
 }
 
+/// Beside a busy thread, a yield costs a time slice. These locks and channels yield before they sleep.
+#[test]
+fn library_uses_no_wait_that_yields() {
+    // The buffered queue never blocks on its channels. The others block only during a start or a stop.
+    const WITH_CHANNELS: [&str; 3] = [
+        "publisher::buffered",
+        "background::task_pool",
+        "consumer::supervisor",
+    ];
+
+    let mut violations = Vec::new();
+    for (name, module) in &SourceTree::read("src/lib.rs").modules {
+        let name = name.join("::");
+        for (path, line) in &module.references {
+            let yields = match path[0].as_str() {
+                "parking_lot" => name != "base::lock",
+                "crossbeam_channel" => !WITH_CHANNELS.iter().any(|m| name.starts_with(m)),
+                "loom" => false,
+                _ => path.iter().any(|segment| segment == "yield_now"),
+            };
+            if yields && !name.starts_with("testing") {
+                violations.push(format!(
+                    "{}:{line}: {}",
+                    module.file.display(),
+                    path.join("::")
+                ));
+            }
+        }
+    }
+
+    assert_none(&violations);
+}
+
 /// The other checks do not follow names through a glob import.
 /// `base::thread` requires a role, and runs the application's hook.
 #[test]

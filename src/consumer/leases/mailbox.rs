@@ -7,10 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
 use crate::{
-    base::clock,
+    base::{clock, lock::Mutex},
     error::Error,
     net::{Interrupt, STOP},
     services::ConsumerEnv,

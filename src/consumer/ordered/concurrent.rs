@@ -13,8 +13,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
 use super::{
     committer::{Committer, commit_error, wait_for_dead_letter},
     crash_counts::CrashCounts,
@@ -27,7 +25,7 @@ use super::{
     window::Window,
 };
 use crate::{
-    base::clock,
+    base::{clock, lock::Mutex},
     config::ResolvedSettings,
     consumer::lane::{
         CHECK_INTERVAL, CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Interruption,

@@ -16,11 +16,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
 use super::store::{CRASH_FIELD, PositionCommit, PositionStore};
 use crate::{
-    base::{clock, log},
+    base::{clock, lock::Mutex, log},
     config::ResolvedSettings,
     consumer::lane::{Control, LaneIo, counting_threshold, suspicion_threshold},
     error::Result,

@@ -12,12 +12,11 @@
 //! A *forward* reset, which an operator has requested without `repeat`, keeps all progress beyond its
 //! target: the stored position, the lane's own position and processed ranges, and the high-water mark.
 
-use std::{collections::BTreeMap, mem, sync::Arc};
-
-use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use std::{collections::BTreeMap, mem, ops::DerefMut, sync::Arc};
 
 use super::store::StoredMarker;
 use crate::{
+    base::lock::{Mutex, MutexGuard},
     consumer::lane::{BY_OPERATOR, RESET, WAKE},
     net::Interrupt,
     wire::{ResetMarker, StreamId},
@@ -110,8 +109,14 @@ impl Resets {
         self.slot(partition).lane_commit
     }
 
-    fn slot(&self, partition: u32) -> MappedMutexGuard<'_, PartitionResets> {
-        MutexGuard::map(self.0.lock(), |slots| slots.entry(partition).or_default())
+    fn slot(&self, partition: u32) -> impl DerefMut<Target = PartitionResets> {
+        let mut all = self.0.lock();
+        all.entry(partition).or_default();
+        MutexGuard::map(
+            all,
+            move |all| &all[&partition],
+            move |all| all.entry(partition).or_default(),
+        )
     }
 }
 

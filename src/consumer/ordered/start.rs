@@ -2,8 +2,6 @@
 
 use std::{iter, ops::Range, sync::Arc, time::Duration};
 
-use parking_lot::Mutex;
-
 use super::{
     gap_check::ReadPosition,
     replays::ReplaySignal,
@@ -11,7 +9,7 @@ use super::{
     store::{LoadedPosition, LoadedPositions, PositionStore},
 };
 use crate::{
-    base::log,
+    base::{lock::Mutex, log},
     config::{Commit, StartFrom},
     consumer::leases::Lease,
     error::{Error, Result},

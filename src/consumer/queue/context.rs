@@ -9,11 +9,11 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
 use redis::Cmd;
 
 use super::{checkpoint::GroupCheckpoint, in_flight::InFlight, member::is_streamlane_member};
 use crate::{
+    base::lock::Mutex,
     config::AckDelete,
     consumer::{
         lane::{Gap, GapCause, LaneId, LaneSpec},

@@ -2,20 +2,23 @@
 
 use std::{
     collections::BTreeSet,
+    ops::DerefMut,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed},
     },
 };
 
-use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-
 use super::{
     checkpoint::{checkpoint_fields, missed_field},
     jobs::{Confirmed, JobKey, JobTable},
 };
 use crate::{
-    base::{LogThrottle, clock, log},
+    base::{
+        LogThrottle, clock,
+        lock::{Mutex, MutexGuard},
+        log,
+    },
     consumer::lane::{Gap, LaneId, LaneSpec, PAUSE, ReadHistory, WAKE},
     metrics::{LaneCounter, LaneState, Loss, PartitionTrims, TrimReason, report_loss},
     net::STOP,
@@ -142,8 +145,8 @@ impl InFlight {
 
     /// Locks the table.
     #[inline]
-    pub(super) fn jobs(&self) -> MappedMutexGuard<'_, JobTable> {
-        MutexGuard::map(self.entries.lock(), |entries| &mut entries.jobs)
+    pub(super) fn jobs(&self) -> impl DerefMut<Target = JobTable> {
+        MutexGuard::map(self.entries.lock(), |all| &all.jobs, |all| &mut all.jobs)
     }
 
     /// Starts the lane's batch; see [`JobTable::register`].

@@ -8,8 +8,6 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use super::{
     context::GroupContext,
     deliveries::DeliveryInfo,
@@ -19,7 +17,7 @@ use super::{
     waiting::{WaitingJob, WaitingJobs},
 };
 use crate::{
-    base::clock,
+    base::{clock, lock::Mutex},
     consumer::lane::{
         Control, Dispatcher, FetchedBatch, INTERRUPTS, Interruption, LaneIo, LaneSpec, PAUSE,
         PoolSender, PooledLane, RetryState, Step, Task, WorkerPool, set_counted, wait_until,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use crate::base::lock::Mutex;
 
 /// The handler time that one read should provide.
 const TARGET_WORK: Duration = Duration::from_millis(100);

@@ -27,8 +27,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
 use self::flush_task::FlushTask;
 use super::{
     lane::{Lane, LaneExit, LaneId, LaneResources, LaneSpec, WorkerPool, run_worker},
@@ -42,7 +40,9 @@ use super::{
 use crate::{
     background::{ExitGuard, ExitSignal, TaskPool, exit_signal},
     base::{
-        clock, log,
+        clock,
+        lock::Mutex,
+        log,
         thread::{ThreadRole, spawn},
         unwind,
     },

@@ -2,8 +2,9 @@
 
 use std::sync::OnceLock;
 
-use parking_lot::Mutex;
 use smallvec::SmallVec;
+
+use crate::base::lock::Mutex;
 
 /// The action taken after a failure. Exported as the `policy` label.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

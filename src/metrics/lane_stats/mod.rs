@@ -20,8 +20,6 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use parking_lot::Mutex;
-
 use self::errors::ErrorCounters;
 pub(crate) use self::{
     dead_letters::{DeadLetterCounts, DeadLetterStats},
@@ -30,7 +28,7 @@ pub(crate) use self::{
 };
 use super::{Cause, Fault};
 use crate::{
-    base::{Escaped, LogThrottle, clock},
+    base::{Escaped, LogThrottle, clock, lock::Mutex},
     error::Error,
     wire::StreamId,
 };

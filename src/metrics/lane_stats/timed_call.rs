@@ -7,10 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
 use crate::{
-    base::{LogThrottle, clock, log},
+    base::{LogThrottle, clock, lock::Mutex, log},
     metrics::{Cause, Fault},
     wire::StreamId,
 };

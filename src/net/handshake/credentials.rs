@@ -11,12 +11,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
 use crate::{
     base::{
         LogThrottle, clock,
         fork::Process,
+        lock::Mutex,
         log,
         thread::{ThreadRole, spawn},
     },

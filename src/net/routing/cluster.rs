@@ -8,15 +8,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
 use super::{
     monitor::POLL_INTERVAL,
     slot_map::{SlotMap, redirect_target},
     view::View,
 };
 use crate::{
-    base::{Deadline, clock},
+    base::{Deadline, clock, lock::Mutex},
     config::Address,
     error::{Error, ErrorKind, Outcome, Result},
     net::{

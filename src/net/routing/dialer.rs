@@ -8,12 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
 use crate::{
     base::{
         MIN_SILENCE, clock,
-        fork::Condvar,
+        lock::{Condvar, Mutex},
         thread::{ThreadRole, spawn},
     },
     error::{Error, ErrorKind, Result},

@@ -5,11 +5,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
 use super::{primary::Primary, worker::Worker};
 use crate::{
-    base::{LogThrottle, clock, log},
+    base::{LogThrottle, clock, lock::Mutex, log},
     config::{Address, ConnectOptions},
     error::{Error, ErrorKind, Result},
     net::{

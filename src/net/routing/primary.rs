@@ -5,10 +5,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use parking_lot::Mutex;
-
 use crate::{
-    base::{Deadline, clock},
+    base::{Deadline, clock, lock::Mutex},
     config::Address,
     error::{Error, ErrorKind, Result, ServerErrorKind},
     net::{

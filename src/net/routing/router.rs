@@ -8,8 +8,6 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-
 use super::{
     cluster::{Cluster, delay_error},
     cluster_monitor,
@@ -21,7 +19,7 @@ use super::{
     worker::Worker,
 };
 use crate::{
-    base::{Deadline, clock, log},
+    base::{Deadline, clock, lock::Mutex, log},
     config::{Address, ConnectOptions},
     error::{Error, ErrorKind, Result},
     net::{

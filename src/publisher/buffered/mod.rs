@@ -24,8 +24,6 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-
 pub(crate) use self::shutdown::BufferedShutdown;
 use self::{
     accounting::{FlushResult, Totals},
@@ -37,7 +35,9 @@ pub use self::{receipt::Receipt, report::FlushReport};
 use super::{context::PublishContext, record::Record};
 use crate::{
     base::{
-        fork, log,
+        fork,
+        lock::Mutex,
+        log,
         thread::{ThreadRole, spawn},
     },
     config::BufferedPublisherSettings,

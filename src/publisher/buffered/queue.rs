@@ -11,7 +11,6 @@ use std::{
 };
 
 use crossbeam_channel::{Sender, TrySendError, bounded};
-use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     accounting::{Accounting, CompletedRange, Completion, FlushResult, Totals},
@@ -19,7 +18,11 @@ use super::{
     queued_message::{BoxedMessage, BufferPool},
 };
 use crate::{
-    base::{LogThrottle, clock, fork::Condvar, log},
+    base::{
+        LogThrottle, clock,
+        lock::{Condvar, Mutex, MutexGuard},
+        log,
+    },
     config::BufferedPublisherSettings,
     error::{Error, ErrorKind, Outcome, Result},
     metrics::PublishCounter,

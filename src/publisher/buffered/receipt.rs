@@ -5,9 +5,8 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-
 use crate::{
+    base::lock::Mutex,
     error::{Error, ErrorKind, Outcome, Result},
     wire::StreamId,
 };

@@ -2,11 +2,9 @@
 
 use std::{ptr, sync::Arc, time::Instant};
 
-use parking_lot::Mutex;
-
 use super::{accounting::Totals, queue::SharedQueue, report::FlushReport};
 use crate::{
-    base::clock,
+    base::{clock, lock::Mutex},
     error::{Error, Result},
 };
 

@@ -2,10 +2,8 @@
 
 use std::{fmt, slice::EscapeAscii, sync::Arc, time::Instant};
 
-use parking_lot::Mutex;
-
 use super::dead_letter::{FailedMessage, StoredDeadLetter};
-use crate::consumer::lane::control::Control;
+use crate::{base::lock::Mutex, consumer::lane::control::Control};
 use crate::{
     base::{LogThrottle, Suppressed, log, unwind},
     handler::{Failure, NextAction},

@@ -5,9 +5,8 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use parking_lot::{Mutex, MutexGuard};
-
 use crate::{
+    base::lock::{Mutex, SlowMutex, SlowMutexGuard},
     consumer::lane::signals::{INTERRUPTS, PAUSE},
     net::Interrupt,
 };
@@ -22,17 +21,17 @@ pub(crate) struct PartitionLocks(Mutex<BTreeMap<u32, Arc<PartitionLock>>>);
 pub(crate) struct PartitionLock {
     /// The signals of the partition's lane, which also apply to its retries.
     interrupt: Arc<Interrupt>,
-    is_assigned: Mutex<bool>,
+    is_assigned: SlowMutex<bool>,
 }
 
 /// Allows one handler call.
-pub(crate) type PartitionGuard<'a> = MutexGuard<'a, bool>;
+pub(crate) type PartitionGuard<'a> = SlowMutexGuard<'a, bool>;
 
 impl PartitionLocks {
     pub(crate) fn assign(&self, partition: u32, interrupt: &Arc<Interrupt>) {
         let lock = PartitionLock {
             interrupt: Arc::clone(interrupt),
-            is_assigned: Mutex::new(true),
+            is_assigned: SlowMutex::new(true),
         };
         self.0.lock().insert(partition, Arc::new(lock));
     }

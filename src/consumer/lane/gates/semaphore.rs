@@ -2,9 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use parking_lot::Mutex;
-
-use crate::{base::fork::Condvar, net::Interrupt};
+use crate::{
+    base::lock::{Condvar, Mutex},
+    net::Interrupt,
+};
 
 #[derive(Debug)]
 pub(crate) struct Semaphore {

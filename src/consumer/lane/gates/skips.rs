@@ -7,9 +7,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-use parking_lot::Mutex;
-
-use crate::{message::IndexEntry, topic::MessageRef};
+use crate::{base::lock::Mutex, message::IndexEntry, topic::MessageRef};
 
 #[derive(Default, Debug)]
 pub(crate) struct Skips {

@@ -15,10 +15,12 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use parking_lot::Mutex;
-
 use crate::{
-    base::{Deadline, LogThrottle, clock, fork::Condvar, log, unwind},
+    base::{
+        Deadline, LogThrottle, clock,
+        lock::{Condvar, Mutex},
+        log, unwind,
+    },
     handler::Failure,
     message::{Arena, Batch, Cancellation, IndexEntry, MessageContext},
     net::STOP,

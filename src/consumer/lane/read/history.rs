@@ -13,13 +13,12 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-
 use super::{
     batch::FetchedBatch,
     comparison::{Anchor, Comparison, Finding, Verdict},
 };
 use crate::{
+    base::lock::Mutex,
     error::Result,
     net::{
         Connection, HistoryId, Target,

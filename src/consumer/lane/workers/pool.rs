@@ -14,10 +14,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-
 use crate::{
-    base::{clock, fork::Condvar},
+    base::{
+        clock,
+        lock::{Condvar, Mutex},
+    },
     consumer::lane::{
         control::{Control, LaneExit},
         deliver::{dispatcher::Dispatcher, failure_log::SharedFailureLog},

@@ -8,12 +8,12 @@ mod values;
 use std::{
     collections::BTreeMap,
     fmt::{self, Write as _},
+    ops::DerefMut,
     ops::Range,
     sync::Arc,
     time::Duration,
 };
 
-use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::reply::{invalid_script_reply, parse_dead_letter_reply, parse_single_result};
@@ -26,6 +26,7 @@ use crate::{
     base::{
         Deadline,
         clock::{self, IsoTimestamp},
+        lock::{Mutex, MutexGuard},
     },
     consumer::{
         lane::{PendingDeadLetter, StoredDeadLetter},
@@ -96,10 +97,14 @@ impl PositionStore {
     }
 
     /// Returns the ranges that each commit of this partition includes. Update them before the position.
-    pub(super) fn processed(&self, partition: u32) -> MappedMutexGuard<'_, ProcessedRanges> {
-        MutexGuard::map(self.processed.lock(), |all| {
-            all.entry(partition).or_default()
-        })
+    pub(super) fn processed(&self, partition: u32) -> impl DerefMut<Target = ProcessedRanges> {
+        let mut all = self.processed.lock();
+        all.entry(partition).or_default();
+        MutexGuard::map(
+            all,
+            move |all| &all[&partition],
+            move |all| all.entry(partition).or_default(),
+        )
     }
 
     /// Returns `true` if a failover rolls back the positions together with `stream`.

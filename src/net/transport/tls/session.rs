@@ -10,11 +10,10 @@ use std::{
     ops::Range,
 };
 
-use parking_lot::Mutex;
 use rustls::ClientConnection;
 
 use super::client::{io_error, new_connection};
-use crate::config::TlsOptions;
+use crate::{base::lock::Mutex, config::TlsOptions};
 
 /// The maximum plaintext size of a TLS record.
 const MAX_RECORD_BYTES: usize = 16 * 1024;
