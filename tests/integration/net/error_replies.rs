@@ -230,6 +230,11 @@ fn maxclients_is_reported_without_reconnect_storm(Mode { delivery, .. }: Mode) {
     wait_until("some lanes to run", || running_lanes() >= 3);
     let is_reported = || streams.health().description.contains("maxclients");
     wait_until("health to mention maxclients", is_reported);
+    wait_until("the lanes without a connection to be reported", || {
+        let problems = streams.health().problems;
+        let mut of_lanes = problems.iter().filter(|p| p.subject.starts_with(topic));
+        of_lanes.any(|p| p.status == health::Status::Unhealthy)
+    });
 
     let mut rejected = || {
         let info = admin.command(&["INFO", "stats"]).unwrap().text();
