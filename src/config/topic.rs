@@ -34,7 +34,8 @@ section! {
         /// exceed it by about 3%. Recorded with the topic, like `max_len`. A new topic has 1000000.
         max_backlog: Option<u64> = None, Opt(integer(1, TopicSettings::HIGHEST_BACKLOG_LIMIT)),
             set(messages: u64) Some(messages);
-        /// Like `max_backlog`, for the size of the unprocessed messages. A new topic has 256MiB.
+        /// Like `max_backlog`, for the size of the unprocessed messages. A new topic has 256MiB. The size is an
+        /// estimate, which can be far off if message sizes change.
         max_backlog_bytes: Option<u64> = None, Opt(size(1, TopicSettings::HIGHEST_BACKLOG_LIMIT)),
             set(bytes: u64) Some(bytes);
         /// Number of messages that each partition keeps. With `reject`, older messages are deleted once every
@@ -64,7 +65,8 @@ section! {
         co_locate_partitions: bool = true, FLAG;
         /// Number of replicas that must receive a message before a publish succeeds (`WAIT`), like
         /// Kafka's `acks`. Otherwise the publish fails as `NotDurable` after `publish_timeout`.
-        /// Applies only to this process's publishers.
+        /// Applies only to this process's publishers. On a busy Redis 7.0 primary, a replica that lags by more than 2 s
+        /// may confirm no publish.
         wait_for_replicas: u32 = 0, integer(0, 100);
         /// Whether a publish also waits until the primary and `wait_for_replicas` replicas have
         /// flushed the message to disk (`WAITAOF`). Requires Redis 7.2 or Valkey, and
@@ -78,7 +80,8 @@ section! {
         /// empty body. Publishers need permission to run scripts. Unset: all bodies are inline.
         claim_check_above: Option<u32> = None, Opt(size(1024u32, 512 << 20)), set(bytes: u32) Some(bytes);
         /// Makes externally stored bodies expire, even if they are unread. A message whose body has expired
-        /// cannot be handled. Unset: a body is kept until its message is deleted.
+        /// cannot be handled. Unset: a body is kept until its message is deleted. If `retention` is longer than the
+        /// TTL, it applies instead.
         claim_check_ttl: Option<Duration> = None, Opt(duration(SECOND, TEN_YEARS)), set(ttl: Duration) Some(ttl);
         /// The keys of existing streams to consume, one per partition. `key_prefix` is not added. Keys
         /// can be appended later, but not removed or reordered. Such a topic has no publishers, and

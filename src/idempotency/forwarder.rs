@@ -240,6 +240,9 @@ impl Forwarder {
     /// It should exceed twice the longest lag of a source. A message below the mark that has no marker fails with
     /// [`ErrorKind::OutOfOrder`], unless it is older than half of `ttl`. It then counts as forwarded, with a warning.
     ///
+    /// If stream IDs are not times, or you have raised the TTL, a forwarded message whose marker has expired also fails
+    /// with `OutOfOrder` after a reset. Do not replay its dead letter.
+    ///
     /// # Errors
     ///
     /// Fails if `ttl` is less than 1 ms or more than 100 years.

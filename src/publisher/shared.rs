@@ -105,6 +105,10 @@ impl Publisher {
     /// A call that times out does not fail other calls, but its message may still be stored; see
     /// [timeouts](crate::guide::publishing#timeouts).
     ///
+    /// While Redis is known to be down, a call with a timeout below a second fails at once as `NotApplied`. A call with
+    /// a longer one waits, but can fail up to an eighth early. Except on the shared connection, a call that times out
+    /// closes its connection, and the next call has to wait for a new one.
+    ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # use std::time::Duration;
@@ -290,6 +294,9 @@ impl Publisher {
     ///
     /// Fails like [`schedule`](Self::schedule). Returns [`Argument`](ErrorKind::Argument) if the name is invalid or the record has a
     /// dedupe ID, and [`Config`](ErrorKind::Config) if the topic has `co_locate_partitions = false`.
+    ///
+    /// After an unknown outcome, Redis may still execute the request, even after a later call. Repeating the call adds
+    /// no second timer, unless the first was published in between.
     pub fn schedule_named(
         &self,
         name: &str,

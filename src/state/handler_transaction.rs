@@ -191,6 +191,9 @@ impl<'a> HandlerTransaction<'a> {
     ///
     /// Blocks like [`send`](Self::send).
     ///
+    /// On a nearly full server, scheduling on another topic can block the partition, even to replace a timer. Timers on
+    /// the handler's own topic do not block it until Redis is out of memory.
+    ///
     /// # Errors
     ///
     /// Fails like [`send`](Self::send). Returns [`ErrorKind::Argument`] if the time is before 1970 or more than 10 years ahead.

@@ -128,6 +128,8 @@ impl Streams {
     /// takes one round trip. During an outage it succeeds, and the [set-up](crate::guide::publishing#creating-a-handle)
     /// finishes in the background.
     ///
+    /// If a set-up in the background finds wrong settings, each call fails, and health reports `failing`.
+    ///
     /// # Errors
     ///
     /// Fails if the topic name is invalid, the settings do not match the stored topic or the server, or an ACL

@@ -19,7 +19,31 @@ use crate::{
 /// Maps message keys to partitions, instead of the default XXH3 hash.
 ///
 /// Set it with [`TopicSettings::partitioner`](crate::config::TopicSettings::partitioner).
-/// See [partitioning](crate::guide::publishing#partitioning) for an example.
+///
+/// The topic records its name permanently, and refuses publishers that have another. Consumers do not need it.
+/// `streamlane topics create` takes the name as `--partitioner`.
+///
+/// # Examples
+///
+/// ```
+/// use streamlane::{config::TopicSettings, publisher::Partitioner};
+///
+/// /// Keeps all keys of a tenant, such as `acme/order-7`, in one partition.
+/// struct ByTenant;
+///
+/// impl Partitioner for ByTenant {
+///     fn name(&self) -> &'static str {
+///         "tenant-v1"
+///     }
+///
+///     fn partition(&self, key: &[u8], partitions: u32) -> u32 {
+///         let tenant = key.iter().take_while(|byte| **byte != b'/');
+///         tenant.fold(0_u32, |hash, byte| hash.wrapping_mul(31) ^ u32::from(*byte)) % partitions
+///     }
+/// }
+///
+/// let orders = TopicSettings::default().partitioner(ByTenant); // Pass this to `Settings::with_topic`.
+/// ```
 pub trait Partitioner: Send + Sync + 'static {
     /// Returns the name that is recorded with the topic. Publishers with another name are rejected.
     ///

@@ -419,6 +419,8 @@ impl ConsumerBuilder {
     /// Blocks for a few round trips, or up to 60 s while the server is failing over or loading its
     /// dataset.
     ///
+    /// With `abortConnect=false` in the URL, it also waits that long for an unreachable server, and then fails.
+    ///
     /// # Errors
     ///
     /// Fails if no handler is set, the settings are invalid or do not match the existing topic, a consumer with this
