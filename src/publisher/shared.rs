@@ -105,9 +105,8 @@ impl Publisher {
     /// A call that times out does not fail other calls, but its message may still be stored; see
     /// [timeouts](crate::guide::publishing#timeouts).
     ///
-    /// While Redis is known to be down, a call with a timeout below a second fails at once as `NotApplied`. A call with
-    /// a longer one waits, but can fail up to an eighth early. Except on the shared connection, a call that times out
-    /// closes its connection, and the next call has to wait for a new one.
+    /// During an outage, a call with a longer timeout can fail up to an eighth early. Except on the shared connection,
+    /// a call that times out closes its connection, and the next call has to wait for a new one.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
