@@ -14,13 +14,12 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use crate::base::lock::Mutex;
-
 use serde::de::DeserializeOwned;
 
 #[cfg(feature = "admin")]
 use crate::admin::Admin;
 use crate::{
+    base::lock::Mutex,
     config::{AclRole, Settings},
     consumer::ConsumerBuilder,
     error::Result,

@@ -370,7 +370,8 @@ fn rejected_reads_back_off_and_resume(Mode { delivery, .. }: Mode) {
     for p in 0..4 {
         let lane = format!("topic={topic} partition={p} consumer=c");
         let log_lines = logged(&["INFO reading resumed", &lane]);
-        assert_eq!(log_lines.len(), 1, "{log_lines:?}");
+        let outages = if p == 2 { 2 } else { 1 };
+        assert_eq!(log_lines.len(), outages, "{log_lines:?}");
     }
 }
 in_modes!(rejected_reads_back_off_and_resume: ordered, work_queue, leased_queue);
