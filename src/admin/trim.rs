@@ -1,7 +1,4 @@
-//! Trims a topic on request.
-//!
-//! [`Admin::trim`] trims to a given length or age. [`Admin::trim_now`] applies the retention limits
-//! of the topic.
+//! Trims a topic to a length or age on request. Start with [`Admin::trim`].
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
@@ -16,8 +13,8 @@ use crate::{
     metrics::TrimReason,
     net::commands::{self, StreamInfo, TrimOptions, TrimStrategy, trim_oldest},
     topic::{
-        LimitsCache, require_time_ids,
-        retention::{PayloadSweeper, TrimJob, expiry_cutoff, slowest, sweep},
+        require_time_ids,
+        retention::{PayloadSweeper, expiry_cutoff, slowest},
     },
     wire::{PartitionStream, StreamId},
 };
@@ -37,70 +34,6 @@ pub enum TrimTo {
 }
 
 impl Admin {
-    /// Runs one retention pass on a topic now.
-    ///
-    /// Deletes entries older than `retention`. Unread entries are kept unless
-    /// `clamp_release_threshold` is exceeded. Runs a throttled `SCAN` to find unregistered consumers.
-    /// Blocks for at most the [timeout](Admin::with_timeout).
-    ///
-    /// # Errors
-    ///
-    /// Fails if the topic has no `retention` or is `drop_oldest` with `trim = "none"`, the scan times out, or
-    /// Redis is unreachable or returns an error. Some partitions may already be trimmed.
-    pub fn trim_now(&self, topic: impl AsRef<str>) -> Result<Vec<PartitionTrim>> {
-        let topic = topic.as_ref();
-
-        let context = &*self.context;
-        let settings = context.settings.topic(topic);
-        let is_imported = context.settings.has_redis_events_defaults;
-        let limits = LimitsCache::new(&context.keys, topic, &settings, is_imported).read_only();
-        let no_age_limit = || {
-            Error::config(format!(
-                "topics.{topic}.retention: topic {topic:?} has no retention \
-                 period; set one, or trim to an explicit age or length"
-            ))
-        };
-        Operation::new(self, topic).run("trim", |client| {
-            let streams = client.streams()?;
-            let deadline = client.deadline();
-            let limits = limits.load(client.connection, streams.len() as u32, deadline)?;
-            let age = limits.age_limit().ok_or_else(no_age_limit)?;
-
-            // Read the time first, because the scan may miss a consumer that starts while it runs.
-            let cutoff = expiry_cutoff(client.run(&commands::time())?, age);
-            let names = client.scan_consumers("")?;
-
-            let mut done = Vec::new();
-            for (partition, stream) in (0..).zip(streams) {
-                let mut job = TrimJob {
-                    keys: &context.keys,
-                    topic,
-                    partition,
-                    unregistered: &names,
-                    connection: client.connection,
-                    stream: stream.as_bytes(),
-                    counts: &context.trims.for_partition(topic, partition),
-                    timeout: deadline.remaining(),
-                    should_continue: &mut |_| !deadline.remaining().is_zero(),
-                };
-                let swept = sweep(&mut job, &limits, cutoff);
-                let swept = swept.map_err(|e| e.with_key(stream.as_bytes()))?;
-                delete_payloads(client, partition, &stream)?;
-                done.push(PartitionTrim {
-                    partition,
-                    length: swept.length + swept.trimmed,
-                    trimmed: swept.trimmed,
-                    exact: true,
-                    unread: Some(swept.unread),
-                    committed: swept.low_watermark,
-                    held_by: swept.held_by,
-                });
-            }
-
-            Ok(done)
-        })
-    }
-
     /// Returns a builder that trims a topic to a length or age.
     ///
     /// Call [`preview`](TrimTopic::preview) or [`apply`](TrimTopic::apply) to run it.
@@ -154,8 +87,6 @@ pub struct PartitionTrim {
     pub trimmed: u64,
     /// Whether `trimmed` is exact. In a preview it may be a lower bound.
     pub exact: bool,
-    /// How many of the deleted messages a consumer had not read. Counted only by [`Admin::trim_now`].
-    pub unread: Option<u64>,
     /// The lowest committed position of all consumers. `None` if no consumer stores progress, or
     /// with [`TrimTopic::discard`].
     pub committed: Option<StreamId>,
@@ -449,7 +380,6 @@ impl TrimBounds {
             length: self.info.length(),
             trimmed,
             exact,
-            unread: None,
             committed: self.low_watermark,
             held_by: if is_held { self.held_by } else { Vec::new() },
         }

@@ -448,7 +448,6 @@ pub(crate) struct LimitsCache {
     configured: RetentionRecord,
     /// Whether the settings are imported from RedisEvents.
     is_imported: bool,
-    read_only: bool,
     /// Changes whenever [`current`](Self::current) or [`format`](Self::format) does. Written under the lock of `state`.
     generation: AtomicU32,
     /// Whether this process trims the topic. Other processes need not check stream lengths.
@@ -546,17 +545,10 @@ impl LimitsCache {
             settings: settings.clone(),
             configured: RetentionRecord::configured(settings),
             is_imported,
-            read_only: false,
             generation: AtomicU32::new(0),
             enforced: AtomicBool::new(false),
             state: Mutex::default(),
         }
-    }
-
-    /// Never writes the record.
-    pub(crate) fn read_only(mut self) -> Self {
-        self.read_only = true;
-        self
     }
 
     pub(crate) fn is_configured(&self) -> bool {
@@ -709,7 +701,7 @@ impl LimitsCache {
         } else if reply.stored.max_len.is_none() {
             // The topic's creator has recorded no limits. The default length could delete what the settings keep.
             minimum = reply.stored.or(self.configured);
-        } else if is_first && !self.read_only {
+        } else if is_first {
             reply.stored = self.choose_open_limits(c, partitions, reply.stored, by)?;
         }
 
@@ -750,7 +742,7 @@ impl LimitsCache {
             self.warn_of_ignored_settings(record);
         }
 
-        if record != stored && !self.read_only {
+        if record != stored {
             self.raise(c, record, by)?;
         }
         Ok(())

@@ -47,7 +47,7 @@ pub(crate) use self::{
     },
     extra_partitions::{count_streams, has_more_streams, may_have_more_streams},
     future::reject_future,
-    limits::{LimitsCache, RetentionRecord, UNLIMITED},
+    limits::{RetentionRecord, UNLIMITED},
     metadata::{ClientRole, StreamKeys, TopicRef, read_metadata, read_positions},
     ownership::{OwnerEntries, Ranges},
     pauses::{MessageRef, Pauses},

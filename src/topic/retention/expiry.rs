@@ -1,6 +1,6 @@
 //! Loads and applies age limits, expires dead letters, and decides whether a consumer may delete as it acknowledges.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use super::{
     discovery::Discovery,
@@ -68,10 +68,8 @@ impl AgeLimit {
             topic: &topic.name,
             partition,
             stream: key.as_bytes(),
-            unregistered: &BTreeSet::new(),
             counts: &counts,
             timeout,
-            should_continue: &mut |_| true,
         };
         let report = sweep(&mut job, &self.limits, self.cutoff)?;
 

@@ -9,7 +9,7 @@
 //! - `janitor`: schedules trims and scans. `discovery` scans for the consumers that do not register.
 //! - `expiry`: loads age limits, expires dead letters, and decides whether a consumer may delete as it acknowledges.
 //! - `payloads`: deletes the external payloads whose entry was deleted.
-//! - `sweep`: trims by age, in the background and on request. `report_log` logs the result.
+//! - `sweep`: trims by age. `report_log` logs the result.
 //!
 //! Several processes can trim one partition. They need no lock, because decisions depend only on server state.
 
@@ -38,7 +38,6 @@ pub(crate) use self::{
     payloads::PayloadSweeper,
     plan::expiry_cutoff,
     renewal::grant_first_credit,
-    sweep::{TrimJob, sweep},
     trimmer::trim_processed,
     usage::{measure, with_payload_bytes},
 };

@@ -1,4 +1,4 @@
-//! Trims one partition by age, for the janitor and on request. `plan` and `forced` decide the cuts.
+//! Trims one partition by age. `plan` and `forced` decide the cuts.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -18,41 +18,37 @@ use crate::{
 
 /// The result of applying retention to one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct RetentionReport {
+pub(super) struct RetentionReport {
     /// The partition.
-    pub(crate) partition: u32,
+    pub(super) partition: u32,
     /// How many messages were deleted.
-    pub(crate) trimmed: u64,
+    pub(super) trimmed: u64,
     /// How many of the deleted messages a consumer had not read.
-    pub(crate) unread: u64,
+    pub(super) unread: u64,
     /// How many messages remain.
-    pub(crate) length: u64,
+    pub(super) length: u64,
     /// The ID up to which all consumers have processed; `None` if none stores its progress.
-    pub(crate) low_watermark: Option<StreamId>,
+    pub(super) low_watermark: Option<StreamId>,
     /// The slowest consumers, if they had unread expired messages; otherwise empty.
-    pub(crate) held_by: Vec<String>,
+    pub(super) held_by: Vec<String>,
     /// Whether `clamp_release_threshold` was reached, so that unread messages were not protected.
-    pub(crate) released: bool,
+    pub(super) released: bool,
 }
 
 /// A stream that is being trimmed.
-pub(crate) struct TrimJob<'a> {
-    pub(crate) connection: &'a mut Connection,
-    pub(crate) keys: &'a Keys,
-    pub(crate) topic: &'a str,
-    pub(crate) partition: u32,
-    pub(crate) stream: &'a [u8],
-    /// Consumers that have position keys but may not be registered.
-    pub(crate) unregistered: &'a BTreeSet<String>,
-    pub(crate) counts: &'a PartitionTrims,
+pub(super) struct TrimJob<'a> {
+    pub(super) connection: &'a mut Connection,
+    pub(super) keys: &'a Keys,
+    pub(super) topic: &'a str,
+    pub(super) partition: u32,
+    pub(super) stream: &'a [u8],
+    pub(super) counts: &'a PartitionTrims,
     /// The timeout of one request.
-    pub(crate) timeout: Duration,
-    /// Called between steps; returns whether to continue.
-    pub(crate) should_continue: &'a mut dyn FnMut(u64) -> bool,
+    pub(super) timeout: Duration,
 }
 
 /// Deletes the messages before `cutoff`. After an error, some entries may have been deleted.
-pub(crate) fn sweep(
+pub(super) fn sweep(
     job: &mut TrimJob<'_>,
     limits: &RetentionLimits,
     cutoff: StreamId,
@@ -65,7 +61,7 @@ pub(crate) fn sweep(
         partition: job.partition,
         key: stream,
     };
-    let read = read_topic(c, job.keys, &[location], job.unregistered, timeout)?.remove(0);
+    let read = read_topic(c, job.keys, &[location], &BTreeSet::new(), timeout)?.remove(0);
     if job.keys.is_existing(stream) {
         require_time_ids(job.keys, stream, &read.info)?;
     }
@@ -83,7 +79,7 @@ pub(crate) fn sweep(
         trim: limits.trim,
         counts: job.counts,
         timeout,
-        should_continue: job.should_continue,
+        should_continue: &mut |_| true,
     };
     let mut trimmed = trimmer.apply(c, age_cut(low, read.newest(), cutoff))?;
 

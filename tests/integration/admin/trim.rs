@@ -1,7 +1,5 @@
 //! Manual trimming through the admin API.
 
-use std::time::Duration;
-
 use streamlane::{
     admin::trim::{PartitionTrim, TrimTo},
     metrics::TrimReason,
@@ -117,32 +115,6 @@ fn invalid_trim_requests_are_rejected() {
         .preview()
         .unwrap_err();
     assert!(e.to_string().contains("partition 1 does not exist"), "{e}");
-    let e = admin.trim_now("something").unwrap_err();
-    assert_eq!(e.kind(), ErrorKind::Config);
-    assert!(e.to_string().contains("retention"), "{e}");
-}
-
-#[test]
-fn trim_now_applies_retention_settings() {
-    let server = server();
-    add_expired_topic(&server, "byhand", 30);
-    set_position(&server, "byhand", "slow", 9);
-    let settings = retention_settings(HOUR).background_trim_interval(Duration::ZERO);
-    let (streams, publisher) = open_trimmer(&server.url(), "byhand", settings, "p");
-    publisher.publish("k", "T", "young").unwrap();
-
-    let done = streams.admin().trim_now("byhand").unwrap();
-    let [done] = &done[..] else {
-        panic!("one partition");
-    };
-
-    assert_eq!((done.trimmed, done.unread, done.length), (9, Some(0), 31));
-    assert_eq!(done.committed.unwrap().to_string(), old_id(9));
-    assert_eq!(done.held_by, ["slow"]);
-
-    server.command(&["DEL", "re:p:{byhand}:slow"]).unwrap();
-    let done = streams.admin().trim_now("byhand").unwrap();
-    assert_eq!((done[0].trimmed, done[0].length), (21, 22));
 }
 
 #[test]

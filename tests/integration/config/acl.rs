@@ -217,7 +217,7 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
         .apply()
         .unwrap();
 
-    admin.trim_now(topic).unwrap();
+    admin.trim(topic, TrimTo::Age(HOUR)).apply().unwrap();
     admin.create("other", TopicSettings::default()).unwrap();
     admin.grow("other", 64).apply().unwrap();
     admin.adopt().unwrap();

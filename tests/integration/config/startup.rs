@@ -185,7 +185,7 @@ fn start_reports_all_invalid_settings_by_name() {
 
     for e in [
         streams.publisher("BAD").err(),
-        streams.admin().trim_now("BAD").err(),
+        streams.admin().grow("BAD", 2).apply().err(),
     ] {
         assert!(
             e.unwrap()

@@ -222,7 +222,6 @@ fn entries_are_deleted_only_on_request() {
         assert!(e.to_string().contains("stream_keys"), "{e}");
     }
 
-    admin.trim_now("kept").unwrap_err();
     admin
         .delete_consumer("kept", "c")
         .discard()
@@ -246,8 +245,9 @@ fn entries_are_deleted_only_on_request() {
     drain(worker(&streams, "kept")).unwrap();
     let alter = admin.alter("kept").max_len(1000).trim(config::Trim::Exact);
     alter.retention(Some(ms(1000))).apply().unwrap();
-    admin.trim_now("kept").unwrap();
-    assert!(length() <= 1);
+    let seen = Seen::default();
+    let _consumer = recording(worker(&streams, "kept"), &seen).start().unwrap();
+    retention::wait_for_trim("the entries to expire", || length() <= 1);
 }
 
 #[test]
@@ -483,7 +483,8 @@ fn group_on_the_first_stream_counts_as_a_reader_of_all() {
     assert_refused(alter.clone().max_len(1).apply(), "unprocessed");
 
     alter.max_len(1000).retention(Some(SECOND)).apply().unwrap();
-    assert_eq!(admin.trim_now("t").unwrap()[1].trimmed, 0);
+    let by_age = admin.trim("t", TrimTo::Age(SECOND)).apply().unwrap();
+    assert_eq!(by_age[1].trimmed, 0);
 }
 
 fn entry_without_a_required_field_reaches_no_handler(Mode { delivery, .. }: Mode) {
@@ -592,7 +593,6 @@ fn calls_that_need_times_refuse_other_ids() {
             admin.trim("t", TrimTo::Age(DAY)).discard().apply(),
             NOT_TIMES,
         );
-        assert_refused(admin.trim_now("t"), NOT_TIMES);
         assert_refused(alter.apply(), NOT_TIMES);
         admin.alter("t").retention(None).apply().unwrap();
     }

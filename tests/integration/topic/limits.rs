@@ -388,8 +388,10 @@ fn trimming_by_age_and_external_bodies_follow_the_record() {
     admin.share(topic).unwrap(); // The consumer has not registered.
     add_old_topic(&server, topic, 30);
     set_position(&server, topic, "c", 9);
-    let impatient = process(&server.url(), topic, exact(5).retention(HOUR)).admin();
-    assert_eq!(impatient.trim_now(topic).unwrap()[0].trimmed, 0);
+    let impatient = exact(5).retention(HOUR).background_trim_interval(SECOND);
+    let _impatient = open_trimmer(&server.url(), topic, impatient, "impatient");
+    sleep_trim_intervals();
+    assert_eq!(stream_len(&server, topic, 0), 30);
 
     let settings = unset()
         .claim_check_above(64 << 10)
@@ -415,10 +417,9 @@ fn trimming_by_age_and_external_bodies_follow_the_record() {
     });
 
     admin.alter(topic).retention(None).apply().unwrap();
-    assert_eq!(
-        impatient.trim_now(topic).unwrap_err().kind(),
-        ErrorKind::Config
-    );
+    set_position(&server, topic, "c", 29);
+    sleep_trim_intervals();
+    assert_eq!(stream_len(&server, topic, 0), 22);
 }
 
 #[test]

@@ -449,14 +449,11 @@ fn age_limit_keeps_an_entry_with_unprocessed_messages() {
     let fixture = Fixture::new(of_format(Packed).retention(SECOND).max_len(1000));
     let ids = fixture.publish(0..60, 20);
     fixture.reset_after(ids[29]);
+
+    let _trimmer = fixture.streams.publisher(&fixture.topic).unwrap();
+    retention::wait_for_trim("an entry to expire", || fixture.lengths().1 < 3);
     thread::sleep(SECOND + SHORT);
-    let trimmed = fixture
-        .streams
-        .admin()
-        .trim_now(&fixture.topic)
-        .unwrap()
-        .remove(0);
-    assert_eq!((trimmed.trimmed, fixture.lengths()), (20, (40, 2)));
+    assert_eq!(fixture.lengths(), (40, 2));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::{thread, time::Duration};
 
 use streamlane::{
+    admin::trim::TrimTo,
     config::{AckDelete, Delivery, TopicSettings, Trim, WhenFull},
     metrics::TrimReason,
     testing::PrivateServer,
@@ -564,7 +565,8 @@ fn xdel_and_trim_leave_loadable_rdb() {
     let last = young.publish("k", "T", "x").unwrap().to_string();
     let hole = stream_key("loadable-rdb-hole", 0);
     server.command(&["XDEL", &hole, &last]).unwrap();
-    let trim_report = others.admin().trim_now("loadable-rdb-hole").unwrap();
+    let trim = others.admin().trim("loadable-rdb-hole", TrimTo::Age(HOUR));
+    let trim_report = trim.discard().apply().unwrap();
     assert_eq!((trim_report[0].trimmed, trim_report[0].length), (120, 120));
 
     let info = server.command(&["XINFO", "STREAM", &hole]).unwrap();

@@ -217,11 +217,14 @@ fn unprocessed_messages_do_not_expire() {
             .max_len(10)
             .when_full(WhenFull::Reject);
         let streams = open_with_topic(&server.url(), &topic, of_topic);
-        assert_eq!(streams.admin().trim_now(&topic).unwrap()[0].unread, Some(0));
-        assert_eq!(
-            stream_len(&server, &topic, 0),
-            if has_consumer { 91 } else { 100 }
-        );
+        streams.admin().share(&topic).unwrap(); // The consumer has not registered.
+        let _trimmer = streams.publisher(&topic).unwrap();
+
+        let kept = if has_consumer { 91 } else { 100 };
+        let length = || stream_len(&server, &topic, 0);
+        wait_for_trim("processed messages to expire", || length() <= kept);
+        sleep_trim_intervals();
+        assert_eq!(length(), kept);
     }
 }
 
