@@ -25,7 +25,7 @@ const CHECK_INTERVAL_MS: u64 = 1000;
 
 /// The field `mark` of the mark's hash. The field `error` is set if the partition must not continue.
 ///
-/// Stored as `<id> <replay> 0-0 <reset> <owner> [<ordinal>]`. The third word is reserved.
+/// Stored as `<id> <replay> <reset> <owner> [<ordinal>]`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Mark {
     /// All messages up to this ID are processed.
@@ -43,7 +43,7 @@ impl Mark {
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let mut words = str::from_utf8(text).ok()?.split(' ');
         let mut next_id = || StreamId::parse(words.next()?.as_bytes());
-        let (id, replay, _reserved) = (next_id()?, next_id()?, next_id()?);
+        let (id, replay) = (next_id()?, next_id()?);
         Some(Self {
             id,
             replay,
@@ -88,7 +88,7 @@ impl fmt::Display for Mark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let id = self.id;
         let replay = self.replay;
-        write!(f, "{id} {replay} 0-0 {} {}", self.reset, self.owner)?;
+        write!(f, "{id} {replay} {} {}", self.reset, self.owner)?;
         self.ordinal.map_or(Ok(()), |n| write!(f, " {n}"))
     }
 }
@@ -495,7 +495,7 @@ mod tests {
 
     #[test]
     fn stored_form_is_stable() {
-        for text in ["5-1 3-0 0-0 7 9", "5-1 3-0 0-0 7 9 12"] {
+        for text in ["5-1 3-0 7 9", "5-1 3-0 7 9 12"] {
             let mark = Mark::parse(text.as_bytes()).unwrap();
             assert_eq!(mark.id, StreamId::new(5, 1));
             assert_eq!((mark.reset, mark.owner), (7, 9));
@@ -505,7 +505,7 @@ mod tests {
 
     #[test]
     fn ordinal_that_could_overflow_is_unknown() {
-        let mark = Mark::parse(b"5-1 3-0 0-0 7 9 18446744073709551615").unwrap();
+        let mark = Mark::parse(b"5-1 3-0 7 9 18446744073709551615").unwrap();
         assert_eq!((mark.id, mark.ordinal), (StreamId::new(5, 1), None));
     }
 
