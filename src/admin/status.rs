@@ -2,6 +2,9 @@
 //!
 //! Start with [`Admin::status_reader`].
 
+// Requests are pipelined within a topic, and the tool uses threads across topics. A pipeline across topics would need
+// fewer round trips, but also a second implementation of every query, and one slow cluster node would delay all topics.
+
 use std::{collections::BTreeMap, fmt, time::Duration};
 
 use super::{

@@ -1,4 +1,6 @@
 //! A lock in Redis that selects one process for background work.
+//!
+//! It only avoids repeated work, and has no fencing. Use it only for work that remains correct with two holders.
 
 use std::{sync::Arc, time::Duration};
 

@@ -3,6 +3,8 @@
 //! One thread runs the tasks in turn, and a second stands by. If a step stalls or a task is overdue,
 //! the standby thread starts another standby and runs the next task. A blocked task therefore does
 //! not block the others, and there is at most one thread per task.
+//!
+//! A fixed thread per server would let one blocked step expire all the leases on that server.
 
 use std::{
     cell::Cell,

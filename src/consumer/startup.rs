@@ -1,4 +1,8 @@
 //! Consumer startup: validates settings, creates the topic and resolves start positions.
+//!
+//! Each step pipelines as many partitions as `net::commands::work` allows, so that a start takes no round trip per
+//! partition. If a cluster node is down, a queue repeats its step for each stream, so that the other nodes get their
+//! groups.
 
 use std::{sync::Arc, time::Duration};
 

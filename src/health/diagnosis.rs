@@ -1,4 +1,7 @@
 //! Decides the problems of a partition. Health and the metrics show them, and `lane_report` stores them for operators.
+//!
+//! One pure function decides, so that these cannot disagree. `admin` adds only what no owner can report, such as a
+//! missing or silent owner. The tool only groups the problems and suggests commands.
 
 use std::{cmp::Reverse, time::Duration};
 

@@ -1,5 +1,8 @@
 //! The service that samples partition lag from Redis. It is independent of lanes and
 //! handlers. If sampling fails, it retries later.
+//!
+//! `XINFO STREAM` copies two entries. While a queue's lane and the server agree that it has read everything, a sample
+//! therefore uses `XLEN` and the group instead.
 
 use std::{fmt, sync::Arc, time::Duration};
 

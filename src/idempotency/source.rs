@@ -1,4 +1,8 @@
 //! Names the high-water mark and the dedupe marker of a forwarded message.
+//!
+//! The first source ID to use a name keeps it unchanged, and `forward.lua` appends any other ID. Appending every ID
+//! would abandon the marks of RedisEvents, which has none. A site with such marks must therefore forward a message
+//! before a second site starts. Consumers write the ID, because another client may have created the topic.
 
 use std::{collections::HashSet, sync::Arc};
 

@@ -1,4 +1,7 @@
 //! The connections that all `Publisher`s of one client share.
+//!
+//! Only single, small messages are multiplexed across topics. Topic creation, `WAIT`, batches and redirected messages
+//! use pooled sockets. One topic therefore cannot block another, as long as the server accepts new connections.
 
 use std::{
     array,

@@ -9,6 +9,9 @@
 //!
 //! A miss proves nothing if an entry after the bound was deleted, because it may have been the message. If step 1 is not
 //! permitted, the message is resent after a miss, and counts as a possible duplicate.
+//!
+//! This costs no request until a write fails, whereas a script that deduplicates each publish would more than double
+//! its latency. A chunk is a transaction, so one token per partition is enough, and a rejection cannot reorder it.
 
 use std::{collections::BTreeMap, error::Error as _, sync::Arc, time::Duration};
 

@@ -3,6 +3,9 @@
 //!
 //! Reservations only reduce conflicts: Redis still checks every read. A lane that has one waits only for older ones, so
 //! the waits cannot form a cycle. A reservation also expires, because its handler can hang.
+//!
+//! Reserving keys in Redis would add a check for each written key to every commit. Across clients, such a lane only
+//! takes its consumer's priority lock.
 
 use std::{
     collections::{BTreeMap, HashSet},

@@ -1,4 +1,7 @@
 //! Sets up a handle when it is created, or in the background after an outage.
+//!
+//! A call that arrives earlier moves its topic to the front and waits, so only a running attempt precedes it. A set-up
+//! that fails permanently stays in the queue, where health finds its error.
 
 use std::{
     collections::BTreeMap,

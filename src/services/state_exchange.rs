@@ -2,7 +2,11 @@
 //!
 //! It shares the thread, connections and one-second tick of the lag sampler. After a failure, the last known pauses
 //! stay in effect. Each tick starts with a `PING` to every server, because idle lanes are slow to detect a frozen one.
-//! If it times out, the server's idle lanes reconnect as soon as a new connection gets a reply.
+//! If it times out, the server's idle lanes reconnect as soon as a new connection gets a reply. No other timeout
+//! causes that, because it may be one slow request.
+//!
+//! Lanes only update counters and check a signal bit. The pauses and the state have their own hashes, because
+//! RedisEvents reads that of the leases.
 
 use std::{
     collections::BTreeMap,

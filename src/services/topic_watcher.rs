@@ -1,6 +1,9 @@
 //! The service that polls the metadata of every active topic.
 //!
 //! A failed lookup is retried at the next interval. Until then, the last known values apply.
+//!
+//! Idle topics are polled too, because other clients change the metadata without a notification or a shared version
+//! key.
 
 use std::{
     sync::{Arc, Weak},

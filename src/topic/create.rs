@@ -1,4 +1,7 @@
 //! Creates topics and validates them against the settings.
+//!
+//! The recorded partition count wins. If a setting could change it, one instance could reorder the keys of all, and
+//! prevent its own rollback. Only `Admin::grow` and the first use of imported settings require a count.
 
 use super::{
     existing::{check_streams, record_streams},

@@ -3,6 +3,9 @@
 //! A process may append to a partition while it has *credit* for it. Each measurement of the backlog replaces the
 //! credit with a small part of the remaining room. Processes do not coordinate, so the backlog can exceed its limit
 //! by the sum of their credit.
+//!
+//! Such a soft limit costs memory, but no messages. An exact one would need a script, which costs the server three to
+//! five times as much as `XADD`.
 
 use std::{
     sync::{

@@ -1,4 +1,7 @@
 //! Whether a topic is ready for publishing, and the attempt that callers wait for if it is not.
+//!
+//! A call never sets up a topic itself, because its timeout would cancel the work. Creating a handle does, or else the
+//! set-up queue after an outage. The result applies to all handles of the topic.
 
 use crate::{
     base::{

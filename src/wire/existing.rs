@@ -1,4 +1,8 @@
 //! The keys and field names of streams that another application writes.
+//!
+//! Such streams form a topic with custom keys. `Keys::stream` returns the configured key, and the index maps the field
+//! names, so lanes and trackers have no special case. The metadata records the keys for admin calls. It also keeps
+//! every process from publishing, and from trimming unless that is requested.
 
 use std::{collections::BTreeSet, sync::Arc};
 

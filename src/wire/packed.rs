@@ -6,6 +6,10 @@
 //!
 //! The messages of a partition are numbered from 1. This *offset* is the sequence part of a message's ID, and an entry
 //! has the ID of its last message. All messages of an entry have the same millisecond part.
+//!
+//! The append script sets the stream's `entries-added` to the last offset, so the count survives an empty stream.
+//! `StreamInfo` and the index convert entries to messages, so trackers, gap detection and lag have no special case.
+//! Readers recognize a packed entry by its fields, not by the topic's metadata.
 
 use super::{decimal, id::StreamId};
 use crate::wire::resp::{Cursor, Head};

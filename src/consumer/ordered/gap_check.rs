@@ -1,4 +1,7 @@
 //! Gap detection: compares a read position with the stream's counters to find lost messages.
+//!
+//! Stream IDs are not consecutive, and `XREAD` does not report trimmed entries. A position therefore includes the
+//! number of entries up to it, where known.
 
 use crate::{consumer::lane::GapCause, net::commands::StreamInfo, wire::StreamId};
 

@@ -11,6 +11,9 @@
 //!   `joined_letters` adds the dead letters.
 //! - `concurrent`: passes messages to worker threads. `window` keeps them in order per key, `look_ahead` adds the
 //!   replays, and `processed` lists those that are processed after the position.
+//!
+//! Ordered delivery uses no consumer group. One ID describes its progress, so Redis needs no pending entry or
+//! acknowledgement per message. The cost is that a crash redelivers the messages since the last commit.
 
 mod checkpoint;
 mod committer;

@@ -5,6 +5,9 @@
 //!
 //! - The stored position, including its writer, is the one that it was committed with. A reset deletes the ranges.
 //! - The stream still has the *anchor*. After a failover or in a recreated stream, an ID can belong to another message.
+//!
+//! Jumping past the ranges would be faster than reading them again. But gap detection counts the entries that a lane
+//! reads, and could then miss the deletion of an unprocessed message.
 
 use std::fmt;
 

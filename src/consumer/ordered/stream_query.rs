@@ -1,4 +1,7 @@
 //! The requests and replies of one [check of a stream](super::gap_detector). Does not allocate.
+//!
+//! The requests precede `XREAD` in one write, so that the lane can evaluate their replies before it waits for the read.
+//! A checkpoint in that write is stored only if the replication ID is unchanged.
 
 use smallvec::SmallVec;
 

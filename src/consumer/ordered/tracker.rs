@@ -1,4 +1,8 @@
 //! Progress tracking for ordered consumers: all messages up to the position are processed.
+//!
+//! A new owner delivers nothing until its lane has started, so that takes few round trips. The handshake also reads the
+//! history ID. The lane then loads all stored progress in one pipeline, checks for gaps, reads, and counts that read
+//! for `max_deliveries`.
 
 use std::{cell::Cell, ops::Range, rc::Rc, sync::Arc, time::Duration};
 

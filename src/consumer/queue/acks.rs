@@ -1,4 +1,7 @@
 //! Acknowledges the finished jobs of a lane's [table](super::jobs).
+//!
+//! The cost must not grow with the fleet. The summary form of `XPENDING` lists the members, so `ack.lua` uses it only
+//! for a batch that is at least as large as the group.
 
 use std::{sync::Arc, time::Duration};
 

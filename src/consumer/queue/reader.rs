@@ -1,4 +1,8 @@
 //! Reads a stream as a member of a consumer group: first its pending entries, then new ones.
+//!
+//! An idle read is cancelled by closing its socket. If the close does not reach Redis, that read can still receive
+//! entries. The lane therefore rereads its pending entries once the read has timed out, and until then a leased queue
+//! checks for older ones before each batch.
 
 use std::{
     cell::RefCell,

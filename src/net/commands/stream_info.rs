@@ -1,4 +1,8 @@
 //! Stream bounds and counters from `XINFO STREAM`.
+//!
+//! The reply contains two whole entries, which the server copies even if a script omits them. Periodic checks therefore
+//! pass the last known length and bounds to the script, which copies nothing while they still hold. An empty stream is
+//! always queried in full.
 
 use std::{fmt, time::Duration};
 

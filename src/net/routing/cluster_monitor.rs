@@ -1,4 +1,7 @@
 //! Keeps the slot map up to date in the background, and closes the connections to replaced primaries.
+//!
+//! It closes them only if the old primary is silent or outdated. Otherwise that server replies with `MOVED`, which has
+//! a known outcome, unlike a request on a closed socket.
 
 use std::{
     sync::Arc,

@@ -1,6 +1,7 @@
 //! Connects on another thread, so that an attempt can outlast the caller that started it.
 //!
 //! Otherwise a timeout shorter than a handshake would never connect, and each attempt would count as an outage.
+//! The next call continues the attempt.
 
 use std::{
     fmt,

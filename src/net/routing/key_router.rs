@@ -3,6 +3,9 @@
 //!
 //! The node that the connection was opened to is its *home*. `MOVED` is not followed for the slot
 //! that it was opened for, because the caller must notice that this data has a new server.
+//!
+//! Callers are written as for one server. The last reply is not copied or parsed, so a lane still reads directly into
+//! its arena. Multiplexers do not route: there is one per node.
 
 use std::{
     collections::{BTreeMap, VecDeque},

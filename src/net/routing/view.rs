@@ -1,4 +1,7 @@
 //! One server's report of its deployment.
+//!
+//! Node IDs identify a cluster, because an address can pass to another one. This rule applies to every new connection
+//! and every slot map.
 
 use std::time::Duration;
 

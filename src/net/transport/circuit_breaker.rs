@@ -2,10 +2,12 @@
 //!
 //! While a server is down, all threads together make one attempt at a time. The delay after a failure is a tenth
 //! of the outage so far, from 10 ms to 1 s. The first success releases all waiters, and attempts are then
-//! unrestricted until the next failure.
+//! unrestricted until the next failure. Recovery is therefore fast, without flooding the server.
 //!
 //! Attempts also fail at `maxclients` or the open file limit, while the open connections still get replies. Such a
 //! *refusal* limits the attempts in the same way, but is not an outage.
+//!
+//! Less than a second without a reply is not reported here, because a caller's short timeout does not show an outage.
 
 use std::{
     collections::HashMap,

@@ -1,5 +1,5 @@
 //! DNS resolution with a deadline. The system resolver cannot be interrupted, so each lookup runs on
-//! its own thread.
+//! its own thread. A shared thread would let one name delay the others.
 
 use std::{
     io,

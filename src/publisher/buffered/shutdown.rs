@@ -1,4 +1,7 @@
 //! Flushes the buffered publishers of a client that stops, and reports their losses.
+//!
+//! A stopping lane drops its handler, which can close a buffered publisher. Each queue is therefore tracked until it is
+//! closed, and the error of a drop is kept, so that the result of a stop does not depend on handles.
 
 use std::{ptr, sync::Arc, time::Instant};
 

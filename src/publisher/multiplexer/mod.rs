@@ -5,6 +5,9 @@
 //! *reader* matches each reply to the oldest pending request. An uncontended caller performs both
 //! roles in turn.
 //!
+//! A single caller therefore needs no thread switch, and concurrent callers share writes. A mutex around the connection
+//! would allow only one publish per round trip.
+//!
 //! Invariants:
 //!
 //! - One lock guards all state and is never held during I/O. Removing a request and completing its

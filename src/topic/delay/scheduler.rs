@@ -2,6 +2,8 @@
 //!
 //! An expiring lock selects one process per delay queue. Publishing is a single script, so
 //! overlapping lock holders are harmless. Each queue is polled about once per second with `EXISTS`.
+//!
+//! It runs even if this process schedules nothing, because another one can schedule a message and exit.
 
 use std::{
     iter,

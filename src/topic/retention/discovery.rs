@@ -1,6 +1,7 @@
 //! Scans a server for RedisEvents consumers, which do not register, and registers them.
 //!
-//! The times of the last and the next scan are recorded with each topic, so that one process scans for all.
+//! The times of the last and the next scan are recorded with each topic, so that one process scans for all, and a
+//! restart does not repeat the scan.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

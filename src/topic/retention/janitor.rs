@@ -1,6 +1,9 @@
 //! Schedules trims and scans, on the thread of the topic watcher.
 //!
 //! A round has three steps on each server: find the work of each topic, continue the scan for consumers, and delete.
+//!
+//! A process that only consumes trims the partitions that it owns, and the elected member of a work queue trims all. A
+//! client that stops waits briefly for requested trims, so that short-lived processes trim too.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -4,6 +4,9 @@
 //! its input, which lets the stage before it write again.
 //!
 //! Reserves are fractions of the free memory, so they shrink as more topics fill theirs.
+//!
+//! Rejecting every publish would deadlock a pipeline, because a stage must write its output before its input can be
+//! deleted.
 
 use crate::{
     base::Deadline,

@@ -2,6 +2,11 @@
 //!
 //! A payload belongs to exactly one entry of one partition, because retries and dead letters copy the body. The script
 //! that deletes it checks that this entry is gone, so no state of this process can make it delete too early.
+//!
+//! Each resend has a new payload ID, so nothing counts references. The script that appends the entry also stores and
+//! indexes the payload in the same slot, so a failover keeps or loses them together.
+//!
+//! Only a process with `claim_check_above` does this work, or one whose consumer has read a payload or found an index.
 
 use std::{mem, time::Duration};
 

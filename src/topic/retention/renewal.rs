@@ -2,6 +2,9 @@
 //!
 //! Each topic has one task, or one per partition if it is spread. The tasks run in their own pool, so a
 //! renewal waits neither for the janitor nor for another server.
+//!
+//! Callers without credit wait for a renewal, so it must be short. It needs the readers only if the stored messages are
+//! near a limit, and leaves trims to the janitor, except for a short one when a reserve is used up.
 
 use std::{
     sync::{Arc, Weak},

@@ -1,5 +1,8 @@
 //! The Redis protocol, without I/O: `encoder` writes commands, `parser` parses values in place, and
 //! `reader` splits received bytes into complete `reply`s.
+//!
+//! The hot paths do not use the parser of the `redis` crate, because its owned values take several allocations per
+//! message. Lanes record offsets into the arena instead. Infrequent commands still use that crate's types.
 
 mod encoder;
 mod parser;

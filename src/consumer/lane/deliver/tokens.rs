@@ -1,6 +1,7 @@
 //! Applies `rate_limit`: each handler call needs a token, which is a time slot that Redis has reserved.
 //!
 //! Each dispatcher requests its own tokens, on its own connection. Slots are granted in the order of the requests.
+//! The reply is the time until the caller's slot, so a waiting thread needs only one request.
 
 use std::time::{Duration, Instant};
 

@@ -75,6 +75,10 @@ impl LaneIo {
 
     /// Makes the next read an idle read, which a pause or [`WAKE`] cancels by closing the connection.
     /// Returns `false` if one of them came first.
+    ///
+    /// `CLIENT UNBLOCK` would keep the connection, but needs an administrator's permission. An idle read follows an
+    /// empty one, so it carries no commit. Lanes that must poll block for at most a second instead: retry lanes,
+    /// because any process can schedule a retry, transactional lanes, and ordered lanes while replays are waiting.
     pub(crate) fn begin_idle(&mut self) -> bool {
         self.is_idle = self.interrupt.begin_idle(PAUSE | WAKE);
         if !self.is_idle {

@@ -2,6 +2,10 @@
 //!
 //! The lock only avoids repeated work, so several members may briefly be elected. It ends with the heartbeat of its
 //! holder, so a takeover is not slower if that member stops or crashes.
+//!
+//! Listing the members and the pending entries takes longer in a larger fleet, so only one member does it. A holder
+//! that finds jobs, or cannot read a stream, resigns, so that a busy or paused member does not hold up a takeover. A
+//! single member needs no lock. Neither do the few that are woken when another one leaves.
 
 use std::{sync::Arc, time::Duration};
 

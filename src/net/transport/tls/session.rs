@@ -123,6 +123,9 @@ impl TlsSession {
     ///
     /// After an error the record is incomplete, so the server can decrypt none of it. The next call
     /// completes the record and must pass the same `bytes`.
+    ///
+    /// A request that fails never sends the rest. Its count of written bytes, which decides between `NotApplied` and
+    /// `Unknown`, is therefore exact.
     #[inline(never)]
     pub(in crate::net::transport) fn write(
         &self,
