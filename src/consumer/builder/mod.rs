@@ -29,7 +29,7 @@ use crate::{
 /// Configures and starts a consumer.
 ///
 /// Created by [`Streams::consumer`](crate::Streams::consumer) or [`Streams::reader`](crate::Streams::reader).
-/// Set a handler, then call [`start`](ConsumerBuilder::start).
+/// Set one handler, then call [`start`](ConsumerBuilder::start).
 ///
 /// # Examples
 ///
@@ -57,6 +57,9 @@ pub struct ConsumerBuilder {
     overrides: Vec<SettingsOverride>,
     hooks: Hooks,
     handler: Option<HandlerFactory>,
+    has_filter: bool,
+    /// Why starting must fail. A second handler or filter looks like an addition, so it must not replace the first.
+    conflict: Option<&'static str>,
 }
 
 /// A builder option that overrides the loaded settings.
@@ -88,6 +91,8 @@ impl ConsumerBuilder {
             overrides: Vec::new(),
             hooks: Hooks::default(),
             handler: None,
+            has_filter: false,
+            conflict: None,
         }
     }
 
@@ -262,9 +267,13 @@ impl ConsumerBuilder {
     }
 
     fn with_handler(mut self, factory: HandlerFactory) -> Self {
+        if self.handler.is_some() {
+            self.conflict = Some(
+                "the consumer has more than one handler; to handle several types, use one `variant_handler`",
+            );
+        }
+
         self.handler = Some(factory);
-        self.hooks.transactions = None;
-        self.hooks.has_forwarding_handler = false;
         self
     }
 
@@ -398,6 +407,10 @@ impl ConsumerBuilder {
 
     /// Applies the builder options to the base settings.
     fn take_settings(&mut self) -> Result<ConsumerSettings> {
+        if let Some(message) = self.conflict {
+            return Err(Error::new(ErrorKind::Config, "start", message));
+        }
+
         let mut settings = match (self.is_live, self.name.as_deref()) {
             (false, name) => self.context.settings.consumer_for(&self.topic, name)?,
             (true, None) => ConsumerSettings::live(&self.topic),
@@ -423,7 +436,7 @@ impl ConsumerBuilder {
     ///
     /// # Errors
     ///
-    /// Fails if no handler is set, the settings are invalid or do not match the existing topic, a consumer with this
+    /// Fails if there is not exactly one handler, the settings are invalid or do not match the existing topic, a consumer with this
     /// topic and name is already running in this process, or the server is unreachable. Returns
     /// [`ErrorKind::Stopped`] if [`Streams::stop`](crate::Streams::stop) is called while
     /// waiting for the server.

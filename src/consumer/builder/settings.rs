@@ -37,8 +37,15 @@ impl ConsumerBuilder {
     ///
     /// A skipped message reaches no other instance of the consumer, so health is Degraded while their filters differ.
     ///
-    /// Each item is one type, even if it has a comma. Starting fails if an item has brackets, quotes or spaces around it.
-    pub fn filter(self, types: impl IntoIterator<Item = impl Into<String>>) -> Self {
+    /// Each item is one type, even if it has a comma. Starting fails if an item has brackets, quotes or spaces around it,
+    /// or if this is called twice.
+    pub fn filter(mut self, types: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        if self.has_filter {
+            self.conflict =
+                Some("the consumer has more than one filter; list all types in one call");
+        }
+        self.has_filter = true;
+
         let types: Vec<String> = types.into_iter().map(Into::into).collect();
         self.with(move |s| s.filter(types))
     }

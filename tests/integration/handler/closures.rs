@@ -86,6 +86,29 @@ fn start_requires_a_handler_and_polling_refuses_one() {
 }
 
 #[test]
+fn second_handler_or_filter_is_refused() {
+    let server = crate::support::server();
+    let streams = crate::support::open(&server.url(), "orders", 1);
+    let additions: [fn(ConsumerBuilder) -> ConsumerBuilder; _] = [
+        |c| c.json_handler(|_: Order, _| Ok(())),
+        |c| c.batch_handler(|_| Ok(())),
+        |c| c.transactional_handler(|_, _| Ok(())),
+        |c| c.filter(["Refund"]),
+    ];
+
+    for add in additions {
+        let configure = |c: ConsumerBuilder| add(c.name("c").filter(["Order"]).handler(|_| Ok(())));
+        for e in [
+            configure(streams.consumer("orders")).start().unwrap_err(),
+            TestConsumer::new("orders", configure).unwrap_err(),
+        ] {
+            assert_eq!(e.kind(), streamlane::ErrorKind::Config);
+            assert!(e.to_string().contains("more than one"), "{e}");
+        }
+    }
+}
+
+#[test]
 fn only_an_explicit_call_decodes_another_type() {
     #[derive(serde::Deserialize)]
     enum Known {

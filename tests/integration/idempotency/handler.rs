@@ -156,7 +156,6 @@ fn source_without_an_order_or_a_stable_name_is_refused_at_the_start() {
 
     let unordered = |c: ConsumerBuilder| c.forwarding_handler(to.clone(), ship).concurrency(4);
     TestConsumer::new("orders", unordered).unwrap_err();
-    TestConsumer::new("orders", |c| unordered(c).handler(|_| Ok(()))).unwrap();
 }
 
 #[test]
