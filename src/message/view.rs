@@ -337,7 +337,12 @@ impl<'a> Batch<'a> {
     /// next message has not failed, and gets the whole timeout in the next call.
     pub(crate) fn end_at_timeout(&self) -> bool {
         let done = self.progress().unwrap_or(0);
-        let ends = (1..self.len()).contains(&done) && self.context.is_overdue();
+        let ends = if done == self.len() {
+            // No later call would repeat another error, so only a timeout that the handler has seen counts.
+            self.context.cancellation.get() == Some(Cancellation::TimedOut)
+        } else {
+            done > 0 && self.context.is_overdue()
+        };
         if ends {
             self.truncate(done);
         }

@@ -46,6 +46,33 @@ pub fn ok_after_a_timeout_uses_an_attempt(mode: Mode) {
 }
 
 #[test]
+fn timeout_after_the_last_message_is_done_stops_no_partition() {
+    for mode in [Mode::BATCH, Mode::BATCH_QUEUE] {
+        let case = Case::new(mode, 1);
+        case.publish(0, &["long", "b"]);
+        let seen = Seen::default();
+        let record = seen.clone();
+        let handler = move |batch: &Batch<'_>| -> HandlerResult {
+            for (i, message) in batch.iter().enumerate() {
+                give_up(&message)?;
+                record.push(body_text(&message));
+                batch.done(i + 1);
+                batch.check_cancelled()?;
+            }
+            Ok(())
+        };
+
+        case.run(|b| {
+            b.on_error(streamlane::config::OnError::StopPartition)
+                .batch_size(1)
+                .handler_timeout(SECOND)
+                .batch_handler(handler)
+        });
+        assert_eq!(seen.all(), ["long", "b"], "{mode:?}");
+    }
+}
+
+#[test]
 fn loop_that_ends_at_a_stop_commits_only_what_it_has_marked() {
     for mode in [
         Mode::BATCH,
