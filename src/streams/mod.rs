@@ -293,7 +293,7 @@ impl Streams {
     /// - A buffered publisher cannot store its queued messages in time. They stay queued, and
     ///   [`BufferedPublisher::close`] returns them.
     /// - A consumer has exceeded its `shutdown_timeout`, or its final commit has failed. Its messages are redelivered.
-    /// - A consumer could not release its leases. Its partitions move as after a crash.
+    /// - A consumer could not release its leases. Its partitions move as after a crash, once their calls or the process have ended.
     ///
     /// Consumers that were dropped before the call are not covered.
     ///

@@ -305,7 +305,11 @@ pub fn call_that_outlasts_a_stop_keeps_its_partition_like_any_other(mode: Mode) 
         case.settings = case.settings.clone().url(relay.url());
         let old = case.start_as("a", configure, hang).unwrap();
         case.calls.wait_for(1);
-        assert_eq!(old.streams.stop().unwrap_err().kind(), ErrorKind::Timeout);
+        let error = old.streams.stop().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Timeout);
+        if end == End::Return {
+            assert_contains(&error.to_string(), &["exit the process"]);
+        }
 
         case.settings = case.settings.clone().url(case.server.url());
         let next = case.start_as("b", |b| b, |_| Ok(())).unwrap();

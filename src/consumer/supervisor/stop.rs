@@ -163,9 +163,12 @@ pub(super) fn error(supervisor: &Supervisor) -> Option<Error> {
         } else {
             format!("partition(s) {}", list_lanes(unreleased.partitions))
         };
-        problems.push(format!(
-            "stopped without releasing {leases}; expect other instances to take over as after a crash"
-        ));
+        let remedy = if has_left || supervisor.running_partitions().is_empty() {
+            "expect other instances to take over as after a crash"
+        } else {
+            "a running call keeps its partition until it returns, so exit the process"
+        };
+        problems.push(format!("stopped without releasing {leases}; {remedy}"));
     }
 
     if problems.is_empty() {
