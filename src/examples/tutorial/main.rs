@@ -66,7 +66,7 @@ fn bill(message: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult
             credit.last_payment_id = payment_id;
         }
         Some(Usage::RequestServed { units }) => credit.units -= units,
-        None => return Ok(()),
+        None => return Err("unknown message type".into()),
     }
 
     tx.set(CREDIT, account, &credit)?;
