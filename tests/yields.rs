@@ -93,7 +93,7 @@ fn waiting_for_a_receipt_does_not_yield() {
     let buffered = streams.buffered("t").unwrap();
     assert_rare(yielding_calls(1, || {
         let mut receipt = buffered.enqueue_tracked(&Record::new("T", "x")).unwrap();
-        receipt.wait(TIMEOUT).unwrap().unwrap();
+        receipt.wait(TIMEOUT).unwrap();
     }));
 }
 
