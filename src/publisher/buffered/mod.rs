@@ -13,13 +13,11 @@ mod receipt;
 mod report;
 mod sender;
 mod shutdown;
+mod unreported;
 
 use std::{
     fmt,
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::{Arc, Weak},
     thread,
     time::Duration,
 };
@@ -96,8 +94,6 @@ pub struct BufferedPublisher {
     handle: Arc<SenderHandle>,
     /// The totals at which this handle's next report starts.
     reported: Totals,
-    /// Whether that report covers messages that this handle has enqueued, or its original before it was cloned.
-    has_unreported: AtomicBool,
 }
 
 /// The result of [`BufferedPublisher::close`].
@@ -151,11 +147,7 @@ impl BufferedPublisher {
     fn from_handle(handle: Arc<SenderHandle>) -> Self {
         // Starting at the current totals would hide a loss from a caller that creates a handle only to flush.
         let reported = *handle.reported.lock();
-        Self {
-            handle,
-            reported,
-            has_unreported: AtomicBool::new(false),
-        }
+        Self { handle, reported }
     }
 
     /// Returns another handle, or `None` if the publisher is closed.
@@ -244,18 +236,9 @@ impl BufferedPublisher {
     /// Concurrent flushes share their round trips. Messages that do not complete in time stay queued. The report
     /// covers the messages that were enqueued before the call, unless this handle has already reported them.
     ///
-    /// A handle reports each loss once, so its caller needs exclusive access **from the first `enqueue` until the flush**. Give
-    /// each thread its own [clone](Clone), or use [`enqueue_tracked`](Self::enqueue_tracked). Lanes cannot flush a shared handle:
-    ///
-    /// ```compile_fail,E0596
-    /// # use streamlane::{Record, Streams, publisher::BufferedPublisher};
-    /// # fn start(streams: &Streams, mut invoices: BufferedPublisher, timeout: std::time::Duration) {
-    /// let _ = streams.consumer("orders").handler(move |order| {
-    ///     invoices.enqueue(&Record::new("Invoice", order.body()))?;
-    ///     Ok(invoices.flush(timeout).into_result()?) // Another lane could have taken this failure.
-    /// });
-    /// # }
-    /// ```
+    /// It always covers the messages that the calling thread has enqueued since its own last flush, through any handle. It can
+    /// also count the losses of other threads. Give each thread its own clone, or use
+    /// [`enqueue_tracked`](Self::enqueue_tracked) for the result of one message.
     pub fn flush(&mut self, timeout: Duration) -> FlushReport {
         if let Some(report) = self.report_after_fork() {
             return report;
@@ -267,7 +250,7 @@ impl BufferedPublisher {
 
         self.reported = totals;
         // Messages that are still queued belong to a later report.
-        *self.has_unreported.get_mut() &= report.queued > 0;
+        unreported::set_start(&self.handle, (report.queued > 0).then_some(totals));
 
         // A concurrent flush of another handle may have reported newer totals.
         let mut by_any_handle = self.handle.reported.lock();
@@ -328,16 +311,14 @@ impl BufferedPublisher {
 
     #[inline]
     fn queue_for_enqueue(&self) -> &SharedQueue {
-        // An unconditional store would move the cache line between the threads that share this handle.
-        if !self.has_unreported.load(Relaxed) {
-            self.has_unreported.store(true, Relaxed);
-        }
+        unreported::begin(&self.handle);
         self.shared()
     }
 
-    /// Builds a report of the changes since this handle's last flush.
+    /// Builds a report of the changes that are new to this handle or to this thread.
     fn report(&self, result: FlushResult) -> FlushReport {
-        let new = result.totals - self.reported;
+        let of_thread = unreported::start(&self.handle).unwrap_or(self.reported);
+        let new = (result.totals - self.reported).max(result.totals - of_thread);
         FlushReport::new(self.shared(), result, new)
     }
 }
@@ -346,23 +327,10 @@ fn to_records(messages: Vec<BoxedMessage>) -> Vec<Record<'static>> {
     messages.into_iter().map(|m| m.to_record()).collect()
 }
 
-/// Creates another handle to the same queue.
-///
-/// Its first report also covers the messages that this handle has enqueued and not flushed. If one of those is lost, each new
-/// clone reports that until this handle is flushed. A thread should therefore enqueue through the clone that it flushes.
+/// Creates another handle to the same queue. Its first report starts after the last flush of any handle.
 impl Clone for BufferedPublisher {
     fn clone(&self) -> Self {
-        let handle = Arc::clone(&self.handle);
-        // A handle that is only cloned never flushes. Starting at its totals would report an old loss for ever.
-        if !self.has_unreported.load(Relaxed) {
-            return Self::from_handle(handle);
-        }
-
-        Self {
-            handle,
-            reported: self.reported,
-            has_unreported: AtomicBool::new(true),
-        }
+        Self::from_handle(Arc::clone(&self.handle))
     }
 }
 

@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorKind, Outcome, Result};
 /// Message outcomes since this handle's last flush, including messages enqueued through other
 /// handles.
 ///
-/// Each completed message is counted exactly once across the flushes of a handle.
+/// Each completed message is counted exactly once across the flushes of a handle that only one thread uses.
 #[derive(Debug, Default)]
 #[must_use = "messages may have been lost or may still be queued"]
 #[non_exhaustive]

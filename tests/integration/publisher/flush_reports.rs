@@ -1,7 +1,8 @@
 //! A caller learns of its lost buffered messages, whatever other callers have been told.
 
-use std::time::Duration;
+use std::{thread, time::Duration};
 
+use parking_lot::Mutex;
 use streamlane::{
     config::BufferedPublisherSettings, publisher::BufferedPublisher, testing::PrivateServer, *,
 };
@@ -25,11 +26,22 @@ fn lose_one(server: &PrivateServer, publisher: &BufferedPublisher) {
 }
 
 #[test]
-fn every_clone_of_a_shared_handle_reports_its_loss() {
-    let (server, _streams, shared) = start();
-    lose_one(&server, &shared);
-    for _ in 0..2 {
-        assert!(!shared.clone().clone().flush(WAIT_TIMEOUT).is_clean());
+fn thread_learns_of_its_loss_once_although_another_has_flushed() {
+    let ways: [fn(&Mutex<BufferedPublisher>) -> bool; 2] = [
+        |shared| shared.lock().flush(WAIT_TIMEOUT).is_clean(),
+        |shared| shared.lock().clone().flush(WAIT_TIMEOUT).is_clean(),
+    ];
+    for is_clean in ways {
+        let (server, _streams, publisher) = start();
+        let shared = Mutex::new(publisher);
+        lose_one(&server, &shared.lock());
+        thread::scope(|s| {
+            s.spawn(|| assert!(!is_clean(&shared)));
+        });
+        assert!(!is_clean(&shared));
+
+        shared.lock().enqueue(&Record::new("T", "retry")).unwrap();
+        assert!(is_clean(&shared));
     }
 }
 
@@ -68,7 +80,11 @@ fn clone_for_each_call_recovers_after_a_loss() {
 
 #[test]
 fn lanes_that_share_a_publisher_lose_no_output() {
-    let ways: [fn(&BufferedPublisher, &Record<'_>) -> Result<()>; 2] = [
+    let ways: [fn(&BufferedPublisher, &Record<'_>) -> Result<()>; 3] = [
+        |shared, record| {
+            shared.enqueue(record)?;
+            shared.clone().flush(WAIT_TIMEOUT).into_result()
+        },
         |shared, record| shared.enqueue_tracked(record)?.wait(WAIT_TIMEOUT).map(drop),
         |shared, record| {
             let mut own = shared.clone();
