@@ -11,7 +11,7 @@ use crate::{
 };
 
 scripts! {
-    LIVE_MEMBERS = "live_members", "allow-oom,no-writes", ["clock"];
+    LIVE_MEMBERS = "live_members", "allow-oom,no-writes", [clock];
 }
 
 /// Returns the members whose heartbeat has not expired.

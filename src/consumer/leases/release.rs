@@ -8,8 +8,8 @@ use super::client::LeaseClient;
 use crate::{error::Result, net::scripts::scripts, wire::LeaseHolder};
 
 scripts! {
-    RELEASE_LEASES = "release", "allow-oom", ["clock", "deadline", "map"]
-        + ["prelude/expiry", "prelude/fleet", "prelude/plan", "prelude/wakeup"];
+    RELEASE_LEASES = "release", "allow-oom", [clock, deadline, map,
+        "prelude/expiry", "prelude/fleet", "prelude/plan", "prelude/wakeup"];
 }
 
 /// Deletes the leases that a member still has, and wakes its successors.

@@ -14,8 +14,8 @@ use crate::{
 };
 
 scripts! {
-    RENEW_LEASES = "renew", "allow-oom", ["clock", "deadline", "map"]
-        + ["prelude/expiry", "prelude/fleet", "prelude/plan", "prelude/wakeup"];
+    RENEW_LEASES = "renew", "allow-oom", [clock, deadline, map,
+        "prelude/expiry", "prelude/fleet", "prelude/plan", "prelude/wakeup"];
 }
 
 /// What the script needs to know of the member's [state](super).

@@ -22,19 +22,24 @@ use crate::{
     wire::resp,
 };
 
-/// Declares a module's scripts as `NAME = file, optional shebang flags, [shared preludes] + [own preludes];`, and a
-/// test that checks them. The file and the optional own preludes are relative to the calling file.
+/// Declares a module's scripts as `NAME = file, optional shebang flags, [preludes];`, and a test that checks them.
+/// A bare name is one of this module's general preludes. A string is a path relative to the calling file.
 ///
 /// Every script gets a shebang. Without `allow-oom`, it makes Redis reject the script up front at
 /// `maxmemory` instead of running part of it.
 macro_rules! scripts {
-    ($($name:ident = $file:literal, $($flags:literal,)? [$($shared:literal),*] $(+ [$($own:literal),*])?;)*) => {
+    (@source $general:ident) => {
+        include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/src/net/scripts/prelude/", stringify!($general), ".lua"))
+    };
+    (@source $path:literal) => {
+        include_str!(concat!($path, ".lua"))
+    };
+    ($($name:ident = $file:literal, $($flags:literal,)? [$($prelude:tt),*];)*) => {
         $(pub(crate) static $name: $crate::net::scripts::Script = {
             const SOURCE: &str = concat!(
                 "#!lua", $(" flags=", $flags,)? "\n",
-                $(include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/src/net/scripts/prelude/", $shared, ".lua")),)*
-                $($(include_str!(concat!($own, ".lua")),)*)?
-                include_str!(concat!($file, ".lua")),
+                $($crate::net::scripts::scripts!(@source $prelude),)*
+                $crate::net::scripts::scripts!(@source $file),
             );
             const CODE: &[u8; SOURCE.len()] = &$crate::net::scripts::strip_comments(SOURCE.as_bytes());
             $crate::net::scripts::Script::new(CODE.trim_ascii_end())
@@ -53,11 +58,11 @@ pub(crate) use scripts;
 
 scripts! {
     // Publishing
-    PUBLISH_EXTERNAL = "publish_external", ["permission", "payload"];
-    PUBLISH_DEDUPED = "publish_deduped", ["clock", "map", "packed", "packed_id", "entry_id", "permission", "payload"];
-    PUBLISH_PACKED = "publish_packed", ["clock", "map", "stream_id", "packed", "packed_id", "packed_trim"];
-    FIND_TOKENS = "find_tokens", "allow-oom", ["map", "stream_id", "packed_trim"];
-    FORWARD = "forward", ["stream_id", "permission", "payload"];
+    PUBLISH_EXTERNAL = "publish_external", [permission, payload];
+    PUBLISH_DEDUPED = "publish_deduped", [clock, map, packed, packed_id, entry_id, permission, payload];
+    PUBLISH_PACKED = "publish_packed", [clock, map, stream_id, packed, packed_id, packed_trim];
+    FIND_TOKENS = "find_tokens", "allow-oom", [map, stream_id, packed_trim];
+    FORWARD = "forward", [stream_id, permission, payload];
 
     // Locks and idempotency
     ACQUIRE_LOCK = "acquire_lock", "allow-oom", [];
@@ -72,52 +77,52 @@ scripts! {
     ENSURE_SOURCE_ID = "ensure_source_id", "allow-oom", [];
     IS_STREAM = "is_stream", "no-writes", [];
     REGISTER_CONSUMER = "register_consumer", "allow-oom", [];
-    MEASURE_RANGE = "measure_range", "no-writes", ["work", "range"];
-    RANGE_IDS = "range_ids", "no-writes", ["work", "range"];
+    MEASURE_RANGE = "measure_range", "no-writes", [work, range];
+    RANGE_IDS = "range_ids", "no-writes", [work, range];
     MEASURE_STREAM = "measure_stream", "no-writes", [];
-    SERVER_MEMORY = "server_memory", "no-writes", ["memory"];
+    SERVER_MEMORY = "server_memory", "no-writes", [memory];
     TRIM_PROCESSED = "trim_processed", "allow-oom", [];
-    TRIM_PACKED = "trim_packed", "allow-oom", ["map", "stream_id", "packed", "packed_trim"];
-    FIND_UNUSED_PAYLOADS = "find_unused_payloads", "no-writes", ["map"];
+    TRIM_PACKED = "trim_packed", "allow-oom", [map, stream_id, packed, packed_trim];
+    FIND_UNUSED_PAYLOADS = "find_unused_payloads", "no-writes", [map];
     DELETE_PAYLOADS = "delete_payloads", "allow-oom", [];
-    PACKED_LENGTH = "packed_length", "no-writes", ["map", "stream_id", "packed", "packed_trim"];
+    PACKED_LENGTH = "packed_length", "no-writes", [map, stream_id, packed, packed_trim];
 
     // Delay queues
-    SCHEDULE = "schedule", ["delay", "permission"];
-    CANCEL_SCHEDULED = "cancel_scheduled", "allow-oom", ["permission"];
-    CHECK_DELAYS = "check_delays", "allow-oom", ["permission"];
-    UPDATE_DELAYS = "update_delays", ["delay"];
-    PUBLISH_DUE = "publish_due", "allow-oom", ["work", "clock", "permission"];
+    SCHEDULE = "schedule", [delay, permission];
+    CANCEL_SCHEDULED = "cancel_scheduled", "allow-oom", [permission];
+    CHECK_DELAYS = "check_delays", "allow-oom", [permission];
+    UPDATE_DELAYS = "update_delays", [delay];
+    PUBLISH_DUE = "publish_due", "allow-oom", [work, clock, permission];
 
     // Ordered consumers
-    COMMIT_POSITIONS = "commit_positions", "allow-oom", ["clock", "stream_id", "position"];
+    COMMIT_POSITIONS = "commit_positions", "allow-oom", [clock, stream_id, position];
     COPY_POSITION = "copy_position", "allow-oom", [];
-    SET_POSITION = "set_position", "allow-oom", ["clock", "lease", "position"];
-    RESET_POSITIONS = "reset_positions", "allow-oom", ["stream_id", "position"];
-    STORE_AS_OWNER = "store_as_owner", "allow-oom", ["clock", "lease"];
-    DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", ["clock", "lease", "stream_id", "position", "memory", "dead_letter", "prune_records"];
-    UPDATE_REPLAY = "update_replay", "allow-oom", ["clock", "lease", "memory", "dead_letter"];
-    DEAD_LETTER_ROOM = "dead_letter_room", "no-writes", ["clock", "memory", "dead_letter"];
-    ADD_DEAD_LETTERS = "add_dead_letters", "allow-oom", ["clock", "memory", "dead_letter"];
+    SET_POSITION = "set_position", "allow-oom", [clock, lease, position];
+    RESET_POSITIONS = "reset_positions", "allow-oom", [stream_id, position];
+    STORE_AS_OWNER = "store_as_owner", "allow-oom", [clock, lease];
+    DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", [clock, lease, stream_id, position, memory, dead_letter, prune_records];
+    UPDATE_REPLAY = "update_replay", "allow-oom", [clock, lease, memory, dead_letter];
+    DEAD_LETTER_ROOM = "dead_letter_room", "no-writes", [clock, memory, dead_letter];
+    ADD_DEAD_LETTERS = "add_dead_letters", "allow-oom", [clock, memory, dead_letter];
     DETECT_ERRORS = "detect_errors", "allow-oom", [];
 
     // Consumer groups
-    ACK = "ack", "allow-oom", ["clock", "lease", "group"];
-    DEAD_LETTER_AND_ACK = "dead_letter_and_ack", "allow-oom", ["clock", "lease", "group", "memory", "dead_letter"];
-    RETRY_AND_ACK = "retry_and_ack", "allow-oom", ["clock", "lease", "group"];
-    CLAIM = "claim", "allow-oom", ["clock", "lease", "group"];
-    CLAIM_IDLE = "claim_idle", "allow-oom", ["map", "stream_id"];
-    KEEP_ALIVE = "keep_alive", "allow-oom", ["map", "stream_id"];
-    SET_PENDING_COUNTS = "set_pending_counts", "allow-oom", ["map", "stream_id"];
+    ACK = "ack", "allow-oom", [clock, lease, group];
+    DEAD_LETTER_AND_ACK = "dead_letter_and_ack", "allow-oom", [clock, lease, group, memory, dead_letter];
+    RETRY_AND_ACK = "retry_and_ack", "allow-oom", [clock, lease, group];
+    CLAIM = "claim", "allow-oom", [clock, lease, group];
+    CLAIM_IDLE = "claim_idle", "allow-oom", [map, stream_id];
+    KEEP_ALIVE = "keep_alive", "allow-oom", [map, stream_id];
+    SET_PENDING_COUNTS = "set_pending_counts", "allow-oom", [map, stream_id];
     REMOVE_MEMBER = "remove_member", "allow-oom", [];
-    CHECKPOINT = "checkpoint", "allow-oom", ["map", "stream_id"];
-    RESET_GROUP = "reset_group", "allow-oom", ["map", "stream_id"];
+    CHECKPOINT = "checkpoint", "allow-oom", [map, stream_id];
+    RESET_GROUP = "reset_group", "allow-oom", [map, stream_id];
     HAS_REPLICA = "has_replica", "no-writes", [];
-    COUNT_RETRIES = "count_retries", "no-writes", ["memory"];
+    COUNT_RETRIES = "count_retries", "no-writes", [memory];
 
     // Other
     TAKE_TOKENS = "take_tokens", "allow-oom", [];
-    REPLAY_DEAD_LETTER = "replay_dead_letter", "allow-oom", ["clock", "map", "packed", "packed_id", "entry_id", "prune_records", "permission", "payload"];
+    REPLAY_DEAD_LETTER = "replay_dead_letter", "allow-oom", [clock, map, packed, packed_id, entry_id, prune_records, permission, payload];
     STREAM_INFO = "stream_info", "no-writes", [];
     RUN_DESPITE_OOM = "run_despite_oom", "allow-oom", [];
 }
