@@ -14,11 +14,11 @@ use super::{
 use crate::{
     base::log,
     error::Result,
-    net::{
-        commands::{self, Work},
-        scripts::CANCEL_SCHEDULED,
+    net::commands::{self, Work},
+    topic::delay::{
+        CANCEL_SCHEDULED,
+        item::{self, Destination},
     },
-    topic::delay::item::{self, Destination},
     wire::{FieldMap, PartitionStream, StreamId, decimal, topic::parse_partition},
 };
 

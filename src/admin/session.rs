@@ -5,6 +5,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use super::{Admin, context::AdminContext};
 use crate::{
     base::Deadline,
+    consumer::{ADD_DEAD_LETTERS, DETECT_ERRORS},
     error::{Error, Outcome, Result},
     net::{PooledConnection, RedirectState, Routing, Target, is_redirect},
     state::{Command, Reply, probe_commit},
@@ -191,7 +192,13 @@ impl Session {
 pub fn try_commit(session: &Session, key: &str, timeout: Duration) -> Result<()> {
     let node = session.node.for_slot(slot_of(key.as_bytes()));
     let mut connection = node.connect("streams-doctor", None, session.connect_timeout)?;
-    probe_commit(&mut connection, key, Deadline::after(timeout))
+    probe_commit(
+        &mut connection,
+        key,
+        &DETECT_ERRORS,
+        &ADD_DEAD_LETTERS,
+        Deadline::after(timeout),
+    )
 }
 
 impl fmt::Debug for Session {

@@ -41,7 +41,7 @@ pub use self::{
 };
 pub(crate) use self::{
     lane::RetryMetadata,
-    ordered::ProcessedRanges,
+    ordered::{ADD_DEAD_LETTERS, DETECT_ERRORS, ProcessedRanges},
     queue::{GroupCheckpoint, GroupStart, checkpoint_fields, create_group, is_streamlane_member},
 };
 pub use crate::{

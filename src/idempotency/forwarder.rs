@@ -15,10 +15,10 @@ use crate::{
     message::Message,
     net::{
         Pool, Repeat, Target, retry_write,
-        scripts::{EvalMode, FORWARD, with_eval_fallback},
+        scripts::{EvalMode, with_eval_fallback},
     },
     publisher::{
-        CallSlot, CallSlots, EncodeBuffers, Encoder, FirstWait, MAX_CONCURRENT_CALLS,
+        CallSlot, CallSlots, EncodeBuffers, Encoder, FORWARD, FirstWait, MAX_CONCURRENT_CALLS,
         PublishContext, Record, SlotGuard, TopicConnection, check_marker, check_ttl,
         exchange_write, not_durable, protocol_error, release_if_large,
     },

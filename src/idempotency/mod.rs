@@ -22,14 +22,19 @@ use crate::{
     config::AclRole,
     error::{Error, ErrorKind, Result},
     net::{
-        Repeat, commands,
-        scripts::{COMPLETE_CLAIM, RELEASE_LOCK, Script, with_eval_fallback},
+        Repeat,
+        commands::{self, lock::RELEASE_LOCK},
+        scripts::{Script, scripts, with_eval_fallback},
     },
     publisher::{check_marker, check_ttl},
     services::Context,
     state::PrefixClient,
     wire::InstanceId,
 };
+
+scripts! {
+    COMPLETE_CLAIM = "complete_claim", "allow-oom", [];
+}
 
 /// Detects repeated IDs, so that redelivered messages and retried requests are not processed twice.
 ///

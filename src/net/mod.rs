@@ -9,7 +9,7 @@
 //! 3. `connection`: requests and replies.
 //! 4. `routing`: finds the server of a [`Target`], and routes commands in a cluster.
 //! 5. `pool`: keeps connections for reuse.
-//! 6. `scripts`: the Lua scripts.
+//! 6. `scripts`: declares and runs Lua scripts.
 //! 7. `commands`: typed Redis commands, for use outside the hot paths.
 
 pub(crate) mod commands;

@@ -9,12 +9,19 @@ use crate::{
     base::clock,
     config::AclRole,
     error::{Error, ErrorKind, Result},
-    net::scripts::PUBLISH_DEDUPED,
+    net::scripts::scripts,
     wire::{
         Entry, StreamId,
         resp::{self, Head},
     },
 };
+
+scripts! {
+    PUBLISH_DEDUPED = "publish_deduped", [
+        clock, map, "../net/commands/prelude/packed", "prelude/packed_id", "prelude/entry_id", permission,
+        "prelude/payload"
+    ];
+}
 
 /// The result of a publish that may have been deduplicated.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

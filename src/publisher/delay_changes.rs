@@ -19,8 +19,8 @@ use crate::{
     config::AclRole,
     error::{Error, Result},
     metrics::PublishCounter,
-    net::scripts::{CHECK_DELAYS, EvalMode, UPDATE_DELAYS},
-    topic::delay::DelayQueueKeys,
+    net::scripts::EvalMode,
+    topic::delay::{CHECK_DELAYS, DelayQueueKeys, UPDATE_DELAYS},
     wire::resp,
 };
 

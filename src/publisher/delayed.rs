@@ -16,9 +16,9 @@ use crate::{
     base::clock,
     config::{AclRole, TopicSettings},
     error::{Error, ErrorKind, Result},
-    net::scripts::{CANCEL_SCHEDULED, EvalMode, SCHEDULE},
+    net::scripts::EvalMode,
     topic::delay::{
-        DelayQueueKeys, LOCK_TTL,
+        CANCEL_SCHEDULED, DelayQueueKeys, LOCK_TTL, SCHEDULE,
         item::{self, Destination},
     },
     wire::{

@@ -10,8 +10,9 @@ use crate::{
     config::TopicSettings,
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     net::{
-        Connection, commands,
-        scripts::{HAS_REPLICA, NO_ARGS},
+        Connection,
+        commands::{self, HAS_REPLICA},
+        scripts::NO_ARGS,
     },
     wire::{
         StreamId, decimal,

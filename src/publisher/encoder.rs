@@ -21,7 +21,7 @@ use crate::{
     metrics::PublishCounter,
     net::{
         Connection, Target,
-        scripts::{EvalMode, PUBLISH_EXTERNAL, PUBLISH_PACKED, Script},
+        scripts::{EvalMode, Script, scripts},
     },
     topic::{PartitionCredit, PartitionTail, RetentionLimits, Size, StreamKeys, retention},
     wire::{
@@ -29,6 +29,14 @@ use crate::{
         resp::{self, Head},
     },
 };
+
+scripts! {
+    PUBLISH_EXTERNAL = "publish_external", [permission, "prelude/payload"];
+    PUBLISH_PACKED = "publish_packed", [
+        clock, map, stream_id, "../net/commands/prelude/packed", "prelude/packed_id",
+        "../net/commands/prelude/packed_trim"
+    ];
+}
 
 /// A script that appends an entry, and the number of its keys and other arguments.
 #[derive(Clone, Copy, Debug)]

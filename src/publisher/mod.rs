@@ -65,6 +65,7 @@ pub(crate) use self::{
     call_slots::{CallSlot, CallSlots, MAX_CONCURRENT_CALLS, SlotGuard},
     connections::PublisherConnections,
     context::{EncodeBuffers, PublishContext},
+    dedupe::PUBLISH_DEDUPED,
     delay_changes::{DelayChange, QueueUpdate},
     durability::{DurableWait, exchange_write, not_durable, wait_for_replica},
     encoder::{Encoder, protocol_error},
@@ -72,7 +73,7 @@ pub(crate) use self::{
     record::Record,
     recovery::MIN_SERVER_LIMIT,
     shared::Publisher,
-    topic_connection::{FirstWait, TopicConnection, release_if_large, requires_reconnect},
+    topic_connection::{FORWARD, FirstWait, TopicConnection, release_if_large, requires_reconnect},
     topic_writer::error_of,
 };
 pub use crate::{message::encode::Encode, wire::Partitioner};

@@ -10,7 +10,7 @@
 use std::{ops::Range, ptr, time::Duration};
 
 use super::{
-    dedupe::{self, PublishAck},
+    dedupe::{self, PUBLISH_DEDUPED, PublishAck},
     durability::{WaitReply, encode_first_wait},
     encoder::{Encoder, ScriptCall, encode_fields, protocol_error},
     marker::Dedupe,
@@ -23,7 +23,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{
         WriteSocket,
-        scripts::{EvalMode, PUBLISH_DEDUPED, Script, is_missing_script},
+        scripts::{EvalMode, Script, is_missing_script},
     },
     topic::Stamp,
     wire::{

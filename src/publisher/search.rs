@@ -9,11 +9,15 @@ use crate::{
     net::{
         ClientId, Connection, Interrupt,
         commands::{self, if_available},
-        scripts::FIND_TOKENS,
+        scripts::scripts,
     },
     topic::Stamp,
     wire::StreamId,
 };
+
+scripts! {
+    FIND_TOKENS = "find_tokens", "allow-oom", [map, stream_id, "../net/commands/prelude/packed_trim"];
+}
 
 /// The state of a failed connection on the server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -4,8 +4,9 @@ use std::{sync::Arc, thread, time::Duration};
 
 use super::{
     context::PublishContext,
+    dedupe::PUBLISH_DEDUPED,
     durability::{DurableWait, WaitReply, encode_first_wait},
-    encoder::Encoder,
+    encoder::{Encoder, PUBLISH_EXTERNAL, PUBLISH_PACKED},
 };
 use crate::{
     base::{Deadline, clock},
@@ -13,23 +14,29 @@ use crate::{
     net::{
         Connection, Dialer, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Repeat, Routing,
         Target, WriteSocket, retry_on_dead_socket,
-        scripts::{self, Script},
+        scripts::{self, Script, scripts},
     },
     services::{SetUp, background_setup_deadline},
+    topic::delay::{CANCEL_SCHEDULED, SCHEDULE},
     wire::resp::Reply,
 };
+
+scripts! {
+    // `idempotency/forwarder.rs` calls it. It is declared in this lower layer so that `warm_up` can cache it.
+    FORWARD = "forward", [stream_id, permission, "prelude/payload"];
+}
 
 /// Larger send buffers are freed after use.
 const MAX_RETAINED_BYTES: usize = 1024 * 1024;
 
 /// The scripts that the first call of a handle can need.
 static PUBLISH_SCRIPTS: [&Script; 6] = [
-    &scripts::PUBLISH_DEDUPED,
-    &scripts::PUBLISH_EXTERNAL,
-    &scripts::PUBLISH_PACKED,
-    &scripts::SCHEDULE,
-    &scripts::CANCEL_SCHEDULED,
-    &scripts::FORWARD,
+    &PUBLISH_DEDUPED,
+    &PUBLISH_EXTERNAL,
+    &PUBLISH_PACKED,
+    &SCHEDULE,
+    &CANCEL_SCHEDULED,
+    &FORWARD,
 ];
 
 /// The time limits of one attempt.

@@ -9,16 +9,20 @@ use super::{
 use crate::{
     base::Deadline,
     error::{Error, Result},
-    net::{
-        Connection,
-        scripts::{ADD_DEAD_LETTERS, DETECT_ERRORS, UPDATE_DELAYS},
-    },
+    net::{Connection, scripts::Script},
+    topic::delay::UPDATE_DELAYS,
 };
 
 /// Executes a transaction that changes nothing. Then queues the commands of a commit for `key`, and discards them.
 ///
-/// Close the connection after an error.
-pub(crate) fn probe_commit(c: &mut Connection, key: &str, deadline: Deadline) -> Result<()> {
+/// The two scripts are arguments because they belong to `consumer`, a higher layer. Close the connection after an error.
+pub(crate) fn probe_commit(
+    c: &mut Connection,
+    key: &str,
+    detect_errors: &Script,
+    add_dead_letters: &Script,
+    deadline: Deadline,
+) -> Result<()> {
     let eval = |source: &str| Command::new("EVAL").arg(source).arg(1).key(key);
     let write = |name| Command::new(name).key(key);
     let watched = [Condition::key_exists(key)];
@@ -33,13 +37,13 @@ pub(crate) fn probe_commit(c: &mut Connection, key: &str, deadline: Deadline) ->
 
     begin(c, &watched, &[], deadline)?.holds?;
     for command in [
-        eval(DETECT_ERRORS.text),
+        eval(detect_errors.text),
         write("MSET").arg("x"),
         write("SET").arg("x"),
         write("PEXPIRE").arg(1),
         write("XADD").arg("*").arg("x").arg("x"),
         eval(UPDATE_DELAYS.text),
-        eval(ADD_DEAD_LETTERS.text),
+        eval(add_dead_letters.text),
         write("HSET").arg("x").arg("x"),
         write("DEL"),
     ] {

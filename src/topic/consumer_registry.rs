@@ -15,10 +15,14 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         Connection, commands,
-        scripts::{EvalMode, REGISTER_CONSUMER, write_despite_oom},
+        scripts::{EvalMode, scripts, write_despite_oom},
     },
     wire::Keys,
 };
+
+scripts! {
+    REGISTER_CONSUMER = "register_consumer", "allow-oom", [];
+}
 
 /// How long the leases of a discovered consumer protect messages before it has stored any position.
 const FIRST_POSITION_TIMEOUT_MS: u64 = 30_000;

@@ -20,7 +20,7 @@ use crate::{
     net::{
         Connection,
         commands::{self, StreamInfo, Work},
-        scripts::RAISE_PARTITIONS,
+        scripts::scripts,
     },
     wire::{
         InstanceId, XXH3,
@@ -30,6 +30,10 @@ use crate::{
         },
     },
 };
+
+scripts! {
+    RAISE_PARTITIONS = "raise_partitions", [];
+}
 
 /// The values of [`field::PARTITIONER_OPEN`]: a consumer created the topic or rebuilt its metadata,
 /// so the first publisher records the partitioner.

@@ -11,10 +11,15 @@ use crate::{
     net::{
         Connection,
         commands::{self, Request, StreamInfo},
-        scripts::{IS_STREAM, RECORD_STREAMS},
+        scripts::scripts,
     },
     wire::{ExistingStreams, KeyKind, Keys, StreamId, invalid_stream_keys},
 };
+
+scripts! {
+    RECORD_STREAMS = "record_streams", "allow-oom", [];
+    IS_STREAM = "is_stream", "no-writes", [];
+}
 
 /// Reads the recorded streams of a topic. The reply is `None` for an ordinary topic. Pass it to [`verify_existing`]
 /// before you change a stream or read its entries.

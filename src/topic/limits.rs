@@ -22,13 +22,18 @@ use crate::{
     net::{
         Connection,
         commands::{self, Request, StreamInfo, Work},
-        scripts::{CHOOSE_LIMITS, RAISE_LIMITS},
+        scripts::scripts,
     },
     wire::{
         Keys, decimal,
         topic::{TopicRecord, field},
     },
 };
+
+scripts! {
+    CHOOSE_LIMITS = "choose_limits", "allow-oom", [];
+    RAISE_LIMITS = "raise_limits", "allow-oom", [];
+}
 
 /// The metadata fields, in the order that [`RetentionRecord::parse`] and [`RetentionRecord::fields`] use.
 ///

@@ -29,13 +29,17 @@ use crate::{
     net::{
         Connection, Interrupt, STOP, Target,
         commands::{self, Request},
-        scripts::ENSURE_SOURCE_ID,
+        scripts::scripts,
     },
     wire::{
         Keys, PayloadKeys,
         topic::{TopicRecord, field},
     },
 };
+
+scripts! {
+    ENSURE_SOURCE_ID = "ensure_source_id", "allow-oom", [];
+}
 
 /// The state that all topics of a client share.
 #[derive(Debug)]

@@ -13,16 +13,22 @@ use crate::{
     consumer::RetryMetadata,
     error::{Error, ErrorKind, Result},
     metrics::{DURATION_BOUNDS, DeadLetterCounts},
-    net::{
-        commands,
-        scripts::{PUBLISH_DEDUPED, REPLAY_DEAD_LETTER},
-    },
+    net::{commands, scripts::scripts},
+    publisher::PUBLISH_DEDUPED,
     topic::{CommitMode, require_time_ids},
     wire::{
         FIRST_ID, Headers, Keys, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE,
         StreamId, TOKEN, hash_tag, pack_one, packed, resp, slot_of,
     },
 };
+
+scripts! {
+    REPLAY_DEAD_LETTER = "replay_dead_letter", "allow-oom", [
+        clock, map, "../../net/commands/prelude/packed", "../../publisher/prelude/packed_id",
+        "../../publisher/prelude/entry_id", "../../consumer/ordered/prelude/prune_records", permission,
+        "../../publisher/prelude/payload"
+    ];
+}
 
 /// The name and value of a stream entry's field.
 type BorrowedField<'a> = (&'a [u8], &'a [u8]);

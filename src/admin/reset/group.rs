@@ -7,9 +7,13 @@ use crate::{
     error::Result,
     net::{
         commands::{self, Work, is_group_missing},
-        scripts::RESET_GROUP,
+        scripts::scripts,
     },
 };
+
+scripts! {
+    RESET_GROUP = "reset_group", "allow-oom", [map, stream_id];
+}
 
 /// How a reset treats the delivered but unacknowledged messages of a consumer group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -30,11 +30,15 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         commands::{self, StreamInfo},
-        scripts::RESET_POSITIONS,
+        scripts::scripts,
     },
     topic::{CommitMode, Ranges, register_consumer, reject_future, require_time_ids},
     wire::{InstanceId, MAX_POSITION_BYTES, PositionValue, ResetMarker, StreamId},
 };
+
+scripts! {
+    RESET_POSITIONS = "reset_positions", "allow-oom", [stream_id, "../../consumer/ordered/prelude/position"];
+}
 
 /// Default limit on the entries that a preview counts per partition.
 const DEFAULT_COUNT_LIMIT: u64 = 250_000;

@@ -88,7 +88,7 @@ impl Lease {
         &self.mailbox
     }
 
-    /// Returns the expiry mode argument of the scripts; see `net/scripts/prelude/lease.lua`.
+    /// Returns the expiry mode argument of the scripts; see `prelude/lease.lua`.
     pub(crate) fn expiry_mode(&self) -> &'static str {
         if self.has_field_ttl() { "f" } else { "s" }
     }

@@ -5,7 +5,7 @@
 -- leases. The deadline prevents a delayed call from releasing a reacquired lease.
 --
 -- KEYS: 1 ownership hash, 2 expiry set, 3 wake-up stream.
--- ARGV: 1 expiry mode (see net/scripts/prelude/lease.lua), 2 TTL in ms, 3 partition count, 4 lease token, the
+-- ARGV: 1 expiry mode (see prelude/lease.lua), 2 TTL in ms, 3 partition count, 4 lease token, the
 --   fields, the deadline (see net/scripts/prelude/deadline.lua).
 -- Reply: the number of fields released.
 local partitions = tonumber(ARGV[3])

@@ -10,10 +10,14 @@ use crate::{
     net::{
         Connection, HistoryId,
         commands::{Presence, ReplicationId, find_entry, hget, history_id, hset},
-        scripts::{COPY_POSITION, EvalMode, write_despite_oom},
+        scripts::{EvalMode, scripts, write_despite_oom},
     },
     wire::{MAX_ID_BYTES, StreamId, resp},
 };
+
+scripts! {
+    COPY_POSITION = "copy_position", "allow-oom", [];
+}
 
 /// The stored history ID if `INFO` is unavailable.
 const UNKNOWN_HISTORY: u64 = 0;

@@ -8,10 +8,19 @@ use std::mem;
 use crate::{
     consumer::lane::{Control, PendingDeadLetter},
     error::Result,
-    net::scripts::{ADD_DEAD_LETTERS, DEAD_LETTER_ROOM},
+    net::scripts::scripts,
     publisher::requires_reconnect,
     state::{BatchTransaction, Command, Condition, Reply},
 };
+
+scripts! {
+    DEAD_LETTER_ROOM = "dead_letter_room", "no-writes", [
+        clock, memory, "../lane/deliver/prelude/dead_letter"
+    ];
+    ADD_DEAD_LETTERS = "add_dead_letters", "allow-oom", [
+        clock, memory, "../lane/deliver/prelude/dead_letter"
+    ];
+}
 
 #[derive(Default)]
 pub(super) struct JoinedLetters {

@@ -14,11 +14,15 @@ use crate::{
     base::{Escaped, clock, log, random},
     consumer::lane::{Control, Fetcher, Interruption, LaneExit, LaneIo},
     error::{Error, ErrorKind, Outcome, Result},
-    net::{commands::history_id, scripts::DETECT_ERRORS},
+    net::{commands::history_id, scripts::scripts},
     publisher::Encoder,
     state::{BatchResult, BatchTransaction, Command, Condition, Reply, TransactionScope},
     wire::{StreamId, decimal, hash_of},
 };
+
+scripts! {
+    DETECT_ERRORS = "detect_errors", "allow-oom", [];
+}
 
 /// How often an idle lane checks that a failover has not rolled its mark back.
 const CHECK_INTERVAL_MS: u64 = 1000;

@@ -40,6 +40,8 @@ mod window;
 pub(crate) use self::{
     flusher::{FLUSH, Flusher},
     gap_check::ReadPosition,
+    joined_letters::ADD_DEAD_LETTERS,
+    mark::DETECT_ERRORS,
     processed::ProcessedRanges,
     replays::has_replay,
     start::Positions,

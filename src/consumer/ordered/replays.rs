@@ -29,10 +29,16 @@ use crate::{
     error::Result,
     handler::HandlerResult,
     message::{Filter, Index, IndexEntry},
-    net::{Connection, commands, scripts::UPDATE_REPLAY},
+    net::{Connection, commands, scripts::scripts},
     services::ConsumerEnv,
     wire::{StreamId, decimal, topic::parse_partition},
 };
+
+scripts! {
+    UPDATE_REPLAY = "update_replay", "allow-oom", [
+        clock, "../leases/prelude/lease", memory, "../lane/deliver/prelude/dead_letter"
+    ];
+}
 
 const OPERATION: &str = "deliver a replayed message";
 

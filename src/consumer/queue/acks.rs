@@ -16,10 +16,14 @@ use crate::{
     error::{Error, Result},
     net::{
         Connection,
-        scripts::{ACK, EvalMode, eval},
+        scripts::{EvalMode, eval, scripts},
     },
     wire::{MAX_ID_BYTES, resp},
 };
+
+scripts! {
+    ACK = "ack", "allow-oom", [clock, "../leases/prelude/lease", "prelude/group"];
+}
 
 /// The maximum number of IDs per request, to avoid blocking the server.
 const MAX_ACKS_PER_REQUEST: usize = 5000;

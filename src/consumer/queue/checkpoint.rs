@@ -50,7 +50,7 @@ pub(crate) struct GroupCheckpoint {
 }
 
 impl GroupCheckpoint {
-    /// Parses the format written by [`CHECKPOINT`](crate::net::scripts::CHECKPOINT).
+    /// Parses the format written by `checkpoint.lua`.
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let blank = text.iter().position(|b| *b == b' ')?;
         let pending = &text[..blank];

@@ -23,11 +23,15 @@ use crate::{
     metrics::PartitionTrims,
     net::{
         Connection, commands,
-        scripts::{COUNT_RETRIES, EvalMode, NO_ARGS, Script},
+        scripts::{EvalMode, NO_ARGS, Script, scripts},
     },
     services::ConsumerEnv,
     wire::{StreamId, resp, slot_of},
 };
+
+scripts! {
+    COUNT_RETRIES = "count_retries", "no-writes", [memory];
+}
 
 /// A lane and the key of its stream.
 #[derive(Clone, Copy)]

@@ -21,10 +21,14 @@ use crate::{
     net::{
         Connection,
         commands::{self, Work},
-        scripts::SET_PENDING_COUNTS,
+        scripts::scripts,
     },
     wire::StreamId,
 };
+
+scripts! {
+    SET_PENDING_COUNTS = "set_pending_counts", "allow-oom", [map, stream_id];
+}
 
 /// The delivery count to store for a pending entry.
 #[derive(Clone, Copy, Debug)]

@@ -11,10 +11,14 @@ use crate::{
     error::{Error, Result},
     net::{
         Connection,
-        scripts::{CHECKPOINT, EvalMode, eval},
+        scripts::{EvalMode, eval, scripts},
     },
     wire::{StreamId, resp},
 };
+
+scripts! {
+    CHECKPOINT = "checkpoint", "allow-oom", [map, stream_id];
+}
 
 /// The scope of a [check](check_group).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -17,12 +17,19 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         Connection,
-        commands::{is_group_missing, xpending},
-        scripts::{DEAD_LETTER_AND_ACK, HAS_REPLICA, NO_ARGS, RETRY_AND_ACK, eval},
+        commands::{HAS_REPLICA, is_group_missing, xpending},
+        scripts::{NO_ARGS, eval, scripts},
     },
     publisher::DurableWait,
     wire::resp,
 };
+
+scripts! {
+    DEAD_LETTER_AND_ACK = "dead_letter_and_ack", "allow-oom", [
+        clock, "../leases/prelude/lease", "prelude/group", memory, "../lane/deliver/prelude/dead_letter"
+    ];
+    RETRY_AND_ACK = "retry_and_ack", "allow-oom", [clock, "../leases/prelude/lease", "prelude/group"];
+}
 
 const OPERATION: &str = "store a retry or dead letter";
 

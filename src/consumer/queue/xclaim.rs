@@ -6,10 +6,14 @@ use crate::{
     net::{
         Connection,
         commands::Work,
-        scripts::{CLAIM, with_eval_fallback},
+        scripts::{scripts, with_eval_fallback},
     },
     wire::StreamId,
 };
+
+scripts! {
+    CLAIM = "claim", "allow-oom", [clock, "../leases/prelude/lease", "prelude/group"];
+}
 
 /// The maximum number of entries per request, to avoid blocking the server.
 const MAX_CLAIMS_PER_REQUEST: u64 = Work::SCRIPT_READ.per_round_trip() as u64;

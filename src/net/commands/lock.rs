@@ -4,10 +4,12 @@
 use std::time::Duration;
 
 use super::request::{Request, eval};
-use crate::{
-    base::clock,
-    net::scripts::{ACQUIRE_LOCK, RELEASE_LOCK},
-};
+use crate::{base::clock, net::scripts::scripts};
+
+scripts! {
+    ACQUIRE_LOCK = "acquire_lock", "allow-oom", [];
+    RELEASE_LOCK = "release_lock", "allow-oom", [];
+}
 
 /// Acquires or renews a lock, and returns whether `token` holds it. Uses `EVAL`, so that it can be
 /// pipelined.

@@ -46,12 +46,12 @@ pub(crate) use self::{
         set, set_nx_get, strlen, unlink,
     },
     packed::{count_packed, length, read_packed, trim_packed},
-    payloads::{find_unused_payloads, payload_bytes},
-    request::{Pipeline, Request, is_group_missing, run_all, run_each, script},
+    payloads::payload_bytes,
+    request::{Pipeline, Request, eval, is_group_missing, run_all, run_each, script},
     scan::{require_stable_slot, scan, scan_page},
     server::{
-        MemoryInfo, client_kill, client_list, client_list_id, config_get, discard, info,
-        info_replication, ping, server_memory, time, unwatch,
+        HAS_REPLICA, MemoryInfo, client_kill, client_list, client_list_id, config_get, discard,
+        info, info_replication, ping, server_memory, time, unwatch,
     },
     sorted_set::{zadd, zadd_lower, zcard, zmscore, zrange_by_lex, zrange_by_rank, zrem, zscore},
     stream::{

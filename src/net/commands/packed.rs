@@ -10,12 +10,14 @@ use super::{
 use crate::{
     base::Deadline,
     error::Result,
-    net::{
-        Connection,
-        scripts::{PACKED_LENGTH, TRIM_PACKED},
-    },
+    net::{Connection, scripts::scripts},
     wire::{StreamId, packed},
 };
+
+scripts! {
+    TRIM_PACKED = "trim_packed", "allow-oom", [map, stream_id, "prelude/packed", "prelude/packed_trim"];
+    PACKED_LENGTH = "packed_length", "no-writes", [map, stream_id, "prelude/packed", "prelude/packed_trim"];
+}
 
 /// The maximum number of entries per request, which is about 1 MiB.
 const MAX_PAGE_LEN: usize = 32;

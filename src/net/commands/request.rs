@@ -37,7 +37,7 @@ pub(super) fn request<T: FromRedisValue>(name: &str, args: impl ToRedisArgs) -> 
 }
 
 /// Builds an `EVAL`.
-pub(super) fn eval<T: FromRedisValue>(args: impl ToRedisArgs) -> Request<T> {
+pub(crate) fn eval<T: FromRedisValue>(args: impl ToRedisArgs) -> Request<T> {
     Request {
         work: Work::SCRIPT,
         ..request("EVAL", args)

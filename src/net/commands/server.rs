@@ -3,7 +3,12 @@
 use std::collections::HashMap;
 
 use super::request::{Request, eval, request};
-use crate::net::scripts::SERVER_MEMORY;
+use crate::net::scripts::scripts;
+
+scripts! {
+    SERVER_MEMORY = "server_memory", "no-writes", [memory];
+    HAS_REPLICA = "has_replica", "no-writes", [];
+}
 
 const NO_ARGS: Option<&str> = None;
 

@@ -8,9 +8,15 @@ use super::{
 };
 use crate::{
     base::clock,
-    net::scripts::{MEASURE_RANGE, MEASURE_STREAM, RANGE_IDS},
+    net::scripts::scripts,
     wire::{StreamId, packed},
 };
+
+scripts! {
+    MEASURE_RANGE = "measure_range", "no-writes", [work, "prelude/range"];
+    RANGE_IDS = "range_ids", "no-writes", [work, "prelude/range"];
+    MEASURE_STREAM = "measure_stream", "no-writes", [];
+}
 
 type Fields = Vec<(Vec<u8>, Vec<u8>)>;
 type RawEntries = Vec<(Vec<u8>, Fields)>;

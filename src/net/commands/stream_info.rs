@@ -11,13 +11,17 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         Connection,
-        scripts::{EvalMode, STREAM_INFO},
+        scripts::{EvalMode, scripts},
     },
     wire::{
         MAX_ID_BYTES, StreamId, decimal, packed,
         resp::{self, Cursor, Head, ParseError},
     },
 };
+
+scripts! {
+    STREAM_INFO = "stream_info", "no-writes", [];
+}
 
 /// A snapshot of a stream's bounds and counters. The default describes a stream that never had
 /// entries. In a packed stream, all of them refer to messages instead of entries.

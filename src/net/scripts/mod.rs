@@ -1,10 +1,11 @@
 //! Declares and runs Lua scripts.
 //!
 //! - `script.rs`: hashing, and invocation with `EVAL` or `EVALSHA`.
-//! - `prelude/*.lua`: shared helpers. Redis evaluates them on every call, so each script includes
+//! - `prelude/*.lua`: general helpers. Redis evaluates them on every call, so each script includes
 //!   only those it uses.
-//! - `*.lua`: one script each, with its `KEYS`, `ARGV` and reply documented at the top. Any module can declare
-//!   its own with `scripts!`.
+//!
+//! A script lives in the lowest module that owns its keys, which declares it with `scripts!`. Its `KEYS`, `ARGV` and
+//! reply are documented at the top of its file.
 
 mod script;
 
@@ -57,73 +58,6 @@ macro_rules! scripts {
 pub(crate) use scripts;
 
 scripts! {
-    // Publishing
-    PUBLISH_EXTERNAL = "publish_external", [permission, payload];
-    PUBLISH_DEDUPED = "publish_deduped", [clock, map, packed, packed_id, entry_id, permission, payload];
-    PUBLISH_PACKED = "publish_packed", [clock, map, stream_id, packed, packed_id, packed_trim];
-    FIND_TOKENS = "find_tokens", "allow-oom", [map, stream_id, packed_trim];
-    FORWARD = "forward", [stream_id, permission, payload];
-
-    // Locks and idempotency
-    ACQUIRE_LOCK = "acquire_lock", "allow-oom", [];
-    RELEASE_LOCK = "release_lock", "allow-oom", [];
-    COMPLETE_CLAIM = "complete_claim", "allow-oom", [];
-
-    // Topics
-    RAISE_PARTITIONS = "raise_partitions", [];
-    CHOOSE_LIMITS = "choose_limits", "allow-oom", [];
-    RAISE_LIMITS = "raise_limits", "allow-oom", [];
-    RECORD_STREAMS = "record_streams", "allow-oom", [];
-    ENSURE_SOURCE_ID = "ensure_source_id", "allow-oom", [];
-    IS_STREAM = "is_stream", "no-writes", [];
-    REGISTER_CONSUMER = "register_consumer", "allow-oom", [];
-    MEASURE_RANGE = "measure_range", "no-writes", [work, range];
-    RANGE_IDS = "range_ids", "no-writes", [work, range];
-    MEASURE_STREAM = "measure_stream", "no-writes", [];
-    SERVER_MEMORY = "server_memory", "no-writes", [memory];
-    TRIM_PROCESSED = "trim_processed", "allow-oom", [];
-    TRIM_PACKED = "trim_packed", "allow-oom", [map, stream_id, packed, packed_trim];
-    FIND_UNUSED_PAYLOADS = "find_unused_payloads", "no-writes", [map];
-    DELETE_PAYLOADS = "delete_payloads", "allow-oom", [];
-    PACKED_LENGTH = "packed_length", "no-writes", [map, stream_id, packed, packed_trim];
-
-    // Delay queues
-    SCHEDULE = "schedule", [delay, permission];
-    CANCEL_SCHEDULED = "cancel_scheduled", "allow-oom", [permission];
-    CHECK_DELAYS = "check_delays", "allow-oom", [permission];
-    UPDATE_DELAYS = "update_delays", [delay];
-    PUBLISH_DUE = "publish_due", "allow-oom", [work, clock, permission];
-
-    // Ordered consumers
-    COMMIT_POSITIONS = "commit_positions", "allow-oom", [clock, stream_id, position];
-    COPY_POSITION = "copy_position", "allow-oom", [];
-    SET_POSITION = "set_position", "allow-oom", [clock, lease, position];
-    RESET_POSITIONS = "reset_positions", "allow-oom", [stream_id, position];
-    STORE_AS_OWNER = "store_as_owner", "allow-oom", [clock, lease];
-    DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", [clock, lease, stream_id, position, memory, dead_letter, prune_records];
-    UPDATE_REPLAY = "update_replay", "allow-oom", [clock, lease, memory, dead_letter];
-    DEAD_LETTER_ROOM = "dead_letter_room", "no-writes", [clock, memory, dead_letter];
-    ADD_DEAD_LETTERS = "add_dead_letters", "allow-oom", [clock, memory, dead_letter];
-    DETECT_ERRORS = "detect_errors", "allow-oom", [];
-
-    // Consumer groups
-    ACK = "ack", "allow-oom", [clock, lease, group];
-    DEAD_LETTER_AND_ACK = "dead_letter_and_ack", "allow-oom", [clock, lease, group, memory, dead_letter];
-    RETRY_AND_ACK = "retry_and_ack", "allow-oom", [clock, lease, group];
-    CLAIM = "claim", "allow-oom", [clock, lease, group];
-    CLAIM_IDLE = "claim_idle", "allow-oom", [map, stream_id];
-    KEEP_ALIVE = "keep_alive", "allow-oom", [map, stream_id];
-    SET_PENDING_COUNTS = "set_pending_counts", "allow-oom", [map, stream_id];
-    REMOVE_MEMBER = "remove_member", "allow-oom", [];
-    CHECKPOINT = "checkpoint", "allow-oom", [map, stream_id];
-    RESET_GROUP = "reset_group", "allow-oom", [map, stream_id];
-    HAS_REPLICA = "has_replica", "no-writes", [];
-    COUNT_RETRIES = "count_retries", "no-writes", [memory];
-
-    // Other
-    TAKE_TOKENS = "take_tokens", "allow-oom", [];
-    REPLAY_DEAD_LETTER = "replay_dead_letter", "allow-oom", [clock, map, packed, packed_id, entry_id, prune_records, permission, payload];
-    STREAM_INFO = "stream_info", "no-writes", [];
     RUN_DESPITE_OOM = "run_despite_oom", "allow-oom", [];
 }
 

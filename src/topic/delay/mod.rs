@@ -16,6 +16,9 @@ mod scheduler;
 mod tests;
 
 pub(crate) use self::{
-    queue::{DelayQueue, DelayQueueKeys, LOCK_TTL, Skip},
+    queue::{
+        CANCEL_SCHEDULED, CHECK_DELAYS, DelayQueue, DelayQueueKeys, LOCK_TTL, SCHEDULE, Skip,
+        UPDATE_DELAYS,
+    },
     scheduler::DelayScheduler,
 };

@@ -8,9 +8,19 @@ use crate::{
     base::Escaped,
     config::Trim,
     error::{Error, Outcome, Result},
-    net::{Connection, commands::Work, scripts::PUBLISH_DUE},
+    net::{Connection, commands::Work, scripts::scripts},
     wire::{Keys, resp},
 };
+
+scripts! {
+    // `publisher/delayed.rs` and `publisher/delay_changes.rs` encode these four calls, which need a topic's encoder.
+    SCHEDULE = "schedule", ["prelude/delay", permission];
+    CANCEL_SCHEDULED = "cancel_scheduled", "allow-oom", [permission];
+    CHECK_DELAYS = "check_delays", "allow-oom", [permission];
+    UPDATE_DELAYS = "update_delays", ["prelude/delay"];
+
+    PUBLISH_DUE = "publish_due", "allow-oom", [work, clock, permission];
+}
 
 /// TTL of the scheduler lock.
 pub(crate) const LOCK_TTL: Duration = Duration::from_secs(3);

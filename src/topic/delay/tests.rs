@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
-use super::{item::Destination, queue::PublishDueResult, *};
+use super::{
+    item::Destination,
+    queue::{PublishDueResult, SCHEDULE},
+    *,
+};
 use crate::{
     error::{Result, ServerErrorKind},
-    net::{Connection, Target, scripts::SCHEDULE},
+    net::{Connection, Target},
     testing::{PrivateServer, Reply},
 };
 

@@ -15,17 +15,39 @@ use crate::{
     error::Result,
     net::{
         Connection,
-        commands::{self, Work, run_each},
-        scripts::DELETE_PAYLOADS,
+        commands::{self, Request, Work, run_each},
+        scripts::scripts,
     },
     topic::Topic,
     wire::{PayloadKeys, indexed_payload_bytes, indexed_payload_id},
 };
 
+scripts! {
+    FIND_UNUSED_PAYLOADS = "find_unused_payloads", "no-writes", [map];
+    DELETE_PAYLOADS = "delete_payloads", "allow-oom", [];
+}
+
 /// How many payloads one script call checks.
 const PAGE: u64 = Work::SCRIPT_READ.per_round_trip() as u64;
 /// How many payloads are checked to find out whether a partition needs a sweep. The oldest can share a millisecond.
 const PROBE: u64 = 3;
+
+/// The result of searching one page of the index.
+#[derive(Debug)]
+struct UnusedPayloads {
+    /// The index members of the payloads whose entry was deleted.
+    members: Vec<String>,
+    /// Whether later pages can have more.
+    has_more: bool,
+}
+
+/// Checks the `count` payloads that follow the oldest `skip`.
+fn find_unused_payloads(keys: &PayloadKeys, skip: u64, count: u64) -> Request<UnusedPayloads> {
+    let script = FIND_UNUSED_PAYLOADS.text;
+    commands::eval((script, 2, &keys.stream, &keys.index, skip, count))
+        .map(|(has_more, members)| UnusedPayloads { members, has_more })
+        .with_work(Work::SCRIPT_WRITE.times(count as usize))
+}
 
 /// Deletes the unused payloads of one partition.
 #[derive(Debug)]
@@ -63,7 +85,7 @@ impl PayloadSweeper {
     ) -> Result<Vec<Result<()>>> {
         let probes = sweepers
             .iter()
-            .map(|s| commands::find_unused_payloads(&s.keys, 0, PROBE));
+            .map(|s| find_unused_payloads(&s.keys, 0, PROBE));
         let probes = run_each(c, probes, timeout)?;
         let until = Deadline::after(timeout);
 
@@ -92,7 +114,7 @@ impl PayloadSweeper {
         let mut resume_at = Some(mem::take(&mut self.resume_at));
         let mut skip = 0;
         loop {
-            let page = commands::find_unused_payloads(&self.keys, skip, PAGE).run(c, timeout)?;
+            let page = find_unused_payloads(&self.keys, skip, PAGE).run(c, timeout)?;
             let mut removed = 0;
             for members in Work::split(&page.members, |m| {
                 Work::of_deleting(indexed_payload_bytes(m))

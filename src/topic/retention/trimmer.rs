@@ -10,10 +10,14 @@ use crate::{
     net::{
         Connection,
         commands::{self, StreamInfo, TrimOptions, TrimStrategy},
-        scripts::TRIM_PROCESSED,
+        scripts::scripts,
     },
     wire::StreamId,
 };
+
+scripts! {
+    TRIM_PROCESSED = "trim_processed", "allow-oom", [];
+}
 
 pub(super) struct Trimmer<'a> {
     pub(super) stream: &'a [u8],

@@ -6,17 +6,21 @@
 use std::time::{Duration, Instant};
 
 use super::tracker::{Tracker, poll_signals, retry};
-use crate::consumer::lane::{
-    control::{Control, Step},
-    read::io::LaneIo,
-    signals::{INTERRUPTS, PAUSE},
-};
 use crate::{
     base::clock,
+    consumer::lane::{
+        control::{Control, Step},
+        read::io::LaneIo,
+        signals::{INTERRUPTS, PAUSE},
+    },
     error::{Error, ErrorKind, Result},
-    net::scripts::{TAKE_TOKENS, eval},
+    net::scripts::{eval, scripts},
     wire::{decimal, resp},
 };
+
+scripts! {
+    TAKE_TOKENS = "take_tokens", "allow-oom", [];
+}
 
 const OPERATION: &str = "apply the rate limit";
 

@@ -1,7 +1,7 @@
 -- The fields of the ownership hash and their expiries. Requires `deadline` and `map`.
 --
 -- KEYS: 1 ownership hash, 2 expiry set.
--- ARGV: 1 expiry mode (see net/scripts/prelude/lease.lua), 2 this member's TTL in ms.
+-- ARGV: 1 expiry mode (see consumer/leases/prelude/lease.lua), 2 this member's TTL in ms.
 local owners_key = KEYS[1]
 local expiries_key = KEYS[2]
 local has_field_ttl = ARGV[1] == 'f'

@@ -36,16 +36,23 @@ use crate::{
     net::{
         Connection, Target,
         commands::{self, Pipeline, StreamInfo},
-        scripts::{
-            COMMIT_POSITIONS, DEAD_LETTER_AND_COMMIT, EvalMode, SET_POSITION, STORE_AS_OWNER, eval,
-            with_eval_fallback, write_despite_oom,
-        },
+        scripts::{EvalMode, eval, scripts, with_eval_fallback, write_despite_oom},
     },
     wire::{
         InstanceId, MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, Position, PositionValue,
         ResetMarker, StreamId, resp, slot_of,
     },
 };
+
+scripts! {
+    COMMIT_POSITIONS = "commit_positions", "allow-oom", [clock, stream_id, "../prelude/position"];
+    SET_POSITION = "set_position", "allow-oom", [clock, "../../leases/prelude/lease", "../prelude/position"];
+    STORE_AS_OWNER = "store_as_owner", "allow-oom", [clock, "../../leases/prelude/lease"];
+    DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", [
+        clock, "../../leases/prelude/lease", stream_id, "../prelude/position", memory,
+        "../../lane/deliver/prelude/dead_letter", "../prelude/prune_records"
+    ];
+}
 
 /// Diagnostic fields are written once per this many commits.
 const DIAGNOSTICS_EVERY: u32 = 10;

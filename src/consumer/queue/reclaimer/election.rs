@@ -14,7 +14,7 @@ use crate::{
     base::{clock, log},
     consumer::leases::Lease,
     error::Result,
-    net::scripts::ACQUIRE_LOCK,
+    net::commands::lock::ACQUIRE_LOCK,
 };
 
 /// Must exceed the interval between elections.

@@ -31,11 +31,16 @@ use crate::{
     net::{
         KnownServerBug,
         commands::{self, MemberInfo, StreamInfo},
-        scripts::{CLAIM_IDLE, REMOVE_MEMBER},
+        scripts::scripts,
     },
     topic::Member,
     wire::{LeaseHolder, StreamId},
 };
+
+scripts! {
+    CLAIM_IDLE = "claim_idle", "allow-oom", [map, stream_id];
+    REMOVE_MEMBER = "remove_member", "allow-oom", [];
+}
 
 /// The maximum number of claim requests per member in one round.
 const MAX_CLAIM_ROUNDS: usize = 25;

@@ -10,9 +10,13 @@ use crate::{
         queue::{acks::AckSender, in_flight::InFlight},
     },
     error::Result,
-    net::{STOP, commands::Work, scripts::KEEP_ALIVE},
+    net::{STOP, commands::Work, scripts::scripts},
     wire::StreamId,
 };
+
+scripts! {
+    KEEP_ALIVE = "keep_alive", "allow-oom", [map, stream_id];
+}
 
 /// Jobs are refreshed at least this often, because `RedisEvents` members claim any entry that has been idle for 30 s.
 const MAX_REFRESH_MS: u64 = 8000;

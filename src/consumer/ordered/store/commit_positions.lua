@@ -3,7 +3,7 @@
 -- the positions before its target, so that the next owner repeats nothing if this one stops first.
 --
 -- KEYS: 1 position hash, 2 metadata hash, 3 ownership hash, 4 expiry set.
--- ARGV: 1 lease token, 2 expiry mode (see prelude/lease.lua), then for each partition its number,
+-- ARGV: 1 lease token, 2 expiry mode (see consumer/leases/prelude/lease.lua), then for each partition its number,
 --   position value, ordinal (or empty) and processed ranges (or empty).
 -- Reply: one character per partition: `d` committed, `m` lease missing, `o` owned by another
 --   instance, `r` reset pending, `b` behind the stored position.

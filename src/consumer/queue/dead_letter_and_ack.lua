@@ -1,7 +1,7 @@
 -- Dead-letters and acknowledges an entry in one step.
 --
 -- KEYS: 1-3 see prelude/group.lua, 4 dead-letter stream.
--- ARGV: 1-6 see prelude/group.lua, 7 entry ID, 8.. see prelude/dead_letter.lua.
+-- ARGV: 1-6 see prelude/group.lua, 7 entry ID, 8.. see consumer/lane/deliver/prelude/dead_letter.lua.
 -- Reply: the result of `append_dead_letter`, or `x` if this member does not own the entry.
 
 -- In a spread topic, the caller checks the owner and acknowledges.

@@ -9,7 +9,7 @@
 --   6 dead-letter metadata, 7 the high-water mark, if the handler is transactional.
 -- ARGV: 1 lease token (or empty), 2 expiry mode, 3 partition, 4 position value (empty to keep the
 --   position), 5 ordinal (or empty), 6 name of the message's own record, 7 the mark's expected value,
---   8 its new value, 9 message ID, 10.. see prelude/dead_letter.lua.
+--   8 its new value, 9 message ID, 10.. see consumer/lane/deliver/prelude/dead_letter.lua.
 -- Reply: one character, as in commit_positions.lua. `d` is followed by the result of
 --   `append_dead_letter`. `o` also stands for a changed mark.
 local positions_key, meta_key, owners_key, expiries_key, dead_letters_key, records_key, mark_key = unpack(KEYS)

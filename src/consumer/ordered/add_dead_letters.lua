@@ -2,7 +2,7 @@
 -- if another partition has filled the stream since, because the rest of the transaction applies in any case.
 --
 -- KEYS: 1 dead-letter stream.
--- ARGV: for each dead letter, the number of its arguments, and those of prelude/dead_letter.lua.
+-- ARGV: for each dead letter, the number of its arguments, and those of consumer/lane/deliver/prelude/dead_letter.lua.
 -- Reply: the result of `add_dead_letter` for each.
 local key = KEYS[1]
 -- ARGV[2] and ARGV[3] are the maximum length and the eviction flag of the first dead letter. Without eviction,
