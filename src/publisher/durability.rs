@@ -9,11 +9,7 @@ use crate::{
     base::{Deadline, clock},
     config::TopicSettings,
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
-    net::{
-        Connection,
-        commands::{self, HAS_REPLICA},
-        scripts::NO_ARGS,
-    },
+    net::{Connection, commands},
     wire::{
         StreamId, decimal,
         resp::{self, Reply},
@@ -80,7 +76,7 @@ pub(crate) fn not_durable(
 /// Waits until a replica has this connection's writes to the cluster node of `key`, if that node has a replica.
 pub(crate) fn wait_for_replica(connection: &mut Connection, key: &str, by: Deadline) -> Result<()> {
     connection.forget_writes();
-    if !HAS_REPLICA.invoke::<bool>(connection, key, NO_ARGS, by.remaining())? {
+    if !commands::has_replica(connection, key, by.remaining())? {
         return Ok(());
     }
     let settings = &TopicSettings::default().wait_for_replicas(1);

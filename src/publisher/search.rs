@@ -123,32 +123,27 @@ impl Search<'_> {
         let bound = bounds.min().unwrap_or(StreamId::MIN);
         let stream = self.encoder.stream(self.partition);
 
-        let tokens = distances.keys().collect::<Vec<_>>();
+        let tokens = distances.keys().copied().collect::<Vec<_>>();
         let mut ids = BTreeMap::new();
         let mut from = bound;
         // The first reply sets the end, so that later entries do not extend the search.
-        let mut end = String::new();
+        let mut end = None;
         loop {
-            let args = (bound.to_string(), from.to_string(), end, &tokens);
             let by = (self.reply_deadline)();
-            let (searched, last, has_deletions, entries): (String, String, bool, Vec<Vec<String>>) =
-                FIND_TOKENS.invoke(self.connection, stream, args, by)?;
-            for entry in entries {
-                if let [token, id] = &entry[..]
-                    && let Some((token, distance)) =
-                        token.parse().ok().and_then(|t| distances.get_key_value(&t))
-                {
-                    ids.insert(*token, self.ids_up_to(stream, id.parse()?, *distance)?);
+            let page = find_tokens(self.connection, stream, bound, from, end, &tokens, by)?;
+            for (token, id) in page.found {
+                if let Some(distance) = distances.get(&token) {
+                    ids.insert(token, self.ids_up_to(stream, id, *distance)?);
                 }
             }
 
-            from = searched.parse()?;
-            if from >= last.parse::<StreamId>()? || ids.len() == distances.len() {
+            from = page.searched;
+            if from >= page.end || ids.len() == distances.len() {
                 let reason = "entries that may include it were already deleted";
-                let incomplete = has_deletions.then(|| reason.to_owned());
+                let incomplete = page.has_deletions.then(|| reason.to_owned());
                 return Ok(Findings { ids, incomplete });
             }
-            end = last;
+            end = Some(page.end);
         }
     }
 
@@ -170,4 +165,48 @@ impl Search<'_> {
 
         Ok(ids)
     }
+}
+
+/// The reply of `find_tokens.lua`.
+struct TokenPage {
+    /// The last ID that was searched.
+    searched: StreamId,
+    /// The last ID of the range.
+    end: StreamId,
+    /// Whether an entry of the range may have been deleted.
+    has_deletions: bool,
+    /// The tokens that were found, with the IDs of their entries.
+    found: Vec<(u64, StreamId)>,
+}
+
+/// Searches the page after `from`. The whole range follows `bound`, and ends at `end` or with the stream.
+fn find_tokens(
+    connection: &mut Connection,
+    stream: &[u8],
+    bound: StreamId,
+    from: StreamId,
+    end: Option<StreamId>,
+    tokens: &[u64],
+    deadline: Deadline,
+) -> Result<TokenPage> {
+    let end = end.map(|id| id.to_string()).unwrap_or_default();
+    let args = (bound.to_string(), from.to_string(), end, tokens);
+    let (searched, end, has_deletions, entries): (String, String, bool, Vec<Vec<String>>) =
+        FIND_TOKENS.invoke(connection, stream, args, deadline)?;
+
+    let mut found = Vec::new();
+    for entry in entries {
+        if let [token, id] = &entry[..]
+            && let Ok(token) = token.parse()
+        {
+            found.push((token, id.parse()?));
+        }
+    }
+
+    Ok(TokenPage {
+        searched: searched.parse()?,
+        end: end.parse()?,
+        has_deletions,
+        found,
+    })
 }

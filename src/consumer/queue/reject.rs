@@ -17,8 +17,8 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         Connection,
-        commands::{HAS_REPLICA, is_group_missing, xpending},
-        scripts::{NO_ARGS, eval, scripts},
+        commands::{self, is_group_missing, xpending},
+        scripts::{eval, scripts},
     },
     publisher::DurableWait,
     wire::resp,
@@ -81,8 +81,7 @@ fn required_durability(group: &GroupContext, c: &mut Connection) -> Result<Topic
     let mut settings = group.env.topic_settings.clone();
     if c.is_in_cluster() {
         c.forget_writes();
-        let has_replica: bool =
-            HAS_REPLICA.invoke(c, &group.env.keys.ownership, NO_ARGS, group.env.timeout)?;
+        let has_replica = commands::has_replica(c, &group.env.keys.ownership, group.env.timeout)?;
         if has_replica && !settings.is_durable() {
             settings.wait_for_replicas = 1;
         }

@@ -1,9 +1,12 @@
 //! Server and transaction commands.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, time::Duration};
 
 use super::request::{Request, eval, request};
-use crate::net::scripts::scripts;
+use crate::{
+    error::Result,
+    net::{Connection, scripts::scripts},
+};
 
 scripts! {
     SERVER_MEMORY = "server_memory", "no-writes", [memory];
@@ -61,6 +64,11 @@ pub(crate) fn server_memory(key: &[u8]) -> Request<MemoryInfo> {
         limit,
         evicts,
     })
+}
+
+/// Returns whether the node that has `key` has a connected replica, or `false` if `INFO` is unavailable.
+pub(crate) fn has_replica(c: &mut Connection, key: &str, timeout: Duration) -> Result<bool> {
+    HAS_REPLICA.invoke(c, key, NO_ARGS, timeout)
 }
 
 pub(crate) fn config_get(names: &[&str]) -> Request<HashMap<String, String>> {

@@ -201,10 +201,7 @@ impl OrphanClaimer {
                     self.claim_from_member(client, in_flight, name)?;
                 }
                 MemberAction::Remove => {
-                    let missed = missed_field(lane, name);
-                    let args = [&*group.env.name, name, &missed];
-                    let keys = [stream, in_flight.checkpoints_key().as_bytes()];
-                    client.run_script::<()>(&REMOVE_MEMBER, &keys, &args)?;
+                    remove_member(client, in_flight, name)?;
                     log::debug!(
                         "removed dead group member ({client} partition={lane} member={name:?})"
                     );
@@ -412,48 +409,25 @@ impl OrphanClaimer {
         min_live: StreamId,
     ) -> Result<Option<(StreamId, usize)>> {
         let lane = in_flight.lane();
-        let stream = in_flight.stream();
-        let group = Arc::clone(&client.group);
-        let args = [
-            &*group.env.name,
-            &group.env.member,
-            &client.settings().claim_idle.as_millis().to_string(),
-            &cursor.to_string(),
-            &AUTOCLAIM_COUNT.to_string(),
-            &min_live.to_string(),
-        ];
 
         // Entries may have been claimed even if the reply is lost.
-        let reply: Option<Vec<Vec<Option<String>>>> = client
-            .run_script(&CLAIM_IDLE, &[stream], &args)
+        let page = claim_idle(client, in_flight.stream(), cursor, min_live)
             .inspect_err(|_| in_flight.signal_claimed())?;
-
-        // The parts are the cursor, the claimed IDs and the deleted IDs. Any can be missing, and an ID can be nil.
-        let mut parts = reply.into_iter().flatten();
-        let next = parts.next().unwrap_or_default();
-        let claimed = parts.next().unwrap_or_default();
-        let gone = parts.next().unwrap_or_default();
-        if !claimed.is_empty() {
+        if page.claimed > 0 {
             log::info!(
                 "claimed idle messages ({} partition={} count={} \
                  min_idle={:?})",
                 client,
                 lane,
-                claimed.len(),
+                page.claimed,
                 client.settings().claim_idle
             );
             self.has_found_entries = true;
             in_flight.signal_claimed();
         }
 
-        let parse = |id: &Option<String>| StreamId::parse(id.as_ref()?.as_bytes());
-        let gone: Vec<_> = gone.iter().filter_map(parse).collect();
-        in_flight.report_loss(Loss::Pending(&gone));
-        let next = next
-            .first()
-            .and_then(parse)
-            .filter(|id| *id != StreamId::MIN);
-        Ok(next.map(|id| (id, claimed.len())))
+        in_flight.report_loss(Loss::Pending(&page.deleted));
+        Ok(page.next.map(|id| (id, page.claimed)))
     }
 
     /// Returns a lower bound for the IDs that live members own. Trimmed entries below it are lost.
@@ -509,4 +483,57 @@ impl OrphanClaimer {
         };
         Ok(is_listed(incarnation) || !is_listed(own))
     }
+}
+
+/// The reply of `claim_idle.lua`.
+struct IdlePage {
+    /// The cursor of the next page, if there is one.
+    next: Option<StreamId>,
+    claimed: usize,
+    /// The pending entries that are no longer in the stream.
+    deleted: Vec<StreamId>,
+}
+
+/// Claims one page of idle entries for this member.
+fn claim_idle(
+    client: &mut ReclaimerClient,
+    stream: &[u8],
+    cursor: StreamId,
+    min_live: StreamId,
+) -> Result<IdlePage> {
+    let group = Arc::clone(&client.group);
+    let args = [
+        &*group.env.name,
+        &group.env.member,
+        &client.settings().claim_idle.as_millis().to_string(),
+        &cursor.to_string(),
+        &AUTOCLAIM_COUNT.to_string(),
+        &min_live.to_string(),
+    ];
+    let reply: Option<Vec<Vec<Option<String>>>> =
+        client.run_script(&CLAIM_IDLE, &[stream], &args)?;
+
+    // Any part can be missing, and an ID can be nil.
+    let mut parts = reply.into_iter().flatten();
+    let next = parts.next().unwrap_or_default();
+    let claimed = parts.next().unwrap_or_default();
+    let deleted = parts.next().unwrap_or_default();
+
+    let parse = |id: &Option<String>| StreamId::parse(id.as_ref()?.as_bytes());
+    let next = next.first().and_then(parse);
+    Ok(IdlePage {
+        next: next.filter(|id| *id != StreamId::MIN),
+        claimed: claimed.len(),
+        deleted: deleted.iter().filter_map(parse).collect(),
+    })
+}
+
+/// Removes a member and its loss counter, unless it has pending entries.
+fn remove_member(client: &mut ReclaimerClient, in_flight: &InFlight, name: &str) -> Result<()> {
+    let group = Arc::clone(&client.group);
+    let missed = missed_field(in_flight.lane(), name);
+    let args = [&*group.env.name, name, &missed];
+    let keys = [in_flight.stream(), in_flight.checkpoints_key().as_bytes()];
+    client.run_script::<()>(&REMOVE_MEMBER, &keys, &args)?;
+    Ok(())
 }
