@@ -135,6 +135,23 @@ fn doctor_reports_settings_that_lose_data() {
 }
 
 #[test]
+fn doctor_warns_of_a_foreign_consumer_until_its_topic_is_shared() {
+    let builder = PrivateServer::builder().aof(Aof::EverySecond);
+    let server = builder.start().unwrap();
+    run(&server, &["topics", "create", "t"]).stdout(0);
+    query(&server, "HSET re:p:{t}:billing 0 1-0");
+    let text = run(&server, &["doctor"]).stdout(0);
+    assert!(
+        text.contains("billing") && text.contains("topics share t"),
+        "{text}"
+    );
+
+    run(&server, &["topics", "share", "t"]).stdout(0);
+    let text = run(&server, &["doctor"]).stdout(0);
+    assert!(!text.contains("billing"), "{text}");
+}
+
+#[test]
 fn doctor_fails_immediately_on_a_replica() {
     let server = server();
     query(&server, "REPLICAOF 127.0.0.1 1");

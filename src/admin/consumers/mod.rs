@@ -86,6 +86,24 @@ impl Admin {
         })
     }
 
+    /// Returns the `RedisEvents` consumers for which no messages are kept, because the topic is not [shared](Self::share).
+    ///
+    /// Scans the keyspace. Blocks for at most the [timeout](Admin::with_timeout).
+    ///
+    /// # Errors
+    ///
+    /// The same as [`consumers`](Self::consumers).
+    #[doc(hidden)]
+    pub fn unprotected_consumers(&self, topic: impl AsRef<str>) -> Result<Vec<String>> {
+        Operation::new(self, topic.as_ref()).run("list consumers", |client| {
+            let streams = client.streams()?;
+            let mut names = client.scan_for_listing()?;
+            let known = ConsumerList::read(client, &streams)?.names;
+            names.retain(|name| !known.contains(name));
+            Ok(names.into_iter().collect())
+        })
+    }
+
     /// Returns an `Admin` whose listings scan for the `RedisEvents` consumers of any topic, and fail if that is denied or
     /// times out.
     ///

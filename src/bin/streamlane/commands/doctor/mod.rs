@@ -10,6 +10,7 @@ mod probe;
 mod scope;
 
 use serde::Serialize;
+use streamlane::admin::Admin;
 
 use self::{
     checks::run_checks,
@@ -33,6 +34,7 @@ use crate::{
 ///
 /// Checks the version, persistence, required replicas, memory, eviction policy,
 /// ACL permissions, transactions, clock skew, latency, and TTLs on topic keys.
+/// It also scans for RedisEvents consumers of topics that are not shared.
 /// It is read-only and takes a few seconds. To diagnose an incident, use `status`.
 ///
 /// Exits with status 1 if any check reports an error.
@@ -88,7 +90,9 @@ impl Doctor {
             scope.has_packed_topic |= probe::has_packed_topic(session, &scope)?;
             let gather = || ServerFacts::gather(session, &scope);
             let facts = progress::with_spinner("checking the server", gather)?;
-            for finding in run_checks(&facts) {
+            let scan = || check_sharing(&admin, scope.topics);
+            let unshared = progress::with_spinner("scanning keys", scan);
+            for finding in run_checks(&facts).into_iter().chain(unshared) {
                 if finding.status == CheckStatus::Error {
                     errors += 1;
                 }
@@ -113,4 +117,23 @@ impl Doctor {
         ))?;
         Ok(Exit::success_if(errors == 0))
     }
+}
+
+/// Warns of the RedisEvents consumers that neither the services nor `status` look for.
+fn check_sharing(admin: &Admin, topics: &[String]) -> Vec<Finding> {
+    // One scan serves all topics.
+    let admin = admin.for_monitoring();
+
+    let mut findings = Vec::new();
+    for topic in topics {
+        // Other checks report a missing topic or permission, and a failed scan is logged.
+        for name in admin.unprotected_consumers(topic).unwrap_or_default() {
+            let message = format!(
+                "topic {topic:?} does not keep unread messages for the RedisEvents consumer {name:?}"
+            );
+            let fix = command_line("topics share {T}", topic, "");
+            findings.push(CheckStatus::Warn.finding("sharing", message).with_fix(fix));
+        }
+    }
+    findings
 }
