@@ -118,6 +118,11 @@ impl ServiceHandle {
         self.interrupt.set(WAKE);
     }
 
+    /// Returns the pool that holds the service's connections between rounds. It does not keep the service running.
+    pub(crate) fn pool(&self) -> Arc<TaskPool> {
+        Arc::clone(&self.pool)
+    }
+
     /// Returns the interrupt that takes [`WAKE`]. Unlike the handle, it does not keep the service running.
     pub(crate) fn interrupt(&self) -> &Arc<Interrupt> {
         &self.interrupt

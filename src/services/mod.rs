@@ -125,6 +125,7 @@ impl Context {
             .with(AclRole::Delay, true)
             .any_topic(keys.prefix());
         let delays_target = target.with_acl(delay_rules);
+        let delays = service("delays", &delays_target);
         let watcher = service("topics", &target);
         let sampler = service("sampler", &target);
 
@@ -134,6 +135,7 @@ impl Context {
         let retention = RetentionEnv {
             renewers: TaskPool::new("credit", &client_name(&["streams-credit", &pod])),
             timeout: settings.effective_connect_timeout(),
+            lenders: vec![watcher.pool(), delays.pool()],
             is_imported: settings.has_redis_events_defaults,
         };
         let topics = ActiveTopics::new(
@@ -156,7 +158,7 @@ impl Context {
             flushers: TaskPool::new("positions", &client_name(&["streams-positions", &pod])),
             reclaimers: TaskPool::new("claims", &client_name(&["streams-claims", &pod])),
             watcher: Arc::new(watcher),
-            delays: Arc::new(service("delays", &delays_target)),
+            delays: Arc::new(delays),
             consumers: Arc::new(ConsumerSet::new(sampler.interrupt())),
             sampler,
             keys,

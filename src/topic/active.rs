@@ -173,6 +173,7 @@ impl ActiveTopics {
             RetentionEnv {
                 renewers: TaskPool::new("credit", ""),
                 timeout: Duration::ZERO,
+                lenders: Vec::new(),
                 is_imported: false,
             },
         )

@@ -62,6 +62,9 @@ pub(crate) struct RetentionEnv {
     pub(crate) renewers: Arc<TaskPool>,
     /// Their timeout for connecting and for each round trip.
     pub(crate) timeout: Duration,
+    /// The services whose connections they use while the server refuses new ones. A handle's pool would not do, because a
+    /// call keeps its connection while it waits for credit.
+    pub(crate) lenders: Vec<Arc<TaskPool>>,
     /// Whether the settings are imported from RedisEvents, so that every topic counts as shared with it.
     pub(crate) is_imported: bool,
 }

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     background::{NextStep, RoundErrors, Task, WAKE},
     base::{Deadline, MIN_SILENCE, clock},
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     net::{Connection, PooledConnection, STOP},
     topic::{RenewalSignal, Topic},
 };
@@ -137,7 +137,8 @@ impl Task for CreditRenewer {
         self.signal.interrupt.clear(WAKE);
         let partitions = self.take_requests(&topic);
         let started = clock::now();
-        let failures = self.renew(&topic, &partitions).unwrap_or_else(|mut e| {
+        let renewed = self.renew_or_borrow(&topic, &partitions);
+        let failures = renewed.unwrap_or_else(|mut e| {
             self.connection.on_error(&e);
             if topic.is_spread_over_cluster() && e.is_retryable() {
                 e = e.into_node_failure();
@@ -179,58 +180,95 @@ impl CreditRenewer {
         partitions
     }
 
-    /// Returns the errors that affect only one partition.
-    fn renew(&mut self, topic: &Arc<Topic>, partitions: &[u32]) -> Result<Vec<(u32, Error)>> {
-        let mut failures = Vec::new();
-        if partitions.is_empty() {
-            return Ok(failures);
-        }
-
-        let timeout = topic.retention_env().timeout;
-        let usages = self.measure(topic, partitions, timeout)?;
-
-        // Small partitions come first, because they need no further round trip.
-        let mut large = Vec::new();
-        for (&partition, usage) in partitions.iter().zip(usages) {
-            match usage {
-                Ok(usage) if grant_if_small(topic, &usage) => notify_janitor(topic, &usage),
-                Ok(usage) => large.push(usage),
-                Err(e) => failures.push((partition, e)),
-            }
-        }
-
-        if !large.is_empty() {
-            let c = self.connection.get_or_connect(timeout)?;
-            match renew_large(c, topic, &large, &mut failures, timeout) {
-                Ok(()) => {}
-                Err(e) if e.is_connection_reusable() => {
-                    failures.extend(large.iter().map(|usage| (usage.partition, e.clone())));
-                }
-                Err(e) => return Err(e),
-            }
-        }
-
-        Ok(failures)
-    }
-
-    /// Measures the partitions. An idle connection may be silent, so it gets a short timeout. That leaves time to
-    /// reconnect while callers still wait.
-    fn measure(
+    /// Like [`renew`], but uses the idle connection of another service if the server refuses a new one. The task first
+    /// connects during a burst, which is when connections run out, and without credit every publish would fail.
+    fn renew_or_borrow(
         &mut self,
-        topic: &Topic,
+        topic: &Arc<Topic>,
         partitions: &[u32],
-        timeout: Duration,
-    ) -> Result<Vec<Result<Usage>>> {
-        if let Some(c) = self.connection.get() {
-            match Usage::read(c, topic, partitions, timeout.min(MIN_SILENCE)) {
-                Err(e) if !e.is_connection_reusable() => self.connection.close(),
-                usages => return usages,
+    ) -> Result<Vec<(u32, Error)>> {
+        let refused = match renew(&mut self.connection, topic, partitions) {
+            Err(e)
+                if e.kind() == ErrorKind::Connect
+                    && self.connection.target().refusal().is_some() =>
+            {
+                e
             }
-        }
+            result => return result,
+        };
 
-        let c = self.connection.get_or_connect(timeout)?;
-        Usage::read(c, topic, partitions, timeout)
+        for pool in &topic.retention_env().lenders {
+            let mut borrowed = pool.connection(self.connection.target(), &Arc::default());
+            if borrowed.get().is_none() {
+                continue;
+            }
+
+            let result = renew(&mut borrowed, topic, partitions);
+            if let Err(e) = &result {
+                borrowed.on_error(e);
+            }
+            borrowed.release();
+            return result;
+        }
+        Err(refused)
     }
+}
+
+/// Returns the errors that affect only one partition.
+fn renew(
+    connection: &mut PooledConnection,
+    topic: &Arc<Topic>,
+    partitions: &[u32],
+) -> Result<Vec<(u32, Error)>> {
+    let mut failures = Vec::new();
+    if partitions.is_empty() {
+        return Ok(failures);
+    }
+
+    let timeout = topic.retention_env().timeout;
+    let usages = measure(connection, topic, partitions, timeout)?;
+
+    // Small partitions come first, because they need no further round trip.
+    let mut large = Vec::new();
+    for (&partition, usage) in partitions.iter().zip(usages) {
+        match usage {
+            Ok(usage) if grant_if_small(topic, &usage) => notify_janitor(topic, &usage),
+            Ok(usage) => large.push(usage),
+            Err(e) => failures.push((partition, e)),
+        }
+    }
+
+    if !large.is_empty() {
+        let c = connection.get_or_connect(timeout)?;
+        match renew_large(c, topic, &large, &mut failures, timeout) {
+            Ok(()) => {}
+            Err(e) if e.is_connection_reusable() => {
+                failures.extend(large.iter().map(|usage| (usage.partition, e.clone())));
+            }
+            Err(e) => return Err(e),
+        }
+    }
+
+    Ok(failures)
+}
+
+/// Measures the partitions. An idle connection may be silent, so it gets a short timeout. That leaves time to
+/// reconnect while callers still wait.
+fn measure(
+    connection: &mut PooledConnection,
+    topic: &Topic,
+    partitions: &[u32],
+    timeout: Duration,
+) -> Result<Vec<Result<Usage>>> {
+    if let Some(c) = connection.get() {
+        match Usage::read(c, topic, partitions, timeout.min(MIN_SILENCE)) {
+            Err(e) if !e.is_connection_reusable() => connection.close(),
+            usages => return usages,
+        }
+    }
+
+    let c = connection.get_or_connect(timeout)?;
+    Usage::read(c, topic, partitions, timeout)
 }
 
 /// Renews the credit of partitions that are near a limit. Adds the errors that affect only one of them to `failures`.

@@ -80,6 +80,36 @@ fn calls_over_tls_take_turns() {
 }
 
 #[test]
+fn credit_is_renewed_without_a_new_connection() {
+    let server = server();
+    // Each credit is for ten messages, and no periodic refresh renews it.
+    let topic = config::TopicSettings::default()
+        .partitions(1)
+        .max_backlog(320);
+    let settings = Settings::default()
+        .url(server.url())
+        .topic_refresh(600 * SECOND);
+    let streams = Streams::open(settings.with_topic("t", topic)).unwrap();
+    let publisher = streams.publisher("t").unwrap();
+    wait_until("the scheduler", || {
+        !connections(&server, "streams-delays").is_empty()
+    });
+    refuse_connections(&server);
+
+    for _ in 0..40 {
+        publisher.publish("k", "T", "x").unwrap();
+    }
+
+    // These calls hold the only pooled connection while they wait for credit.
+    for n in 0..40 {
+        let id = n.to_string();
+        publisher
+            .send(&Record::new("T", "x").dedupe(id.as_str(), HOUR))
+            .unwrap();
+    }
+}
+
+#[test]
 fn idle_connection_replaces_a_lost_shared_connection() {
     let server = server();
     let streams = open(&server.url(), "t", 1);
