@@ -47,6 +47,6 @@ fn saturate(bench: &Bench, size: usize, publisher: &BufferedPublisher) -> BenchR
     let body = drain::body(size);
     let message = Record::new(TYPE, &body).key(KEY);
     let results = run_single(bench, 1, || Ok(publisher.enqueue(&message)?))?;
-    publisher.flush(TIMEOUT).into_result()?;
+    publisher.clone().flush(TIMEOUT).into_result()?;
     Ok(results)
 }
