@@ -38,6 +38,45 @@ const REPLAY_MARKER_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 /// Publishers also add to the backlog, so a long replay checks it repeatedly.
 const MAX_UNCHECKED_REPLAYS: u64 = 1000;
 
+/// The entry that a replay appends.
+struct NewEntry<'a> {
+    stream: &'a str,
+    payload: Option<&'a ReplayPayload<'a>>,
+    /// How the script chooses the ID; see `replay_dead_letter.lua`.
+    id_mode: &'a str,
+    fields: &'a [BorrowedField<'a>],
+}
+
+impl NewEntry<'_> {
+    /// Returns the last keys of both scripts that can append the entry.
+    fn payload_keys(&self) -> impl redis::ToRedisArgs {
+        self.payload.map(|p| &p.keys)
+    }
+
+    /// Returns the last arguments of both scripts.
+    fn args(&self) -> impl redis::ToRedisArgs {
+        let body = self.payload.map(|p| (p.ttl_ms, &*p.body));
+        (body, self.id_mode, self.fields)
+    }
+
+    /// Appends the entry unless `marker` exists. Returns the ID of the new or the earlier entry.
+    fn publish_once(&self, client: &mut TopicClient<'_>, marker: &str) -> Result<String> {
+        let keys = (self.stream, marker, self.payload_keys());
+        let args = (REPLAY_MARKER_TTL_MS, self.args());
+        let id: String = PUBLISH_DEDUPED.invoke(client.connection, keys, args, client.timeout())?;
+        Ok(id.trim_start_matches('=').to_owned())
+    }
+}
+
+/// What the script does with a dead letter that has not been replayed.
+#[derive(Clone, Copy)]
+enum ReplayStep<'a> {
+    Check,
+    /// Records the ID of an entry that the caller has published.
+    Record(&'a str),
+    PublishAndRecord(&'a NewEntry<'a>),
+}
+
 /// The recipients of a replayed dead letter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum ReplayTo {
@@ -206,22 +245,42 @@ impl DeadLetters {
         done
     }
 
-    /// Checks, publishes and records in separate steps. Replies like [`REPLAY_DEAD_LETTER`].
+    /// Returns `None` if the dead letter still needs a replay: after a check, or because the target stream is missing.
+    fn run_step(
+        &self,
+        client: &mut TopicClient<'_>,
+        id: StreamId,
+        step: ReplayStep<'_>,
+    ) -> Result<Option<ReplayResult>> {
+        let (new_id, entry) = match step {
+            ReplayStep::Check => (None, None),
+            ReplayStep::Record(new_id) => (Some(new_id), None),
+            ReplayStep::PublishAndRecord(entry) => (None, Some(entry)),
+        };
+        let keys = (self.keys(), entry.map(|e| (e.stream, e.payload_keys())));
+        let args = (id.to_string(), new_id, entry.map(NewEntry::args));
+
+        let reply: Vec<u8> =
+            REPLAY_DEAD_LETTER.invoke(client.connection, keys, args, client.timeout())?;
+        match reply.first() {
+            Some(b'd') => Ok(Some(ReplayResult::Replayed)),
+            Some(b'a' | b'g') => Ok(Some(ReplayResult::AlreadyReplayed)),
+            Some(b'n') => Ok(None),
+            _ => Err(Error::script_reply("replay a dead letter")),
+        }
+    }
+
+    /// Checks, publishes and records in separate steps. Returns `None` if the target stream is missing.
     fn replay_across_slots(
         &self,
         client: &mut TopicClient<'_>,
         id: StreamId,
-        stream: &str,
-        payload: Option<&ReplayPayload<'_>>,
-        id_mode: &str,
-        fields: &[BorrowedField<'_>],
-    ) -> Result<Vec<u8>> {
-        let id = id.to_string();
-        let timeout = client.timeout();
-        let state: Vec<u8> =
-            REPLAY_DEAD_LETTER.invoke(client.connection, self.keys(), &id, timeout)?;
-        if state != b"n" || !client.run(&commands::exists(stream))? {
-            return Ok(state);
+        entry: &NewEntry<'_>,
+    ) -> Result<Option<ReplayResult>> {
+        let stream = entry.stream;
+        let result = self.run_step(client, id, ReplayStep::Check)?;
+        if result.is_some() || !client.run(&commands::exists(stream))? {
+            return Ok(result);
         }
 
         let prefix = client
@@ -232,21 +291,9 @@ impl DeadLetters {
             client.topic,
             self.operation.consumer()
         );
-        let keys = (stream, marker, payload.map(|p| &p.keys));
-        let args = (
-            REPLAY_MARKER_TTL_MS,
-            payload.map(|p| (p.ttl_ms, &*p.body)),
-            id_mode,
-            fields,
-        );
-        let new_id: String = PUBLISH_DEDUPED.invoke(client.connection, keys, args, timeout)?;
+        let new_id = entry.publish_once(client, &marker)?;
 
-        REPLAY_DEAD_LETTER.invoke(
-            client.connection,
-            self.keys(),
-            (id, new_id.trim_start_matches('=')),
-            timeout,
-        )
+        self.run_step(client, id, ReplayStep::Record(&new_id))
     }
 
     fn replay_one(
@@ -321,42 +368,26 @@ impl DeadLetters {
             ReplayTo::AllConsumers => externalize_body(client, !is_spread, letter, &mut fields)?,
         };
 
-        let (letters, records) = self.keys();
-        let script_keys = (
-            &letters,
-            records,
-            &stream,
-            payload.as_ref().map(|p| &p.keys),
-        );
-        let body = payload.as_ref().map(|p| (p.ttl_ms, &*p.body));
         let fields: Vec<_> = fields
             .iter()
             .map(|(name, value)| (*name, &**value))
             .collect();
-        let reply = if is_spread {
-            self.replay_across_slots(
-                client,
-                letter.id,
-                &stream,
-                payload.as_ref(),
-                new_id,
-                &fields,
-            )
+        let entry = NewEntry {
+            stream: &stream,
+            payload: payload.as_ref(),
+            id_mode: new_id,
+            fields: &fields,
+        };
+        let result = if is_spread {
+            self.replay_across_slots(client, letter.id, &entry)
         } else {
-            let args = (letter.id.to_string(), body, new_id, fields);
-            REPLAY_DEAD_LETTER.invoke(client.connection, script_keys, args, client.timeout())
+            self.run_step(client, letter.id, ReplayStep::PublishAndRecord(&entry))
         };
 
-        let reply: Vec<u8> = reply.map_err(|e| e.with_key(&stream))?;
-        match reply.first() {
-            Some(b'd') => Ok(ReplayResult::Replayed),
-            Some(b'a' | b'g') => Ok(ReplayResult::AlreadyReplayed),
-            Some(b'n') => {
-                let message = "the partition has no stream under this key";
-                Err(Error::config(message).with_key(&*stream))
-            }
-            _ => Err(Error::script_reply("replay a dead letter")),
-        }
+        let missing = || Error::config("the partition has no stream under this key");
+        result
+            .and_then(|done| done.ok_or_else(missing))
+            .map_err(|e| e.with_key(&stream))
     }
 }
 

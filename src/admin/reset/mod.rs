@@ -589,11 +589,13 @@ impl Reset {
     }
 
     /// Writes markers and positions with one script, so that they become visible together.
-    fn write(&self, client: &mut TopicClient<'_>, resets: &[PartitionReset]) -> Result<()> {
-        let operation = &self.operation;
-        let now = clock::wall();
+    fn write_positions(
+        &self,
+        client: &mut TopicClient<'_>,
+        resets: &[PartitionReset],
+        now: SystemTime,
+    ) -> Result<()> {
         let mut positions = Vec::new();
-        let mut meta = Vec::new();
         for reset in resets {
             let partition = reset.partition;
             let target = reset.target;
@@ -612,16 +614,11 @@ impl Reset {
                 position,
                 reset.checked_position(),
             ));
-
-            let updated = IsoTimestamp(now).to_string();
-            let writer = InstanceId::ADMIN.to_string();
-            meta.push((format!("{partition}:updatedUtc"), updated));
-            meta.push((format!("{partition}:instanceId"), writer));
         }
 
         let keys = client.keys;
         let topic = client.topic;
-        let consumer = operation.consumer();
+        let consumer = self.operation.consumer();
         let key = keys.positions(topic, consumer);
         let meta_key = keys.positions_meta(topic, consumer);
         RESET_POSITIONS
@@ -631,7 +628,25 @@ impl Reset {
                 positions,
                 client.timeout(),
             )
-            .map_err(|e| e.with_key(&key))?;
+            .map_err(|e| e.with_key(&key))
+    }
+
+    /// Writes the positions, and then their metadata.
+    fn write(&self, client: &mut TopicClient<'_>, resets: &[PartitionReset]) -> Result<()> {
+        let now = clock::wall();
+        self.write_positions(client, resets, now)?;
+
+        let operation = &self.operation;
+        let meta_key = client
+            .keys
+            .positions_meta(client.topic, operation.consumer());
+        let mut meta = Vec::new();
+        for PartitionReset { partition, .. } in resets {
+            let updated = IsoTimestamp(now).to_string();
+            let writer = InstanceId::ADMIN.to_string();
+            meta.push((format!("{partition}:updatedUtc"), updated));
+            meta.push((format!("{partition}:instanceId"), writer));
+        }
 
         // The metadata is only diagnostic, so a failure here does not fail the reset.
         if let Err(e) = client.run(&commands::hset(meta_key, meta)) {

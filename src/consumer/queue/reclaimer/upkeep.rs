@@ -85,18 +85,13 @@ pub(super) fn keep_alive(client: &mut ReclaimerClient, in_flight: &InFlight) -> 
     }
 
     let at_ms = clock::coarse_ms();
-    let env = Arc::clone(&client.group.env);
     for jobs in jobs.chunks(Work::SCRIPT_READ.per_round_trip()) {
-        let ids: Vec<_> = jobs.iter().map(|job| job.id.to_string()).collect();
-        let mut args: Vec<&str> = vec![&env.name, &env.member];
-        args.extend(ids.iter().map(String::as_str));
-        let reply: Option<Vec<Vec<u8>>> =
-            client.run_script(&KEEP_ALIVE, &[in_flight.stream()], &args)?;
-        let Some(not_owned) = reply else {
+        let ids = jobs.iter().map(|job| job.id);
+        let Some(not_owned) = reset_idle_times(client, in_flight, ids)? else {
             return Ok(()); // The stream or group is gone. The lane detects that itself.
         };
 
-        for id in not_owned.iter().filter_map(|id| StreamId::parse(id)) {
+        for id in not_owned {
             if let Ok(index) = jobs.binary_search_by_key(&id, |job| job.id) {
                 in_flight.drop_job(jobs[index]);
             }
@@ -105,4 +100,20 @@ pub(super) fn keep_alive(client: &mut ReclaimerClient, in_flight: &InFlight) -> 
 
     in_flight.mark_refreshed(at_ms);
     Ok(())
+}
+
+/// Returns those of `ids` that this member no longer owns, or `None` if the stream or group is missing.
+fn reset_idle_times(
+    client: &mut ReclaimerClient,
+    in_flight: &InFlight,
+    ids: impl Iterator<Item = StreamId>,
+) -> Result<Option<Vec<StreamId>>> {
+    let env = Arc::clone(&client.group.env);
+    let ids: Vec<_> = ids.map(|id| id.to_string()).collect();
+    let mut args: Vec<&str> = vec![&env.name, &env.member];
+    args.extend(ids.iter().map(String::as_str));
+
+    let reply: Option<Vec<Vec<u8>>> =
+        client.run_script(&KEEP_ALIVE, &[in_flight.stream()], &args)?;
+    Ok(reply.map(|ids| ids.iter().filter_map(|id| StreamId::parse(id)).collect()))
 }
