@@ -1,7 +1,8 @@
 //! The assignment task. It shares its threads only with other assignment tasks.
 //!
 //! Renewal is separate from reads and commits, so that a slow handler or a large reply cannot delay it. A stuck
-//! handler therefore keeps its partition, unless `release_stalled` is set.
+//! handler therefore keeps its partition, unless `release_stalled` is set, or the partition is being handed over and
+//! the call has exceeded `handler_timeout`.
 
 use std::{
     sync::Arc,

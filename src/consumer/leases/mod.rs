@@ -4,6 +4,10 @@
 //! is no leader: the renewal of any member can compute the *plan*, which says who should own each partition.
 //! A *foreign* member runs RedisEvents.
 //!
+//! A heartbeat is stored in the member's *presence field*. Its *stamp* changes with each renewal, so that others can see
+//! it fall silent. Its *fence* is the local deadline that lanes check before each call. A *survey* is a renewal that
+//! reads all members and computes the plan.
+//!
 //! # The states of a member
 //!
 //! The state is a [`LeaseState`](crate::topic::LeaseState) in the mailbox. Only `renewer` changes it.
@@ -31,13 +35,15 @@
 //! 4. The owner releases the lease, which wakes the next owner.
 //! 5. That member's renewal acquires the free lease, and it starts a lane.
 //!
+//! `supervisor/rebalance.rs` starts and stops the lanes, and `supervisor/stop.rs` describes a stop.
+//!
 //! If the owner has failed, its lease becomes free in one of four ways, and step 5 follows: a process with the same
 //! name joins, its process is seen to exit, it is silent for `takeover_timeout`, or the lease expires.
 //!
 //! # Modules
 //!
 //! - `lease`, `mailbox`: the state that the consumer's threads share, callbacks to the consumer and events from it.
-//! - `driver`: the background task, which decides when to renew and when to leave.
+//! - `driver`: the *assignment task*, which decides when to renew and when to leave.
 //! - `renewer`: the steps of a renewal and a release. It owns one value for each job:
 //!   - `client`: the connection.
 //!   - `rebalance`: turns a renewal into lane starts and stops.

@@ -1,7 +1,7 @@
 -- Deletes the fields that still hold the token. Deleting a presence field also deletes `takes:<id>`
 -- and `stamp:<id>`.
 --
--- Only the renewal thread may run this script, because a concurrent renewal would restore the
+-- Only the assignment task may run this script, because a concurrent renewal would restore the
 -- leases. The deadline prevents a delayed call from releasing a reacquired lease.
 --
 -- KEYS: 1 ownership hash, 2 expiry set, 3 wake-up stream.

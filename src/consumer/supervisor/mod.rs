@@ -75,7 +75,7 @@ pub(super) struct Supervisor {
     flushed: Arc<Interrupt>,
     /// Unset if positions are not persisted.
     flusher_exit: OnceLock<ExitSignal>,
-    assignor_exit: OnceLock<ExitSignal>,
+    assignment_exit: OnceLock<ExitSignal>,
     /// Newly assigned partitions whose previous lane has not exited yet.
     deferred: Mutex<BTreeSet<u32>>,
     /// May omit threads that have exited.
@@ -98,7 +98,7 @@ impl Supervisor {
             flush_interrupt: Arc::default(),
             flushed: Arc::default(),
             flusher_exit: OnceLock::new(),
-            assignor_exit: OnceLock::new(),
+            assignment_exit: OnceLock::new(),
             deferred: Mutex::default(),
             threads: Mutex::default(),
             tasks: Mutex::default(),
@@ -169,7 +169,7 @@ impl Supervisor {
     fn start_lanes(self: &Arc<Self>, timeout: Duration) -> Result<()> {
         let state = &self.state;
         if !state.env.is_live() {
-            self.spawn_assignor(timeout)?;
+            self.spawn_assignment(timeout)?;
         }
         if state.env.reads_all_partitions() {
             for partition in 0..state.table.len() {
@@ -504,7 +504,7 @@ impl Supervisor {
     /// # Errors
     ///
     /// Returns permanent errors only. The task retries transient ones.
-    fn spawn_assignor(self: &Arc<Self>, timeout: Duration) -> Result<()> {
+    fn spawn_assignment(self: &Arc<Self>, timeout: Duration) -> Result<()> {
         let this = Arc::clone(self);
         let (sender, first_result) = crossbeam_channel::bounded(1);
         let task = spawn_renewer(
@@ -516,7 +516,7 @@ impl Supervisor {
                 })),
             },
         )?;
-        let _ = self.assignor_exit.set(task.clone());
+        let _ = self.assignment_exit.set(task.clone());
         self.tasks.lock().push(task);
 
         match first_result.recv_timeout(timeout) {

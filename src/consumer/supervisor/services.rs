@@ -39,7 +39,7 @@ impl RunningConsumer for Supervisor {
 
         for (thread, ended) in [
             ("positions", &self.flusher_exit),
-            ("leases", &self.assignor_exit),
+            ("leases", &self.assignment_exit),
         ] {
             let ended = ended.get().is_some_and(|e| e.wait_until(clock::now()));
             if ended && self.state.lanes.resources().is_some() {

@@ -61,8 +61,8 @@ pub(super) fn join(supervisor: &Supervisor, deadline: Instant) -> bool {
     // interrupt the release that follows that call.
     if supervisor.running_partitions().is_empty()
         && !supervisor.has_timed_out.load(Ordering::Relaxed)
-        && let Some(assignor) = supervisor.assignor_exit.get()
-        && !assignor.wait_until(limit)
+        && let Some(assignment) = supervisor.assignment_exit.get()
+        && !assignment.wait_until(limit)
     {
         supervisor.state.lease.mailbox().abort();
     }
@@ -152,8 +152,8 @@ pub(super) fn error(supervisor: &Supervisor) -> Option<Error> {
         ));
     }
 
-    let assignor = supervisor.assignor_exit.get();
-    let has_left = assignor.is_none_or(|exit| exit.wait_until(clock::now()));
+    let assignment = supervisor.assignment_exit.get();
+    let has_left = assignment.is_none_or(|exit| exit.wait_until(clock::now()));
     let unreleased = supervisor.state.lease.mailbox().unreleased();
     let is_blocked = supervisor.has_stopped.load(Ordering::Relaxed) && !has_left;
     if unreleased.error.is_some() || is_blocked {
