@@ -357,9 +357,15 @@ impl<T: ReplayLane> ReplayTracker<'_, T> {
             operation,
             args,
         );
-        UPDATE_REPLAY
-            .invoke(connection, keys, args, timeout)
-            .map_err(|e| control.error_at(k.retries.as_bytes(), e.with_operation(OPERATION)))
+        let reply = UPDATE_REPLAY.invoke(connection, keys, args, timeout);
+
+        // The lane retries until a renewal restores the lease or stops it.
+        if let Err(e) = &reply
+            && e.server_code() == Some("NOLEASE")
+        {
+            self.lane.store().lease().mailbox().request_renewal();
+        }
+        reply.map_err(|e| control.error_at(k.retries.as_bytes(), e.with_operation(OPERATION)))
     }
 }
 

@@ -255,6 +255,9 @@ fn former_owner_cannot_finish_a_replayed_message() {
     let letters = wait_for_dead_letters(&case.streams, &case.topic, 1);
     let admin = dead_letter_admin(&case.streams, &case.topic);
     admin.replay(&[letters[0].id]).unwrap();
+
+    // A new member polls the leases after 500 ms. Later, only the rejected script can reveal the takeover.
+    thread::sleep(2 * SECOND);
     takeover.run(&case, &instance);
 
     let replays = case.redis(&format!("XLEN re:rt:{{{}}}:c", case.topic));
