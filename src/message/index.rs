@@ -79,7 +79,7 @@ pub(crate) enum BodyLocation {
     Missing,
 }
 
-/// A filter that skips this many messages before its first match is probably misspelled. It is one default batch.
+/// A type may be misspelled if its filter skips this many messages before the type's first match. It is one default batch.
 const MAX_SKIPS_WITHOUT_MATCH: u32 = 100;
 
 /// Limits a message type in a log record, because a publisher chooses its length.
@@ -95,7 +95,9 @@ pub(crate) struct Filter {
     topic: Box<str>,
     consumer: Box<str>,
     logged: Arc<LoggedFields>,
-    /// The messages that all lanes have skipped. A match sets it to [`MAX_SKIPS_WITHOUT_MATCH`], which ends the count.
+    /// Whether each of the `types` has matched in any lane.
+    has_matched: Arc<[AtomicBool]>,
+    /// The messages that all lanes have skipped. The count ends at [`MAX_SKIPS_WITHOUT_MATCH`].
     first_skips: Arc<AtomicU32>,
 }
 
@@ -117,6 +119,7 @@ impl Filter {
         types.dedup();
 
         Self {
+            has_matched: types.iter().map(|_| AtomicBool::new(false)).collect(),
             types: types.into(),
             ..Self::default()
         }
@@ -160,33 +163,45 @@ impl Filter {
             return true;
         }
 
-        let is_match = first_type.is_some_and(|t| self.types.iter().any(|w| **w == *t));
-        if self.first_skips.load(Relaxed) < MAX_SKIPS_WITHOUT_MATCH {
-            self.check_first_messages(is_match, first_type.unwrap_or_default());
+        let found = first_type.and_then(|t| self.types.iter().position(|w| **w == *t));
+        match found {
+            // An unconditional store would move the cache line between the lanes.
+            Some(i) if !self.has_matched[i].load(Relaxed) => {
+                self.has_matched[i].store(true, Relaxed);
+            }
+            None if self.first_skips.load(Relaxed) < MAX_SKIPS_WITHOUT_MATCH => {
+                self.count_skip(first_type.unwrap_or_default());
+            }
+            _ => {}
         }
-        is_match
+        found.is_some()
     }
 
-    /// Logs one warning if none of the first messages matches.
+    /// Logs one warning if a type has not matched by the end of the count.
     #[cold]
-    fn check_first_messages(&self, is_match: bool, message_type: &[u8]) {
-        if is_match {
-            self.first_skips.store(MAX_SKIPS_WITHOUT_MATCH, Relaxed);
+    fn count_skip(&self, message_type: &[u8]) {
+        let skipped = self.first_skips.fetch_add(1, Relaxed) + 1;
+        if skipped != MAX_SKIPS_WITHOUT_MATCH {
             return;
         }
 
-        let skipped = self.first_skips.fetch_add(1, Relaxed) + 1;
-        if skipped == MAX_SKIPS_WITHOUT_MATCH {
-            let shown = &message_type[..message_type.len().min(MAX_LOGGED_TYPE_BYTES)];
-            log::warn!(
-                "the filter {:?} has skipped all of the first {skipped} messages, the last of type \"{}\" \
-                 (event=filter_unmatched topic={} consumer={}); check its spelling",
-                self.types(),
-                shown.escape_ascii(),
-                self.topic,
-                self.consumer
-            );
+        let types = self.types.iter().zip(self.has_matched.iter());
+        let unmatched: Vec<_> = types
+            .filter(|(_, has_matched)| !has_matched.load(Relaxed))
+            .map(|(name, _)| String::from_utf8_lossy(name))
+            .collect();
+        if unmatched.is_empty() {
+            return;
         }
+
+        let shown = &message_type[..message_type.len().min(MAX_LOGGED_TYPE_BYTES)];
+        log::warn!(
+            "the filter has skipped {skipped} messages, the last of type \"{}\", and found none of {unmatched:?} \
+             (event=filter_unmatched topic={} consumer={}); unless those are rare, check their spelling",
+            shown.escape_ascii(),
+            self.topic,
+            self.consumer
+        );
     }
 }
 

@@ -291,7 +291,7 @@ pub(crate) fn restore_metadata(
     };
     log::error!(
         "topic metadata {problem} and has been restored (event=topic_metadata_restored topic={} \
-         in_use={seen} partitions={n}); check for eviction (maxmemory-policy), TTLs or \
+         in_use={seen} partitions={n}); check for a restart, eviction (maxmemory-policy), TTLs or \
          manual changes",
         topic.name
     );

@@ -47,13 +47,18 @@ fn different_filters_are_reported_while_both_run(mode: Mode) {
 in_modes!(different_filters_are_reported_while_both_run: ordered, work_queue, leased_queue);
 
 fn filter_that_matches_nothing_is_logged_once(mode: Mode) {
-    for (wanted, warnings) in [("OrderPlacd", 1), ("Rare", 0)] {
+    let rows: [(&[&str], usize); 3] = [
+        (&["OrderPlacd"], 1),
+        (&["OrderPlacd", "Rare"], 1),
+        (&["Rare"], 0),
+    ];
+    for (wanted, warnings) in rows {
         let case = Case::new(mode, 1);
         case.publish(0, &["Rare"]);
         case.publish(0, &["OrderPlaced"; 250]);
-        case.consume(|b| b.filter([wanted]), case.handler());
+        case.consume(|b| b.filter(wanted.iter().copied()), case.handler());
 
-        let lines = case.logged(&["WARN", "event=filter_unmatched", wanted, "OrderPlaced"]);
+        let lines = case.logged(&["WARN", "event=filter_unmatched", wanted[0], "OrderPlaced"]);
         assert_eq!(lines.len(), warnings, "{lines:#?}");
     }
 }
