@@ -1,4 +1,6 @@
-//! Trims a topic to a length or age on request. Start with [`Admin::trim`].
+//! Trims a topic on request.
+//!
+//! [`Admin::trim`] trims to the length or age of a [`TrimTo`].
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 

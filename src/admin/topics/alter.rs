@@ -14,7 +14,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{commands, scripts::write_despite_oom},
     topic::{
-        RetentionLimits, RetentionRecord, UNLIMITED, require_time_ids,
+        RetentionLimits, RetentionRecord, UNLIMITED,
         retention::{deletable_by_age, expiry_cutoff, trim_processed},
     },
     wire::{StreamId, check_topic, topic::read_only_error},
@@ -114,7 +114,7 @@ impl AlterTopic {
     }
 
     /// Sets the age limit in whole seconds, or removes it. Every process that uses the topic
-    /// enforces it.
+    /// enforces it. A topic of existing streams cannot have one.
     pub fn retention(mut self, age: Option<Duration>) -> Self {
         self.changes.seconds = Some(age.map_or(UNLIMITED, |age| age.as_secs()));
         self
@@ -267,6 +267,12 @@ impl AlterTopic {
             {
                 return Err(read_only_error(topic));
             }
+            if limits.retention.is_some() && client.layout()?.has_existing_streams() {
+                return Err(Error::config(format!(
+                    "an age limit has no effect on existing streams (topic={topic}); \
+                     run `streamlane trim --older-than` instead"
+                )));
+            }
 
             let stored = client.retention()?;
             if changes.max_len.is_some() && stored.trim == Some(Trim::None) {
@@ -302,7 +308,6 @@ impl AlterTopic {
         let plans = trim.plan(client)?;
 
         let now = client.run(&commands::time())?;
-        let keys = client.keys;
         let until = Deadline::after(client.timeout() / 2);
         for plan in plans {
             let length = plan.info.length();
@@ -340,7 +345,6 @@ impl AlterTopic {
             }
 
             if let Some(age) = age {
-                require_time_ids(keys, plan.stream.as_bytes(), &plan.info)?;
                 let expired = count_up_to(expiry_cutoff(now, age).before(), length)?;
                 // A count that has timed out must not hide unprocessed messages.
                 let expired = if exact { expired } else { length };

@@ -56,7 +56,7 @@ pub(crate) fn write_header(out: &mut Vec<u8>, destination: Destination, pairs: u
     let _ = encode::write_array_len(out, 1 + 2 * pairs as u32); // Writing to a `Vec` cannot fail.
     match destination {
         Destination::Stream(index) => {
-            write_string(out, (u64::from(index) + 1).to_string().as_bytes())
+            write_string(out, (u64::from(index) + 1).to_string().as_bytes());
         }
         Destination::KeyHash(hash) => {
             let mut text = [b'#'; 17];

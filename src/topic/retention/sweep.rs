@@ -12,7 +12,7 @@ use crate::{
     error::Result,
     metrics::PartitionTrims,
     net::{Connection, commands},
-    topic::{RetentionLimits, require_time_ids},
+    topic::RetentionLimits,
     wire::{Keys, PartitionStream, StreamId},
 };
 
@@ -62,9 +62,6 @@ pub(super) fn sweep(
         key: stream,
     };
     let read = read_topic(c, job.keys, &[location], &BTreeSet::new(), timeout)?.remove(0);
-    if job.keys.is_existing(stream) {
-        require_time_ids(job.keys, stream, &read.info)?;
-    }
 
     let (low_watermark, names) = slowest(&read.readers).unzip();
     let low = match low_watermark {

@@ -244,10 +244,9 @@ fn entries_are_deleted_only_on_request() {
     add_many(&server, "kept", 20_000..20_010);
     drain(worker(&streams, "kept")).unwrap();
     let alter = admin.alter("kept").max_len(1000).trim(config::Trim::Exact);
-    alter.retention(Some(ms(1000))).apply().unwrap();
-    let seen = Seen::default();
-    let _consumer = recording(worker(&streams, "kept"), &seen).start().unwrap();
-    retention::wait_for_trim("the entries to expire", || length() <= 1);
+    assert_refused(alter.retention(Some(SECOND)).apply(), "--older-than");
+    admin.trim("kept", TrimTo::Age(SECOND)).apply().unwrap();
+    assert!(length() <= 1);
 }
 
 #[test]
@@ -480,9 +479,8 @@ fn group_on_the_first_stream_counts_as_a_reader_of_all() {
         (0, &["app".into()][..])
     );
     let alter = admin.alter("t").trim(config::Trim::Exact);
-    assert_refused(alter.clone().max_len(1).apply(), "unprocessed");
+    assert_refused(alter.max_len(1).apply(), "unprocessed");
 
-    alter.max_len(1000).retention(Some(SECOND)).apply().unwrap();
     let by_age = admin.trim("t", TrimTo::Age(SECOND)).apply().unwrap();
     assert_eq!(by_age[1].trimmed, 0);
 }
@@ -561,8 +559,6 @@ fn calls_that_need_times_refuse_other_ids() {
         let streams = open_on(&server, "re:", "t", &["cdc"]);
         let admin = streams.admin();
         admin.create("t", mapped(&["cdc"])).unwrap();
-        let alter = admin.alter("t").max_len(1000).retention(Some(DAY));
-        alter.apply().unwrap();
 
         // The IDs of an empty stream are still unknown.
         let mut tail = admin.tail("t", ResetTo::Date(date)).unwrap();
@@ -593,8 +589,6 @@ fn calls_that_need_times_refuse_other_ids() {
             admin.trim("t", TrimTo::Age(DAY)).discard().apply(),
             NOT_TIMES,
         );
-        assert_refused(alter.apply(), NOT_TIMES);
-        admin.alter("t").retention(None).apply().unwrap();
     }
 }
 
