@@ -159,9 +159,7 @@ mod tests {
         }
         usage.flush(Duration::ZERO).into_result()?;
 
-        let mut messages = usage.take_messages();
-        messages.push(TestMessage::new("ann", "UnknownType", "?"));
-
+        let messages = usage.take_messages();
         let mut consumer = TestConsumer::new("usage", billing)?;
         for report in consumer.deliver_all(&messages) {
             assert_eq!(report.disposition, Disposition::Processed, "{report:?}");
@@ -169,6 +167,9 @@ mod tests {
         assert_eq!(consumer.state(CREDIT, "ann")?.map(|c| c.units), Some(-1));
         let alerts = consumer.published("alerts");
         assert_eq!(alerts.len(), 1);
+
+        let report = consumer.deliver(&TestMessage::new("ann", "UnknownType", "?"));
+        assert_eq!(report.disposition, Disposition::DeadLettered);
 
         let offline = |consumer| notifier(consumer, |_, _| anyhow::bail!("connection refused"));
         let report = TestConsumer::new("alerts", offline)?.deliver(&alerts[0]);

@@ -386,8 +386,8 @@ fn group_lag_is_counted_after_trim_or_delete() {
     read_lag();
     let reads = call_count(&server, "eval") - before;
     assert!(
-        reads <= 15,
-        "pages should hold 1,000 entries: {reads} reads"
+        reads <= 130,
+        "pages should hold about 80 entries: {reads} reads"
     );
 
     // Trim past the last delivered ID, then delete some later entries.

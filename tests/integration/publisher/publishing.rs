@@ -230,7 +230,11 @@ fn topic_creation_and_publish_match_redis_events_commands() {
          maxBacklog maxBacklogBytes retentionVersion partitions v sourceId"
             .into(),
     );
-    want.extend((0..4).map(|p| format!("XLEN re:s:{{t1}}:{p}")));
+
+    // The first lengths size the requests that measure the partitions.
+    for _ in 0..2 {
+        want.extend((0..4).map(|p| format!("XLEN re:s:{{t1}}:{p}")));
+    }
     want.push("MEMORY USAGE re:di:{t1} SAMPLES 200".into());
     want.extend(["ZADD re:topics 0 t1", "INFO server stats replication"].map(String::from)); // Not part of RedisEvents.
     want.extend([(0, 0), (1, 1), (2, 0)].map(|(n, p)| {
@@ -275,7 +279,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
             .all(|c| harmless.iter().any(|h| c.starts_with(h))),
         "{repeated:?}"
     );
-    assert!(reads.count() == 14, "{repeated:?}");
+    assert!(reads.count() == 18, "{repeated:?}");
 }
 
 #[test]
