@@ -52,7 +52,7 @@ pub(crate) struct Path {
     run: fn(&Streams, u64) -> BenchResult<()>,
 }
 
-pub(crate) const PATHS: [Path; 7] = [
+pub(crate) const PATHS: [Path; 6] = [
     Path {
         name: "drain-batches",
         run: batches,

@@ -434,7 +434,10 @@ mod tests {
                 "{key}"
             );
         }
+    }
 
+    #[test]
+    fn only_keys_with_the_prefix_are_parsed() {
         let other = Keys::with_prefix("x:").unwrap();
         assert_eq!(other.read(b"re:m:{a}"), None);
         assert!(other.read(b"x:m:{a}").is_some());
