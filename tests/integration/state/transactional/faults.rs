@@ -178,7 +178,11 @@ fn overdue_call_commits_nothing_after_its_partition_is_handed_over() {
     let next = builder.transactional_handler(book).start().unwrap();
     wait_until("the handover", || !next.partitions().is_empty());
 
+    // A stop would also hand over the other partition if its overdue call were still running.
     is_released.turn_on();
+    wait_until("the commit of the other partition", || {
+        !second.effects().1.is_empty()
+    });
     let _ = overdue.stop();
     assert_eq!(second.effects().1, ["x"]);
 
