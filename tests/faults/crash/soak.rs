@@ -82,9 +82,13 @@ fn queue_loses_nothing_under_trims_deletes_kills_and_reloads() {
     let persist = "for _, key in ipairs(redis.call('KEYS', '*')) do redis.call('PERSIST', key) end";
     run_command(&fixture.server, &["EVAL", persist, "0"]);
 
+    // The client of the stopped control consumer still has background threads, which must not write in between.
+    run_command(&fixture.server, &["CLIENT", "PAUSE", "600000", "WRITE"]);
     let before = state(&fixture.server);
     reload(&fixture.server);
     assert_eq!(state(&fixture.server), before);
+    run_command(&fixture.server, &["CLIENT", "UNPAUSE"]);
+
     fixture.server.check_dump().unwrap();
 }
 
