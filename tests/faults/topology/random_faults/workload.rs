@@ -26,6 +26,8 @@ use crate::support::{
 const ROUND_INTERVAL: Duration = ms(400);
 /// Recovery times are reported but not asserted, because they depend on the load of the machine.
 const PROGRESS_TIMEOUT: Duration = Duration::from_mins(2);
+/// One timeout does not explain a longer recovery, so the test prints its log.
+const SLOW_RECOVERY: Duration = Duration::from_secs(15);
 /// The partitions of the topic that tests gap detection.
 const GAP_PARTITIONS: u32 = 3;
 /// The topic whose consumers have workers and a rate limit, and defer some messages.
@@ -626,12 +628,16 @@ impl Workload {
     }
 
     fn wait_or_fail(&self, find_problem: impl Fn() -> Option<String>) -> Duration {
-        wait_for_none(find_problem).unwrap_or_else(|problem| {
-            let (prefix, _) = self.gap_topic.split_once('-').unwrap();
-            let log = last_logged(prefix);
+        let (prefix, _) = self.gap_topic.split_once('-').unwrap();
+        let took = wait_for_none(find_problem).unwrap_or_else(|problem| {
             let [a, b] = self.instances.each_ref().map(Streams::health);
-            panic!("{problem}\n{a}\n{b}\n{log}")
-        })
+            panic!("{problem}\n{a}\n{b}\n{}", last_logged(prefix))
+        });
+
+        if took > SLOW_RECOVERY {
+            eprintln!("{prefix} took {took:.1?}:\n{}", last_logged(prefix));
+        }
+        took
     }
 
     /// Returns all error messages and the `Debug` output of the clients.
@@ -728,14 +734,14 @@ pub(super) fn retry<T>(step: impl Fn() -> Result<T>) -> T {
 /// Returns the time until there is no problem, or the problem that remains after the timeout.
 pub(super) fn wait_for_none(find_problem: impl Fn() -> Option<String>) -> Result<Duration, String> {
     let start = Instant::now();
-    let mut is_reported = false;
+    let mut next_report = RECOVERY_LIMIT;
     while let Some(problem) = find_problem() {
         if start.elapsed() > PROGRESS_TIMEOUT {
             return Err(problem);
         }
-        if start.elapsed() > RECOVERY_LIMIT && !is_reported {
-            is_reported = true;
-            eprintln!("slow recovery: {problem}");
+        if start.elapsed() > next_report {
+            eprintln!("waiting for {next_report:?}: {problem}");
+            next_report += RECOVERY_LIMIT;
         }
         thread::sleep(ms(100));
     }
