@@ -37,7 +37,7 @@ use crate::{
     },
 };
 
-/// How long a cached keyspace scan stays valid.
+/// How long a cached keyspace scan stays valid. A scan visits every key, so frequent calls must not repeat it.
 pub(super) const MAX_SCAN_AGE: Duration = Duration::from_mins(1);
 
 /// The layout of a topic as stored in Redis.

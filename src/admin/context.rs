@@ -64,6 +64,7 @@ pub(super) type ScanResult = BTreeMap<String, BTreeSet<String>>;
 
 type ProgressCallback = dyn Fn(u64) -> bool + Send + Sync;
 
+/// A loose bound, because an admin call can need many round trips.
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl AdminContext {

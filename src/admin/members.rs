@@ -18,6 +18,7 @@ use crate::{
 pub(super) const MAX_LISTED_MEMBERS: u64 = 10_000;
 
 /// A group member that was active within this time is considered alive.
+/// It must exceed the time between two reads of a running member.
 pub(super) const MAX_MEMBER_IDLE: Duration = Duration::from_mins(1);
 
 /// The unexpired leases and heartbeats of a consumer.

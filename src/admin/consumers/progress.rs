@@ -31,6 +31,7 @@ use crate::{
 
 /// Limits for counting: entries per key, and total time.
 const COUNT_LIMIT: u64 = 10_000;
+/// Shared by the lag counts of all partitions, so that a large backlog gives a lower bound instead of a slow reply.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longer than another process needs to take over from a crashed scheduler.
 const MIN_OVERDUE: Duration = Duration::from_secs(10);

@@ -14,6 +14,7 @@ use crate::{
 /// An instance reads the requests once a second, so it has seen a new one after a round.
 const ROUND: Duration = Duration::from_millis(1250);
 const ROUNDS: u32 = 4;
+/// Far below `ROUND`, so that the call returns soon after an instance has removed the request.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Entries of the retry stream per request. They include their bodies.
 const PAGE_LEN: usize = 32;

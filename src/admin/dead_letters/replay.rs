@@ -34,6 +34,7 @@ scripts! {
 type BorrowedField<'a> = (&'a [u8], &'a [u8]);
 
 /// How long an interrupted replay to a spread topic can be retried without a duplicate.
+/// A loose bound, because an operator may retry hours later.
 const REPLAY_MARKER_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 /// Publishers also add to the backlog, so a long replay checks it repeatedly.
 const MAX_UNCHECKED_REPLAYS: u64 = 1000;

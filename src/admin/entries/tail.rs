@@ -20,8 +20,9 @@ use crate::{
 
 const INITIAL_COUNT: usize = 4;
 /// How often to poll streams that one command cannot read together.
+/// Each poll costs one `XREAD` per stream, and a new entry waits up to this long.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How often to check for new partitions.
+/// How often to check for new partitions. It also limits `BLOCK`, so a shorter interval adds idle reads.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Admin {
