@@ -18,8 +18,9 @@ use crate::{
 pub(crate) const WAKE: u32 = 1 << 1;
 
 /// How long a service that uses locks has to finish its round at shutdown, and to release them.
+/// It is short because it delays the drop, and unreleased locks expire anyway.
 const STOP_GRACE: Duration = Duration::from_millis(300);
-/// How long a drop waits for the service after aborting its I/O.
+/// How long a drop waits for the service after aborting its I/O. A loose bound: the abort normally ends it at once.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Periodic work on any number of servers.

@@ -29,8 +29,10 @@ use crate::{
 };
 
 /// A step that takes longer no longer holds up the next task.
+/// Below the duration of a normal step, it would start needless threads.
 const STALL_TIMEOUT: Duration = Duration::from_millis(25);
 /// How long a due task waits at most, however many others stall.
+/// Far below the default `takeover_timeout`, because the task may be a lease renewal.
 const MAX_DELAY: Duration = Duration::from_millis(250);
 /// The working thread and its standby.
 const MIN_THREADS: usize = 2;
