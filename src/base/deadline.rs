@@ -17,7 +17,7 @@ pub(crate) struct Deadline {
     timeout: Duration,
 }
 
-/// Upper bound on the coarse clock's resolution.
+/// Upper bound on the coarse clock's resolution. It is one timer tick of a Linux kernel with `HZ=100`.
 pub(crate) const TICK_MS: u64 = 10;
 
 /// The shortest time without a reply that indicates a failure. A healthy server can pause for less.

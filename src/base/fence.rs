@@ -16,6 +16,7 @@ use std::{
 use crate::base::clock;
 
 /// How often a waiting thread checks whether the fence was extended.
+/// The check is local, and a lane resumes up to this much later.
 pub(crate) const FENCE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The deadlines until which this instance's lanes may deliver messages, and keep their partitions.

@@ -7,6 +7,7 @@ use std::{
 
 use super::clock;
 
+/// Limits a persistent error to two records per minute, which still shows that it continues.
 const WINDOW: Duration = Duration::from_secs(30);
 
 /// Throttles one recurring log message.

@@ -30,6 +30,7 @@ mod imp {
     pub(crate) const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
     /// Maximum length of a Unix socket path, in bytes.
     pub(crate) const MAX_SOCKET_PATH: usize = 107;
+    /// Keepalive does not apply while data is unacknowledged, and by default Linux retransmits for about 15 minutes.
     const USER_TIMEOUT: Duration = Duration::from_secs(20);
 
     /// Makes the kernel close a TCP connection whose sent data stays unacknowledged.
