@@ -20,6 +20,7 @@ use crate::{
 /// Stands for a secret in a suggested command.
 const MASK: &str = "***";
 /// Caps the connect timeout regardless of `--timeout`.
+/// A long timeout for a slow command must not delay the error for an unreachable server.
 const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]

@@ -19,7 +19,7 @@ use crate::{
     output::{Output, entry, stderr::print_err},
 };
 
-/// The `BLOCK` timeout of each read.
+/// The `BLOCK` timeout of each read. It is also the retry delay, so it limits how often an outage prints an error.
 const WAIT: Duration = Duration::from_secs(1);
 /// The most entries that are read without `--from`, which is the limit of [`TailReader::recent`].
 const MAX_RECENT: usize = 1000;

@@ -19,6 +19,7 @@ use crate::{
     output::{format::with_commas, stderr::print_err},
 };
 
+/// Frequent enough for the animation to look continuous.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Shows `bar` until it is finished or its last clone is dropped.

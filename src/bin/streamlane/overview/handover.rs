@@ -18,6 +18,7 @@ use crate::clock;
 
 /// Instances poll the leases twice a second.
 const MAX_WAIT: Duration = Duration::from_secs(3);
+/// Far below `MAX_WAIT`, so that the wait ends soon after the handover.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Reads the consumers with released partitions again, until each of those has had an owner or [`MAX_WAIT`] has passed.

@@ -30,7 +30,7 @@ use crate::{
 
 /// A consumer that was active more recently is probably being deployed or repaired.
 const MIN_ABANDONED: Duration = Duration::from_hours(1);
-/// How long a trim for memory is shown.
+/// How long a trim for memory is shown. A loose bound, which gives an operator time to see it.
 const MEMORY_TRIM_WINDOW: Duration = Duration::from_hours(1);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]

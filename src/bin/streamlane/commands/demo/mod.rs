@@ -37,6 +37,7 @@ use crate::{
 
 const CONSUMER: &str = "demo";
 /// How long to wait for the consumer after publishing ends.
+/// A loose bound: if it is too short, a slow run reports missing messages.
 const DRAIN_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Publish, consume and verify a million messages

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use streamlane::{Result, Streams, state::Command};
 
+/// A loose bound, which only keeps the demo from hanging.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the server's name, version and address, without credentials.

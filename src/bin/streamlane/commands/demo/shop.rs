@@ -13,6 +13,7 @@ use streamlane::{
 
 use crate::{clock, commands::ui, exit::Result, output::Output};
 
+/// Far below the dashboard's refresh interval, so that the charts show a smooth rate.
 const TICK: Duration = Duration::from_millis(100);
 const NS_PER_SECOND: u64 = 1_000_000_000;
 

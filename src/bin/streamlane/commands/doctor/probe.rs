@@ -22,7 +22,7 @@ use crate::{
 const PINGS: usize = 300;
 const WAITS: usize = 20;
 
-/// The `BLOCK` timeout of the blocking read.
+/// The `BLOCK` timeout of the blocking read. It is short because the probe makes `WAITS` reads in sequence.
 const WAIT: Duration = Duration::from_millis(20);
 
 #[derive(Default, Debug)]

@@ -11,6 +11,7 @@ const COLORS: [RGBColor; 3] = [
 ];
 const GRID: RGBAColor = RGBAColor(128, 136, 150, 0.22);
 const SIZE: (u32, u32) = (600, 190);
+/// The shortest time axis, so that the first few samples are not stretched across the chart.
 const MIN_SECONDS: f64 = 60.0;
 
 /// A label, and values with their age in seconds. `None` interrupts the line.

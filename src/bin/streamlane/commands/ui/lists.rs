@@ -32,6 +32,7 @@ const MAX_SEARCHED: usize = 10_000;
 const MAX_TEXT_CHARS: usize = 2000;
 /// The minimum time between two reads, for all viewers together.
 const READ_INTERVAL: Duration = Duration::from_millis(250);
+/// Limits the wait for the reads of other viewers, so that requests do not pile up behind a slow server.
 const MAX_WAIT: Duration = Duration::from_secs(5);
 
 /// One message, as text of bounded length.

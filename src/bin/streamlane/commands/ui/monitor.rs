@@ -16,11 +16,14 @@ use crate::{
     overview::{Overview, TopicStatus, known_lag, rates::RateTracker},
 };
 
+/// Each refresh reads all topics and consumers, so a shorter interval adds load on the server.
 pub(super) const INTERVAL: Duration = Duration::from_secs(2);
 /// A read that spanned an outage must not delay the next read for as long again.
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
+/// The time span of the charts. Memory use grows with it, for each topic and consumer.
 const MAX_SAMPLE_AGE: Duration = Duration::from_mins(5);
 /// How late a refresh can be before the data is marked as outdated.
+/// Must exceed `INTERVAL`, or the normal age of the data is shown as a delay.
 const MAX_DELAY: Duration = Duration::from_secs(5);
 
 /// The figures of one scope at one time. `None` is unknown.
