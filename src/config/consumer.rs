@@ -26,6 +26,7 @@ const ZERO: Duration = Duration::ZERO;
 const MINUTE: Duration = Duration::from_mins(1);
 const DEFAULT_RETRIES: u32 = 5;
 const DEFAULT_MAX_DELIVERIES: u32 = 5;
+/// A crashed instance stalls its partitions for this long. With a shorter timeout, brief pauses would move partitions.
 const DEFAULT_TAKEOVER_TIMEOUT: Duration = Duration::from_secs(6);
 
 section! {
