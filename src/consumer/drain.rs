@@ -30,8 +30,9 @@ use crate::{
     wire::{PRESENCE, StreamId, client_name},
 };
 
+/// Short, so that a drain returns promptly. It grows by this step if the checks query the server.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// The longest polling interval, for checks that query the server.
+/// The longest polling interval, for checks that query the server. It limits how late a drain returns.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Drains the current lanes, then those that start while other work is outstanding.

@@ -28,9 +28,10 @@ use crate::{
 };
 
 /// Delay before a retry, unless the cause is an outage.
+/// Such errors rarely end at once, so faster retries would mostly add load.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The maximum polling delay if the server ignores `BLOCK`.
+/// The maximum polling delay if the server ignores `BLOCK`. It limits the added latency after an idle period.
 const POLL_CAP: Duration = Duration::from_millis(100);
 
 /// Why a lane exited.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::net::STOP;
 
 /// How often a lane that waits for workers checks for a pause or an expired lease.
+/// It limits how late the lane reacts to them.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Set while the application has paused the lane.

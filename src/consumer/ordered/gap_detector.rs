@@ -22,6 +22,7 @@ use crate::{
 };
 
 /// The interval between checks. A check also runs after connecting.
+/// Every lane checks, so a shorter interval adds load for each partition.
 const CHECK_INTERVAL_MS: u64 = 2000;
 
 /// The number of checks to skip between saves of the stream info.

@@ -25,6 +25,7 @@ scripts! {
 }
 
 /// How often an idle lane checks that a failover has not rolled its mark back.
+/// Each check costs a request per lane, and a longer interval delays the repeat of lost commits.
 const CHECK_INTERVAL_MS: u64 = 1000;
 
 /// The field `mark` of the mark's hash. The field `error` is set if the partition must not continue.

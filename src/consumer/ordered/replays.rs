@@ -49,6 +49,7 @@ const PAGE_LEN: u32 = 8;
 const MAX_TURN: Duration = Duration::from_secs(1);
 
 /// Timeout for the last write of an interrupted delivery.
+/// It is short because the write can delay a stop, and a failure is only logged.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Makes all lanes of a consumer scan its retry stream.

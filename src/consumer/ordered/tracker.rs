@@ -40,6 +40,7 @@ use crate::{
 };
 
 /// Timeout for each write of the lane during shutdown.
+/// It is short so that an unresponsive server delays the stop only briefly.
 const SHUTDOWN_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Tracks and commits the position of one partition.

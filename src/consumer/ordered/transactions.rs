@@ -31,6 +31,7 @@ use crate::{
 };
 
 /// A transaction is committed early once it has this age or size.
+/// A longer one delays its effects and repeats more work after a conflict.
 const MAX_OPEN_MS: u64 = 100;
 const MAX_BYTES: usize = 512 * 1024;
 /// The time that Redis needs for `WATCH` grows with the square of the number of keys.
@@ -41,6 +42,7 @@ const MAX_CONFLICTS_WITH_RESERVATION: u32 = 10;
 /// After this many conflicts, the cause is a writer that ignores the lock. The lane releases it and reports the message.
 const MAX_CONFLICTS: u32 = 20;
 /// The priority lock and the reservation last this long, plus twice the duration of the last attempt.
+/// It is short because a stalled holder blocks other commits until they expire.
 const MIN_LOCK_TTL: Duration = Duration::from_millis(100);
 const KEEPS_CHANGING: &str = "another client keeps changing a value that the handler reads; \
     shorten the handler, or run it with the same Streams as the consumer that writes the value";

@@ -53,6 +53,7 @@ pub(crate) struct InFlight {
 }
 
 /// No entries are claimed for a lane that has been busy with one batch for this long.
+/// They would wait behind that batch while another member may be free.
 const BUSY_MS: u64 = 2000;
 
 /// Checkpoint up to twice, because acknowledgements reach the server after the in-flight set changes.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::base::lock::Mutex;
 
 /// The handler time that one read should provide.
+/// Less needs more round trips, and more holds jobs that idle members could run.
 const TARGET_WORK: Duration = Duration::from_millis(100);
 /// Caps the estimate, so that the limit recovers within about ten reads after a very slow job.
 const MAX_JOB_TIME: Duration = Duration::from_secs(1);

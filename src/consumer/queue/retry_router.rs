@@ -20,6 +20,7 @@ use crate::{
 const MEMBER_PREFIX: &str = "partition-";
 
 /// How often the lane checks for entries while another instance may be forwarding some.
+/// Each check queries the server, and a forwarded retry waits up to this long.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the name of the group member that holds the retries of `partition`.

@@ -23,6 +23,7 @@ use crate::{
 };
 
 /// How long a stop waits for its last requests, such as the one with which the instance leaves at the deadline.
+/// It is short because it extends the stop beyond its deadline.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Signals all threads and tasks, and sets the deadline. Does not block.

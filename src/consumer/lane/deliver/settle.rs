@@ -34,9 +34,11 @@ use crate::{
     wire::{DeadLetterReason, MAX_FIELDS, StreamId},
 };
 
+/// Limits how long a partition stays blocked after the cause is fixed.
 const MAX_BLOCK_DELAY: Duration = Duration::from_secs(30);
 
 /// A message whose retries hold its partition for this long is reported.
+/// A much lower value would report routine retries.
 const MIN_REPORTED_WAIT: Duration = Duration::from_secs(5);
 
 /// Retry state of the first unprocessed message.

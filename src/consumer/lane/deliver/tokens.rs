@@ -28,6 +28,7 @@ const OPERATION: &str = "apply the rate limit";
 const MAX_RESERVATION: Duration = Duration::from_secs(1);
 
 /// One request takes at most the tokens of this time, and at least one.
+/// Larger grants would save requests but allow larger bursts.
 const MAX_GRANT: Duration = Duration::from_millis(10);
 
 /// Unused tokens expire, so that they cannot add up to a burst.

@@ -22,9 +22,11 @@ use crate::{
 };
 
 /// How often a wait for a retry checks for a skip request or a dropped message.
+/// Below the second between two reads of the skip requests, so it adds little delay.
 const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often a suspect checks whether the call of another suspect has ended.
+/// The check needs no request, so it can be frequent.
 const SUSPECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Calls a transactional handler for one message.

@@ -19,6 +19,7 @@ pub(crate) struct Semaphore {
 pub(crate) struct Permit(Arc<Semaphore>);
 
 /// How often a waiting lane checks for interrupts.
+/// A returned permit wakes a lane directly, so this delays only interrupts.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Semaphore {

@@ -27,9 +27,11 @@ use crate::{
 };
 
 /// How often a waiting lane checks its signals and its lease.
+/// A returned loan wakes the lane directly, so this does not limit throughput.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long a poll waits for an announced message. After that, a later poll returns it.
+/// It should cover the request in which the lane counts the delivery.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A loop may drop a batch now and then. After this many drops without progress, it has probably forgotten to commit.

@@ -34,6 +34,7 @@ use crate::{
 /// When this many anchors exist, every other one is dropped, so older anchors are further apart.
 const MAX_ANCHORS: usize = 64;
 /// The minimum distance between anchors, by entry ID.
+/// Without it, the anchors of a busy stream would soon exceed `MAX_ANCHORS`.
 const ANCHOR_INTERVAL_MS: u64 = 250;
 
 /// The histories of a consumer's lanes. Like in-memory positions, they outlive the lanes.

@@ -37,7 +37,7 @@ mod grace;
 mod orphans;
 mod upkeep;
 
-/// The interval for elections, membership checks and checkpoints.
+/// The interval for elections, membership checks and checkpoints. Must stay below the election's `LOCK_TTL`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interrupt bit: a member has left the work queue. The lower bits belong to the supervisor.
