@@ -15,6 +15,7 @@ use crate::{
 };
 
 /// A sample is fresh for this long or for four intervals, whichever is longer.
+/// A few failed samples thus do not make the lag unknown.
 const MIN_FRESH_FOR: Duration = Duration::from_mins(1);
 /// The number of one-minute buckets in the dead-letter window.
 const WINDOW_MINUTES: usize = 10;

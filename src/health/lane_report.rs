@@ -19,9 +19,9 @@ use super::{
 };
 use crate::{base::clock, metrics::Cause, topic::Member, wire::StreamId};
 
-/// An instance rewrites an unchanged report at this interval.
+/// An instance rewrites an unchanged report at this interval. Must stay well below `MAX_REPORT_AGE`.
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// An older report is stale.
+/// An older report is stale. Three times `REPORT_INTERVAL`, so that one failed write is tolerated.
 pub(crate) const MAX_REPORT_AGE: Duration = Duration::from_secs(15);
 /// Longer reasons and errors are truncated.
 const MAX_TEXT_CHARS: usize = 500;

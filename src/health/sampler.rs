@@ -25,13 +25,14 @@ use crate::{
     },
 };
 
-/// How often to record local progress and check for due samples.
+/// How often to record local progress and check for due samples. Sample intervals are rounded to it.
 const TICK: Duration = Duration::from_secs(1);
 /// The maximum and initial number of streams per round trip. For each, the server copies two
 /// entries, which can be large.
 const MAX_PIPELINE: usize = Work::SCRIPT.times(2).per_round_trip();
 const INITIAL_PIPELINE: usize = 4;
 /// Round-trip times that halve or double the number of streams per round trip.
+/// They are more than a factor of two apart, so that the number does not oscillate.
 const SLOW_MS: u64 = 250;
 const FAST_MS: u64 = 25;
 /// The `XPENDING` count.

@@ -32,9 +32,10 @@ use crate::{
 
 /// Above this limit, a new connection evicts the oldest one.
 const MAX_CLIENTS: usize = 32;
-/// The maximum lifetime of a connection.
+/// The maximum lifetime of a connection. A loose bound, which frees the slots of stalled clients.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The backoff after `accept` fails, for example with `EMFILE`.
+/// The listener stays readable, so an immediate retry would be a busy loop.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Returns the response for a path. Must not contact Redis.
