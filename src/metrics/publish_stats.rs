@@ -37,6 +37,7 @@ pub(crate) struct PublishCounts {
 }
 
 /// How long a failure is reported if no publish succeeds after it.
+/// Equals `EVENT_WINDOW`, for which health reports other past events.
 const FAILURE_TTL_MS: u64 = 600_000;
 /// Failures less than this far apart belong to one incident.
 const INCIDENT_GAP_MS: u64 = 10_000;

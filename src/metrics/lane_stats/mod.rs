@@ -509,6 +509,7 @@ impl LaneStats {
 
     /// Returns `true` if the lane or one of its workers has recently waited for the rate limit.
     pub(crate) fn is_rate_limited(&self) -> bool {
+        /// Spans the calls between two waits, so that the result does not flap.
         const WINDOW_MS: u64 = 2000;
         let at = self.fold(0, |at, s| at.max(s.rate_limited_ms.load(Relaxed)));
         at != 0 && clock::coarse_ms() < at + WINDOW_MS
