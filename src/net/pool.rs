@@ -20,6 +20,7 @@ use crate::{
 };
 
 /// How long the additional connections and threads of a busy period stay unused before they are released.
+/// With a much shorter time, periodic work would recreate them in each round.
 pub(crate) const SURPLUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection that had a reply within this time stays open when another one fails. That failure may only have been a

@@ -13,6 +13,7 @@ use crate::{
     net::{Connection, Interrupt},
 };
 
+/// Keeps a slow network or a stalled step from causing an equally long sleep.
 const MAX_PAUSE: Duration = Duration::from_millis(50);
 
 /// One `SCAN` call. Returns the next cursor, which is 0 at the end, and the keys found.

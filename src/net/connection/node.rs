@@ -20,7 +20,7 @@ use crate::{
     wire::resp::{self, Head, ReplyReader},
 };
 
-/// The maximum wait for the reply to a repeated `AUTH`.
+/// The maximum wait for the reply to a repeated `AUTH`. A loose bound for requests that have a long timeout.
 const MAX_AUTH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Receives the error replies of a connection, so that routing can learn from redirects.

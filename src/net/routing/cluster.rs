@@ -25,8 +25,10 @@ use crate::{
 };
 
 /// How often a delayed connection attempt checks the local slot map for a successor.
+/// The check needs no request, so it can be frequent.
 const RETRY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a node counts as down after it failed verification.
+/// A shorter time repeats failing handshakes, and a longer one delays the use of a repaired node.
 const REJECTION_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]

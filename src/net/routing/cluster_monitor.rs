@@ -26,14 +26,18 @@ use crate::{
 };
 
 /// A node that does not reply for this long is treated as silent. That is not reported as an outage.
+/// It is short because it delays the survey of the other nodes.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay between queries to a replaced primary that has not yet learned of its replacement.
+/// Several queries must fit into `REPLY_TIMEOUT`.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The delay after a survey that found no usable slot map.
+/// A survey connects to many nodes, so this exceeds `POLL_INTERVAL`.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 /// A survey includes this many discovered nodes, and all configured hosts.
 const MAX_SURVEYED_NODES: usize = 8;
 /// How long the known cluster must be unreachable before a minority of the configured hosts can replace it.
+/// A brief outage must not move the client to another deployment.
 const MINORITY_DELAY: Duration = Duration::from_secs(15);
 
 /// Starts the thread. It polls one node, and surveys the others when that node is unusable.

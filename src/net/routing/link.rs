@@ -19,6 +19,8 @@ pub(super) const MAX_RETAINED_BYTES: usize = 1 << 20;
 /// After a failed connection attempt, commands fail immediately for this multiple of its duration.
 /// That leaves most of the caller's time for the other nodes.
 const BACKOFF_FACTOR: u64 = 4;
+/// The minimum limits the rate of attempts that fail at once. The maximum limits how long a recovered node stays
+/// unused.
 const MIN_BACKOFF_MS: u64 = 250;
 const MAX_BACKOFF_MS: u64 = 2000;
 

@@ -21,12 +21,15 @@ use crate::{
 const POLL_NOW: u32 = 1 << 1;
 
 pub(super) const CLIENT_NAME: &str = "streams-monitor";
+/// Polling notices a failover up to this much later. Every client polls, so a shorter interval adds server load.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A host that does not reply for this long is unreachable.
+/// Above `MIN_SILENCE`, because a healthy server can pause briefly.
 pub(super) const POLL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval between lookups of a name with several addresses.
+/// The interval between lookups of a name with several addresses. It exceeds `POLL_INTERVAL` to limit DNS queries.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the first selection waits for the remaining hosts.
+/// Below `POLL_TIMEOUT`, so that a silent host does not delay startup for that long.
 const STARTUP_GRACE: Duration = Duration::from_millis(500);
 /// Shorter problems are not reported, because the hosts are not polled at the same instant.
 const PROBLEM_DELAY: Duration = Duration::from_millis(400);

@@ -10,10 +10,12 @@ use crate::{
 };
 
 /// Backoff while a slot is migrating or has no primary.
+/// It starts low because keys usually migrate quickly. The maximum equals the poll interval of the slot map.
 const MIN_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_millis(250);
 /// After this many backoffs, which take about 3 s, an operation without a deadline uses [`SLOW_BACKOFF`].
 const MAX_QUICK_BACKOFFS: u32 = 16;
+/// Limits each lane to about one reconnect per second in a long outage.
 const SLOW_BACKOFF: Duration = Duration::from_secs(1);
 /// `MOVED` replies beyond this number are delayed, in case two nodes redirect to each other.
 const MAX_IMMEDIATE_REDIRECTS: u32 = 4;

@@ -18,6 +18,7 @@ use crate::{
 };
 
 /// How long a survey waits for the other servers after a sufficient reply.
+/// It is short because one silent server adds all of it to the survey.
 const GRACE: Duration = Duration::from_millis(250);
 
 const THREAD_ROLE: ThreadRole = ThreadRole::Background("discovery");

@@ -27,13 +27,16 @@ use crate::{
 };
 
 /// The shortest delay after a failed attempt. Jitter is added.
+/// A tenth of a new outage is almost zero, which would cause a busy loop.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The interval between attempts that hang, and between all attempts of a long outage. Jitter is added.
+/// It limits how late a recovered server is noticed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a request timeout marks the server as down, unless a connection succeeds or a reply
-/// arrives first.
+/// How long a request timeout marks the server as down, unless a connection succeeds or a reply arrives first.
+/// It must expire, because an idle client may get neither.
 const TIMEOUT_PENALTY: Duration = Duration::from_secs(15);
 /// After this long without a connection attempt, a reply on an open connection ends an outage.
+/// Far above `RETRY_INTERVAL`, so it does not pass while a thread still retries.
 const ABANDONED_OUTAGE: Duration = Duration::from_secs(10);
 /// A server that has become a replica is not logged for this long, because the client may be about to find its successor.
 const FAILOVER_TIME: Duration = Duration::from_secs(3);

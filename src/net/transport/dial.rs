@@ -21,8 +21,9 @@ use crate::{
     error::{Error, ErrorKind, Result},
 };
 
-/// How often a pending connect checks for interruption.
+/// How often a pending connect checks for interruption. It limits how long the connect delays a stop.
 const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Keepalive detects a dead peer of an idle connection within 25 s. The system default is over two hours.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_COUNT: u32 = 3;
