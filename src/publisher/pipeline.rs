@@ -37,6 +37,7 @@ pub(super) const CHUNK_BYTES: usize = 128 * 1024;
 const CHUNK_MESSAGES: usize = 512;
 
 /// After one cluster node has used up the timeout, the time for reading a reply of another node.
+/// It is short because it extends the caller's timeout.
 const OTHER_NODES_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// One chunk of messages. Call [`begin`](Self::begin), [admit](Self::admit) and push the messages, and call

@@ -32,6 +32,7 @@ use crate::{
 };
 
 /// If the old connection cannot be killed, the time for the server to execute its last request.
+/// A shorter wait makes a duplicate more likely, and a longer one uses more of the publish timeout.
 pub(super) const LATE_REQUEST_WAIT: Duration = Duration::from_millis(100);
 
 /// The lowest size at which Redis can be configured to close a connection.

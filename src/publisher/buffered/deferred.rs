@@ -8,6 +8,7 @@ use crate::{base::clock, error::Result, publisher::encoder::Encoder};
 
 /// A retry waits for this multiple of the failed attempt's duration, which leaves most of the time for the other nodes.
 const BACKOFF_FACTOR: u64 = 4;
+/// The minimum limits the rate of attempts that fail at once. The maximum limits how long a recovered partition waits.
 const MIN_BACKOFF_MS: u64 = 250;
 const MAX_BACKOFF_MS: u64 = 2000;
 

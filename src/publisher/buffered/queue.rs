@@ -31,7 +31,7 @@ use crate::{
     wire::StreamId,
 };
 
-/// Extra time `close` waits for the sender after interrupting it.
+/// Extra time `close` waits for the sender after interrupting it. It is short because it extends the caller's timeout.
 const GRACE: Duration = Duration::from_millis(400);
 
 /// Extra pool capacity for buffers held by concurrent `enqueue` calls.

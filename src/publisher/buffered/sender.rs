@@ -24,19 +24,23 @@ use crate::{
     },
 };
 
+/// Limits how long buffered messages wait after the server has recovered.
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Each timeout doubles the time for the next attempt, at most this often, in case the link is only slow.
 const MAX_DOUBLINGS: u32 = 4;
 
 /// How long a lookup in a spread topic waits for a node before the sender continues with the others.
+/// Not below `MIN_SILENCE`, because a healthy node can pause briefly.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a chunk of a spread topic waits for replicas before the sender continues with the other nodes.
+/// It is short because their messages wait meanwhile.
 const REPLICA_WAIT: Duration = Duration::from_millis(500);
 /// The same for `wait_for_fsync`, which normally takes up to a second.
 const FSYNC_WAIT: Duration = Duration::from_secs(2);
 
 /// How often an idle sender checks the queue while a cluster node is unreachable.
+/// New messages for the other nodes wait up to this long.
 const OUTAGE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(super) struct BatchSender {
