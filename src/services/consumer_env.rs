@@ -20,6 +20,7 @@ use crate::{
 pub(crate) const MAX_BRIEF_BLOCK: Duration = Duration::from_secs(1);
 
 /// The delay before a stop repeats a commit or a release that has failed.
+/// Several attempts must fit before the stop's deadline.
 pub(crate) const STOP_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The names, settings and keys of one consumer. Displays as its `key=value` log context.

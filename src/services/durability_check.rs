@@ -7,7 +7,7 @@ use crate::{
     net::{Connection, KnownServerBug, commands},
 };
 
-/// Timeout of each request.
+/// Timeout of each request. It is short because the warnings are optional.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Warns about known server bugs and unsafe configuration.

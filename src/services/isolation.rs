@@ -10,6 +10,7 @@ use std::{
 use crate::base::{clock, lock::Mutex};
 
 /// How long other suspects wait for the call of a suspect, after up to two, three, and more crashes.
+/// It grows so that a slow message can finish before it reaches `max_deliveries`.
 const WAIT_SECONDS: [u64; 3] = [10, 80, 640];
 
 /// Contains the current holder, if any.

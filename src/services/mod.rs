@@ -54,7 +54,7 @@ use crate::{
     wire::{InstanceId, Keys, client_name, pod_name, slot_of},
 };
 
-/// Delay between startup attempts.
+/// Delay between startup attempts. It avoids a busy loop, and adds little to the startup time once the server is ready.
 const START_RETRY: Duration = Duration::from_millis(250);
 
 /// The settings, identity and background services of one client. Each service starts its thread on

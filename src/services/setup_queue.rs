@@ -25,6 +25,7 @@ use crate::{
 /// A set-up takes many round trips, so it might never finish within a short `connect_timeout`.
 const MIN_BACKGROUND_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Avoids a busy loop during an outage. It does not apply while a call waits for a set-up.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The delay after an error that only an operator can fix.

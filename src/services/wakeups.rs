@@ -28,8 +28,9 @@ use crate::{
 const RESUBSCRIBE: u32 = 1 << 1;
 
 /// How long one read waits for an entry.
+/// An entry ends the read at once, so a long wait saves requests without adding latency.
 const BLOCK: Duration = Duration::from_secs(10);
-/// The delay after a failed read.
+/// The delay after a failed read. The tasks poll meanwhile, so the retry is not urgent.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The delay after a read that an operator must fix, such as a denied one.
 const REJECTION_DELAY: Duration = Duration::from_secs(30);
