@@ -25,6 +25,7 @@ use crate::{
 /// Beyond this many topics, the metadata of the inactive ones is forgotten.
 const MAX_REMEMBERED_TOPICS: usize = 1024;
 /// How long a client that stops waits for the trims that are already requested.
+/// It is short because a later trim can do the same work.
 const FINAL_TRIM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The topics that have a publisher or consumer. Does not keep them alive.

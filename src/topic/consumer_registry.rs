@@ -25,6 +25,7 @@ scripts! {
 }
 
 /// How long the leases of a discovered consumer protect messages before it has stored any position.
+/// It must expire, or a consumer that never stores one could prevent trimming.
 const FIRST_POSITION_TIMEOUT_MS: u64 = 30_000;
 
 /// How a consumer commits its progress.

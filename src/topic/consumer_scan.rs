@@ -15,6 +15,7 @@ use crate::{
 
 /// A step ends after this many `SCAN` calls or after [`MAX_STEP_TIME`].
 const MAX_CALLS_PER_STEP: u32 = 20;
+/// Limits how long a scan of a slow or distant server delays the other work of its thread.
 const MAX_STEP_TIME: Duration = Duration::from_millis(100);
 /// Keeps repeated scans at roughly 0.1 % of the server's time, however many keys it has.
 const COOLDOWN_PER_CALL: Duration = Duration::from_millis(250);
@@ -93,6 +94,7 @@ pub(crate) struct ScanRecord {
 }
 
 impl ScanRecord {
+    /// Caps the time between scans, and so how long a new consumer stays unknown. Must stay below `MAX_AGE`.
     pub(crate) const MAX_INTERVAL: Duration = Duration::from_mins(10);
     /// How long a scan counts as recent. It allows for the duration of the next one.
     const MAX_AGE: Duration = Duration::from_mins(15);

@@ -6,6 +6,7 @@ use crate::{
 };
 
 /// The largest difference between two clocks that is not taken for a mistake.
+/// A loose bound, far above the skew of synchronized clocks.
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 
 /// Fails if `position` is further ahead of `now_ms` than clock skew explains. `name` describes it in the error.

@@ -21,6 +21,7 @@ use crate::{
 /// Each step on another cluster node may use the caller's remaining time divided by this.
 const TIMEOUT_DIVISOR: u32 = 4;
 /// How long a caller waits for a connection when the registry's node is known to be down.
+/// It is short because that node must not stall publishing to others.
 const OUTAGE_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]

@@ -26,7 +26,7 @@ use crate::{
 const PERIOD_MS: u64 = 256;
 /// Covers 16 s of continuous publishing.
 const MAX_SAMPLES: usize = 64;
-/// How long a loss degrades health.
+/// How long a loss degrades health. Equals `EVENT_WINDOW`, which applies to the losses that consumers find.
 const LOSS_REPORT_MS: u64 = 600_000;
 
 /// Limits the samples that a burst of connects can displace before the next check.

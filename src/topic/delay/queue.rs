@@ -23,6 +23,7 @@ scripts! {
 }
 
 /// TTL of the scheduler lock.
+/// Must exceed the scheduler's poll interval. After a crash of the holder, due items wait until it expires.
 pub(crate) const LOCK_TTL: Duration = Duration::from_secs(3);
 
 /// The Redis keys of one delay queue.

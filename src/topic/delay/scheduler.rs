@@ -29,7 +29,7 @@ use crate::{
     },
 };
 
-/// Poll interval before jitter.
+/// Poll interval before jitter. Jitter adds up to a quarter, so the interval is at most one second.
 const POLL_INTERVAL: Duration = Duration::from_millis(800);
 
 /// The lock is acquired when an item is due within this time. Must exceed the poll interval.
@@ -41,7 +41,7 @@ const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of queues that one `EXISTS` checks.
 const MAX_KEYS_PER_POLL: usize = 64;
 
-/// How long a queue is skipped after a `NOPERM` error.
+/// How long a queue is skipped after a `NOPERM` error. Only an operator can fix it, so frequent retries would not help.
 const NOPERM_BACKOFF: Duration = Duration::from_mins(1);
 
 /// Publishes delayed messages. Wake it when a new message is due earlier than it expects.

@@ -16,6 +16,7 @@ use crate::{
 };
 
 /// How often a full partition is measured while a message waits for room.
+/// A shorter interval adds load, and a longer one rejects messages after there is room again.
 pub(crate) const FULL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Returns once a message, batch or transaction may be appended to a partition. Without credit, blocks until it is

@@ -36,6 +36,7 @@ use crate::{
 };
 
 /// How often a topic that has nothing to delete checks whether a scan is due.
+/// Well below `ScanRecord::MAX_AGE` minus `ScanRecord::MAX_INTERVAL`, so that a scan starts while the last is recent.
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_mins(1);
 /// How often all partitions are checked while a server is low on memory, and acknowledged messages are deleted.
 const SHORT_INTERVAL: Duration = Duration::from_secs(1);

@@ -12,6 +12,7 @@ use crate::{
 };
 
 /// How long a message is kept for a publisher that searches for it after a lost reply.
+/// A loose bound: if the message is deleted before the search, it can be stored twice.
 const RESEND_WINDOW: Duration = Duration::from_mins(2);
 /// The window holds at most a backlog limit divided by this, because an estimate of the backlog can include it.
 const WINDOW_DIVISOR: u64 = 4;

@@ -26,8 +26,9 @@ use crate::{
 };
 
 /// How long one renewal trims a partition that has used up its reserve.
+/// It is short because publishers without credit wait for the renewal.
 const MAX_TRIM_TIME: Duration = Duration::from_millis(25);
-/// The backoff after a failed renewal.
+/// The backoff after a failed renewal. It is short because publishers without credit wait for the next one.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// A task only works on request, but its wait needs an end.
 const IDLE_TIME: Duration = Duration::from_hours(1);
