@@ -398,8 +398,6 @@ pub(super) fn begin(
             update.encode_check(out);
         }
 
-        // The commands wait for this reply. If Redis rejected `MULTI`, pipelined commands would run outside the
-        // transaction.
         resp::encode_command(out, &[b"MULTI"]);
         usize::from(!keys.is_empty()) + conditions.len() + updates.len() + 1
     });
