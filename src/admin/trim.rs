@@ -16,7 +16,7 @@ use crate::{
     net::commands::{self, StreamInfo, TrimOptions, TrimStrategy, trim_oldest},
     topic::{
         require_time_ids,
-        retention::{PayloadSweeper, expiry_cutoff, slowest},
+        retention::{PayloadSweeper, expiry_cutoff, slowest, trim_packed},
     },
     wire::{PartitionStream, StreamId},
 };
@@ -260,7 +260,7 @@ impl TrimTopic {
             };
             let trimmed = match self.to {
                 _ if plan.info.is_packed => {
-                    commands::trim_packed(connection, stream, plan.from, keep, timeout, proceed)
+                    trim_packed(connection, stream, plan.from, keep, timeout, proceed)
                 }
                 TrimTo::Length(_) if self.operation.discard => trim(TrimStrategy::MaxLen(keep)),
                 TrimTo::Age(_) => trim(TrimStrategy::MinId(plan.from)),

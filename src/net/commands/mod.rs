@@ -8,7 +8,7 @@
 //! - `keys`, `hash`, `sorted_set`, `stream`, `group`, `server`: the commands, grouped as in the
 //!   Redis command reference.
 //! - `xinfo`: `XINFO GROUPS` and `XINFO CONSUMERS`. `stream_info`: `XINFO STREAM`.
-//! - `packed`: reads, counts and trims the messages of a packed stream.
+//! - `packed`: reads and counts the messages of a packed stream.
 //! - `history`: checks for entries that a failover lost.
 //! - `lock`: a single-key lock for background workers.
 //! - `payloads`: the index of external payloads.
@@ -45,7 +45,7 @@ pub(crate) use self::{
         Expiry, exists, get, getrange, key_type, memory_usage, pexpiretime, sampled_memory_usage,
         set, set_nx_get, strlen, unlink,
     },
-    packed::{count_packed, length, read_packed, trim_packed},
+    packed::{count_packed, length, read_packed},
     payloads::payload_bytes,
     request::{Pipeline, Request, eval, is_group_missing, run_all, run_each, script},
     scan::{require_stable_slot, scan, scan_page},
@@ -55,8 +55,7 @@ pub(crate) use self::{
     },
     sorted_set::{zadd, zadd_lower, zcard, zmscore, zrange_by_lex, zrange_by_rank, zrem, zscore},
     stream::{
-        StreamEntry, first_id, id_args, last_id, measure_range, measure_stream, xdel, xlen, xrange,
-        xrange_ids, xread, xrevrange,
+        StreamEntry, first_id, id_args, last_id, xdel, xlen, xrange, xrange_ids, xread, xrevrange,
     },
     stream_info::{StreamInfo, has_reached},
     work::Work,

@@ -1,4 +1,4 @@
-//! Reads, counts and trims the messages of a stream with [packed entries](crate::wire::packed).
+//! Reads and counts the messages of a stream with [packed entries](crate::wire::packed).
 
 use std::{ops::RangeInclusive, time::Duration};
 
@@ -15,7 +15,6 @@ use crate::{
 };
 
 scripts! {
-    TRIM_PACKED = "trim_packed", "allow-oom", [map, stream_id, "prelude/packed", "prelude/packed_trim"];
     PACKED_LENGTH = "packed_length", "no-writes", [map, stream_id, "prelude/packed", "prelude/packed_trim"];
 }
 
@@ -101,24 +100,4 @@ pub(crate) fn read_packed(
 
     messages.truncate(count);
     Ok(messages)
-}
-
-/// Like [`trim`](super::trim). Deletes the entries before `before`, but keeps at least `keep` messages. Returns the
-/// number of deleted messages.
-pub(crate) fn trim_packed(
-    c: &mut Connection,
-    key: &[u8],
-    before: StreamId,
-    keep: u64,
-    timeout: Duration,
-    should_continue: &mut dyn FnMut(u64) -> bool,
-) -> Result<u64> {
-    let mut all = 0;
-    loop {
-        let done: u64 = TRIM_PACKED.invoke(c, key, (before.to_string(), keep), timeout)?;
-        all += done;
-        if done == 0 || !should_continue(all) {
-            return Ok(all);
-        }
-    }
 }

@@ -13,9 +13,7 @@ use crate::{
 };
 
 scripts! {
-    MEASURE_RANGE = "measure_range", "no-writes", [work, "prelude/range"];
     RANGE_IDS = "range_ids", "no-writes", [work, "prelude/range"];
-    MEASURE_STREAM = "measure_stream", "no-writes", [];
 }
 
 type Fields = Vec<(Vec<u8>, Vec<u8>)>;
@@ -109,38 +107,6 @@ pub(super) fn first_packed_id(entry: &StreamEntry) -> Option<StreamId> {
     let (id, fields) = entry;
     let (name, value) = fields.first()?;
     packed::first_id(*id, name, value)
-}
-
-/// Estimates the size of a stream in bytes. Its approximate `length` decides how many of these share a round trip.
-pub(crate) fn measure_stream(key: impl AsRef<[u8]>, length: u64) -> Request<u64> {
-    eval((MEASURE_STREAM.text, 1, key.as_ref())).with_work(Work::of_measuring(length))
-}
-
-/// The size of the first entries of a range.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct RangeSize {
-    pub(crate) messages: u64,
-    pub(crate) bytes: u64,
-    /// Whether those entries are the whole range.
-    pub(crate) is_complete: bool,
-}
-
-/// Measures up to `count` entries with `command`, which is `XRANGE` or `XREVRANGE`.
-pub(crate) fn measure_range(
-    key: &[u8],
-    command: &str,
-    from: StreamId,
-    to: StreamId,
-    count: u32,
-) -> Request<RangeSize> {
-    let args = (command, from.to_string(), to.to_string(), count);
-    eval((MEASURE_RANGE.text, 1, key, args))
-        .with_work(Work::MAX)
-        .map(|(messages, bytes, is_complete)| RangeSize {
-            messages,
-            bytes,
-            is_complete,
-        })
 }
 
 /// Returns the ID of the newest entry.

@@ -4,7 +4,7 @@
 //!   others. `trimmer` applies the cuts of both.
 //! - `partition`: measures partitions, trims them and grants credit.
 //! - `low_watermark`: finds the readers of a partition and their progress, which bounds every deletion.
-//! - `usage`: measures partitions and their server. `memory` has the thresholds of a nearly full server.
+//! - `usage`: measures partitions and their server, with `sizes`. `memory` has the thresholds of a nearly full server.
 //! - `admission`: admits or rejects an append without credit. `renewal` renews credit in the background.
 //! - `janitor`: schedules trims and scans. `discovery` scans for the consumers that do not register.
 //! - `expiry`: loads age limits, expires dead letters, and decides whether a consumer may delete as it acknowledges.
@@ -25,6 +25,7 @@ mod payloads;
 mod plan;
 mod renewal;
 mod report_log;
+mod sizes;
 mod sweep;
 mod trimmer;
 mod usage;
@@ -38,6 +39,6 @@ pub(crate) use self::{
     payloads::PayloadSweeper,
     plan::expiry_cutoff,
     renewal::grant_first_credit,
-    trimmer::trim_processed,
+    trimmer::{trim_packed, trim_processed},
     usage::{measure, with_payload_bytes},
 };

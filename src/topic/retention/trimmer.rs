@@ -17,6 +17,9 @@ use crate::{
 
 scripts! {
     TRIM_PROCESSED = "trim_processed", "allow-oom", [];
+    TRIM_PACKED = "trim_packed", "allow-oom", [
+        map, stream_id, "../../net/commands/prelude/packed", "../../net/commands/prelude/packed_trim"
+    ];
 }
 
 pub(super) struct Trimmer<'a> {
@@ -78,7 +81,7 @@ pub(crate) fn trim_processed(
         return Ok(0);
     }
     if is_packed {
-        return commands::trim_packed(c, stream, low, keep, timeout, should_continue);
+        return trim_packed(c, stream, low, keep, timeout, should_continue);
     }
     if exact {
         // Trimming within a node that has deleted entries can corrupt it; see `commands::trim`.
@@ -93,6 +96,26 @@ pub(crate) fn trim_processed(
         deleted += step;
         if step == 0 || !should_continue(deleted) {
             return Ok(deleted);
+        }
+    }
+}
+
+/// Like [`commands::trim`]. Deletes the entries before `before`, but keeps at least `keep` messages. Returns the
+/// number of deleted messages.
+pub(crate) fn trim_packed(
+    c: &mut Connection,
+    key: &[u8],
+    before: StreamId,
+    keep: u64,
+    timeout: Duration,
+    should_continue: &mut dyn FnMut(u64) -> bool,
+) -> Result<u64> {
+    let mut all = 0;
+    loop {
+        let done: u64 = TRIM_PACKED.invoke(c, key, (before.to_string(), keep), timeout)?;
+        all += done;
+        if done == 0 || !should_continue(all) {
+            return Ok(all);
         }
     }
 }

@@ -6,6 +6,7 @@
 use super::{
     low_watermark::{PartitionReader, ReadPartition, ReaderProgress, slowest},
     memory::Memory,
+    sizes::{measure_range, measure_stream},
 };
 use crate::{
     base::Deadline,
@@ -186,7 +187,7 @@ fn size_requests(
     let mut lengths = lengths.into_iter();
     let request = |stream| {
         let length = lengths.next().and_then(Result::ok);
-        commands::measure_stream(stream, length.unwrap_or(u64::MAX))
+        measure_stream(stream, length.unwrap_or(u64::MAX))
     };
     Ok(streams.iter().map(request).collect())
 }
@@ -243,7 +244,7 @@ impl UnprocessedPart<'_> {
     /// Reads entries at one or both ends of the partition, in a round trip each.
     fn measure(&self, c: &mut Connection, by: impl Into<Deadline> + Copy) -> Result<Size> {
         let mut read = |command, from, to| {
-            commands::measure_range(self.stream, command, from, to, SHORT_RANGE).run(c, by)
+            measure_range(self.stream, command, from, to, SHORT_RANGE).run(c, by)
         };
 
         let newest = read("XREVRANGE", self.info.last, self.low.next())?;
@@ -317,7 +318,7 @@ pub(crate) fn measure(
     let locations: Vec<_> = partitions.iter().map(|p| p.location).collect();
     let sizes = partitions
         .iter()
-        .map(|p| commands::measure_stream(p.location.key, p.info.entries));
+        .map(|p| measure_stream(p.location.key, p.info.entries));
     let sizes = with_payload_bytes(c, keys, &locations, sizes.collect(), by)?;
 
     let mut usages = Vec::new();
