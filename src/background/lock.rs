@@ -10,7 +10,7 @@ use crate::{
     error::Result,
     net::{
         Connection, Target,
-        commands::{Request, lock, run_each},
+        commands::{Request, lock::Lock, run_each},
     },
 };
 
@@ -36,7 +36,7 @@ impl BackgroundLock {
 
     /// Returns the request that acquires or renews the lock. Pass its reply to [`Self::on_reply`].
     pub(crate) fn acquire(&self, ttl: Duration) -> Request<bool> {
-        lock::acquire(&self.key, &self.token, ttl)
+        Lock::new(&self.key, &self.token).acquire(ttl)
     }
 
     /// Returns whether this process holds the lock.
@@ -73,7 +73,7 @@ fn release_all(
     locks: &mut [&mut BackgroundLock],
     timeout: Duration,
 ) -> Result<()> {
-    let requests = locks.iter().map(|l| lock::release(&l.key, &l.token));
+    let requests = locks.iter().map(|l| Lock::new(&l.key, &l.token).release());
     let replies = run_each(c, requests, timeout)?;
     for (lock, reply) in locks.iter_mut().zip(replies) {
         lock.forget();

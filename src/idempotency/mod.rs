@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redis::Value;
+use redis::{Cmd, Value};
 
 pub use self::{forwarder::Forwarder, outputs::Outputs};
 use crate::{
@@ -23,8 +23,11 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         Repeat,
-        commands::{self, lock::RELEASE_LOCK},
-        scripts::{Script, scripts, with_eval_fallback},
+        commands::{
+            self,
+            lock::{Lock, RELEASE_LOCK},
+        },
+        scripts::{EvalMode, scripts, with_eval_fallback},
     },
     publisher::{check_marker, check_ttl},
     services::Context,
@@ -274,9 +277,10 @@ impl Claim {
     pub fn complete(mut self, ttl: Duration) -> Result<Completion> {
         self.release_on_drop = false;
         check_ttl("complete", ttl).map_err(|e| self.shared.add_context(e))?;
-        let ms = clock::ceil_ms(ttl).to_string();
-        let args = [self.token.as_bytes(), DONE.as_bytes(), ms.as_bytes()];
-        let was_held = self.run("complete", &COMPLETE_CLAIM, &args)?;
+
+        let args = (&self.token, DONE, clock::ceil_ms(ttl));
+        let command = |mode| COMPLETE_CLAIM.command(mode, &self.key[..], args);
+        let was_held = self.run("complete", command)?;
         Ok(if was_held {
             Completion::InTime
         } else {
@@ -296,17 +300,15 @@ impl Claim {
 
     fn release_now(&mut self) -> Result<bool> {
         self.release_on_drop = false;
-        self.run("release", &RELEASE_LOCK, &[self.token.as_bytes()])
+        let lock = Lock::new(&self.key, &self.token);
+        self.run("release", |mode| lock.with_mode(mode).release().into_cmd())
     }
 
-    fn run(&self, operation: &'static str, script: &Script, args: &[&[u8]]) -> Result<bool> {
+    fn run(&self, operation: &'static str, command: impl Fn(EvalMode) -> Cmd) -> Result<bool> {
         let deadline = self.shared.deadline();
         let run = |mode| {
-            self.shared.call(
-                &script.command(mode, &self.key[..], args),
-                Repeat::IfNotApplied,
-                deadline,
-            )
+            self.shared
+                .call(&command(mode), Repeat::IfNotApplied, deadline)
         };
         let reply = with_eval_fallback(run).map_err(|e| e.with_operation(operation))?;
         Ok(reply == Value::Int(1))

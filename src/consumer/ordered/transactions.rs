@@ -20,7 +20,7 @@ use crate::{
     },
     error::{Error, ErrorKind, Result},
     handler::{Action, Failure, HandlerResult},
-    net::commands,
+    net::commands::lock::Lock,
     publisher::{DeliveryTime, MIN_SERVER_LIMIT, Record},
     services::{Reservation, Reservations},
     state::{
@@ -159,7 +159,9 @@ impl Transactions {
             if needs_lock && self.conflicts == 0 {
                 let (c, deadline) = transaction.connection();
                 // The lock also expires, and the next commit reports a broken connection.
-                let _ = commands::lock::release(&self.lock_key, &self.lock_token).run(c, deadline);
+                let _ = Lock::new(&self.lock_key, &self.lock_token)
+                    .release()
+                    .run(c, deadline);
             }
             if let Err(e) = transaction.clear() {
                 self.marks.fail_transaction(control, &e);
@@ -226,7 +228,7 @@ impl Transactions {
     #[cold]
     fn wait_for_lock(&mut self, control: &Control) -> Result<bool> {
         let ttl = self.priority_ttl();
-        let acquire = commands::lock::acquire(&self.lock_key, &self.lock_token, ttl);
+        let acquire = Lock::new(&self.lock_key, &self.lock_token).acquire(ttl);
         while control.may_deliver() {
             let (c, deadline) = self.marks.transaction()?.connection();
             if acquire.run(c, deadline)? {

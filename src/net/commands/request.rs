@@ -8,7 +8,10 @@ use super::work::Work;
 use crate::{
     base::Deadline,
     error::{Error, Outcome, Result},
-    net::{Connection, scripts::Script},
+    net::{
+        Connection,
+        scripts::{EvalMode, Script},
+    },
 };
 
 /// A parsed reply, or the message of a protocol error.
@@ -27,8 +30,12 @@ pub(crate) struct Request<T> {
 
 /// Builds a request. Tuples and slices in `args` are flattened, and `None` is omitted.
 pub(super) fn request<T: FromRedisValue>(name: &str, args: impl ToRedisArgs) -> Request<T> {
+    from_cmd(redis::cmd(name).arg(args).take())
+}
+
+fn from_cmd<T: FromRedisValue>(cmd: Cmd) -> Request<T> {
     Request {
-        cmd: redis::cmd(name).arg(args).take(),
+        cmd,
         fallback: None,
         parse: Box::new(|reply| redis::from_redis_value(reply).map_err(|e| e.to_string())),
         if_missing: None,
@@ -51,6 +58,16 @@ pub(crate) fn script<T: FromRedisValue>(
     args: impl ToRedisArgs,
 ) -> Request<T> {
     eval((script.text, 1, key.as_ref(), args))
+}
+
+/// Builds a call of a script whose callers choose the `mode`.
+pub(super) fn script_with_mode<T: FromRedisValue + 'static>(
+    script: &Script,
+    mode: EvalMode,
+    keys: impl ToRedisArgs,
+    args: impl ToRedisArgs,
+) -> Request<T> {
+    from_cmd(script.command(mode, keys, args)).with_work(Work::SCRIPT)
 }
 
 impl<T: 'static> Request<T> {

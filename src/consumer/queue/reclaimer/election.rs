@@ -11,10 +11,10 @@ use std::{sync::Arc, time::Duration};
 
 use super::client::ReclaimerClient;
 use crate::{
-    base::{clock, log},
+    base::log,
     consumer::leases::Lease,
     error::Result,
-    net::commands::lock::ACQUIRE_LOCK,
+    net::{commands::lock::Lock, scripts::with_eval_fallback},
 };
 
 /// Must exceed the interval between elections.
@@ -61,10 +61,7 @@ pub(super) fn resign(client: &mut ReclaimerClient, lease: &Lease) -> Result<()> 
 
 fn lock(client: &mut ReclaimerClient, lease: &Lease, ttl: Duration) -> Result<Option<bool>> {
     let env = Arc::clone(&client.group.env);
-    let keys = [
-        env.keys.queue_lock.as_bytes(),
-        env.keys.ownership.as_bytes(),
-    ];
-    let ttl_ms = clock::ceil_ms(ttl).to_string();
-    client.run_script(&ACQUIRE_LOCK, &keys, &[lease.token().as_str(), &ttl_ms])
+    let lock = Lock::new(&env.keys.queue_lock, lease.token().as_str());
+    let lock = lock.with_ownership(&env.keys.ownership);
+    with_eval_fallback(|mode| client.query(&lock.with_mode(mode).acquire(ttl)))
 }
