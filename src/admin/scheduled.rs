@@ -14,9 +14,12 @@ use super::{
 use crate::{
     base::log,
     error::Result,
-    net::commands::{self, Work},
+    net::{
+        commands::{self, Work},
+        scripts,
+    },
     topic::delay::{
-        CANCEL_SCHEDULED,
+        CancelRequest,
         item::{self, Destination},
     },
     wire::{FieldMap, PartitionStream, StreamId, decimal, topic::parse_partition},
@@ -205,9 +208,17 @@ impl Schedule {
     pub fn cancel(&self, ids: &[String]) -> Result<u64> {
         self.run("cancel scheduled messages", |client, _, queues| {
             let count = change_each(client, queues, ids, |client, queue, id, _| {
-                let keys = (&queue.ids, &queue.items);
+                let request = CancelRequest {
+                    queue: &queue.ids,
+                    items: &queue.items,
+                    id,
+                    marker: None,
+                };
                 let timeout = client.timeout();
-                CANCEL_SCHEDULED.invoke(client.connection, keys, id, timeout)
+                let reply = scripts::eval(client.connection, timeout, |out, mode| {
+                    request.encode(out, mode);
+                })?;
+                CancelRequest::parse_reply(reply.text()?).map(u64::from)
             })?;
             log::warn!(
                 "scheduled messages cancelled on request (event=admin_change {} count={count})",

@@ -18,7 +18,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::scripts::EvalMode,
     topic::delay::{
-        CANCEL_SCHEDULED, DelayQueueKeys, LOCK_TTL, SCHEDULE,
+        CancelRequest, DelayQueueKeys, LOCK_TTL, SCHEDULE,
         item::{self, Destination},
     },
     wire::{
@@ -359,13 +359,14 @@ pub(super) fn encode_cancel(
     mode: EvalMode,
 ) {
     let keys = delay_queue_keys(encoder, partition);
-    CANCEL_SCHEDULED.begin(out, mode, 3, 2);
-    resp::arg(out, keys.queue.as_bytes());
-    resp::arg(out, keys.items.as_bytes());
-    encoder.encode_marker_key(out, marker.id, partition);
-
-    resp::arg(out, id.as_bytes());
-    resp::arg_number(out, clock::ceil_ms(marker.ttl));
+    let marker_key = encoder.marker_key(marker.id, partition);
+    let request = CancelRequest {
+        queue: &keys.queue,
+        items: &keys.items,
+        id,
+        marker: Some((&marker_key, marker.ttl)),
+    };
+    request.encode(out, mode);
 }
 
 /// The reply of the schedule or cancel script.
@@ -409,14 +410,7 @@ impl<'a> ScriptReply<'a> {
 }
 
 pub(super) fn parse_cancel_reply(reply: ScriptReply<'_>) -> Result<bool> {
-    match reply.text {
-        b"0" => Ok(false),
-        b"1" => Ok(true),
-        _ => Err(protocol_error(
-            "cancel",
-            "unexpected reply from the cancel script",
-        )),
-    }
+    CancelRequest::parse_reply(reply.text)
 }
 
 #[cfg(test)]

@@ -249,6 +249,11 @@ impl Encoder {
         &self.streams[partition as usize]
     }
 
+    pub(super) fn marker_key(&self, id: &[u8], partition: u32) -> Vec<u8> {
+        [self.markers[partition as usize].as_bytes(), id].concat()
+    }
+
+    /// Encodes [`Self::marker_key`] without allocating.
     pub(super) fn encode_marker_key(&self, out: &mut Vec<u8>, id: &[u8], partition: u32) {
         resp::arg_joined(out, self.markers[partition as usize].as_bytes(), id);
     }

@@ -6,9 +6,10 @@
 //! its name, so replacing and cancelling it need no index.
 //!
 //! - `item`: the encoding of a stored entry.
-//! - `queue`: the keys of one queue, and publishing its due items.
+//! - `queue`: the keys of one queue, and publishing its due items. `cancel` removes an item.
 //! - `scheduler`: the service that polls the queues of all active topics.
 
+mod cancel;
 pub(crate) mod item;
 mod queue;
 mod scheduler;
@@ -16,9 +17,7 @@ mod scheduler;
 mod tests;
 
 pub(crate) use self::{
-    queue::{
-        CANCEL_SCHEDULED, CHECK_DELAYS, DelayQueue, DelayQueueKeys, LOCK_TTL, SCHEDULE, Skip,
-        UPDATE_DELAYS,
-    },
+    cancel::{CANCEL_SCHEDULED, CancelRequest},
+    queue::{CHECK_DELAYS, DelayQueue, DelayQueueKeys, LOCK_TTL, SCHEDULE, Skip, UPDATE_DELAYS},
     scheduler::DelayScheduler,
 };

@@ -13,9 +13,8 @@ use crate::{
 };
 
 scripts! {
-    // `publisher/delayed.rs` and `publisher/delay_changes.rs` encode these four calls, which need a topic's encoder.
+    // `publisher/delayed.rs` and `publisher/delay_changes.rs` encode these three calls, which need a topic's encoder.
     SCHEDULE = "schedule", ["prelude/delay", permission];
-    CANCEL_SCHEDULED = "cancel_scheduled", "allow-oom", [permission];
     CHECK_DELAYS = "check_delays", "allow-oom", [permission];
     UPDATE_DELAYS = "update_delays", ["prelude/delay"];
 
