@@ -374,7 +374,8 @@ impl Encoder {
         resp::command(out, 2 * entry.pair_count());
         encode_fields(out, entry);
         resp::wrap_arg(out, start, |out| {
-            PUBLISH_PACKED.begin(out, mode, 1, 4 + 2 * tokens);
+            let ScriptCall { script, keys, args } = ScriptCall::PACKED;
+            script.begin(out, mode, keys.into(), usize::from(args) + 2 * tokens);
             self.packed_args(out, partition, 1, packed::MESSAGES);
         });
     }

@@ -389,10 +389,11 @@ impl MarkStore {
         letters: Option<Command>,
         (first, last): (StreamId, StreamId),
     ) -> Result<Option<Reply>> {
-        let detect = Command::new("EVAL").arg(DETECT_ERRORS.text).arg(1);
-        let detect = detect.key(&self.key);
+        let detect = self.detect_errors(None);
         let unnamed = format!("Redis rejected a command of a message from {first} to {last}");
-        let after = letters.into_iter().chain([detect.clone().arg(unnamed)]);
+        let after = letters
+            .into_iter()
+            .chain([self.detect_errors(Some(&unnamed))]);
         let confirmed = match self.execute(mark, conditions, &[detect], after.collect()) {
             // The replies are those of the dead letters, if there are any, of `detect`, and of the write of the mark.
             Ok(BatchResult::Committed(replies)) => match &replies[..] {
@@ -425,6 +426,17 @@ impl MarkStore {
         };
 
         confirmed.inspect_err(|e| self.fail_transaction(control, e))
+    }
+
+    /// Builds the call that precedes a handler's commands, or with a `description` of a failure, the one that follows
+    /// them. [`Self::finish`] takes the reply to the second.
+    fn detect_errors(&self, description: Option<&str>) -> Command {
+        let eval = Command::new("EVAL").arg(DETECT_ERRORS.text).arg(1);
+        let call = eval.key(&self.key);
+        match description {
+            Some(description) => call.arg(description),
+            None => call,
+        }
     }
 
     fn finish(&mut self, detected: &Reply) -> Result<()> {
