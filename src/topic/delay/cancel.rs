@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{
     base::clock,
-    error::{Error, Result},
+    error::{Error, Outcome, Result},
     net::scripts::{EvalMode, scripts},
     wire::resp,
 };
@@ -44,7 +44,7 @@ impl CancelRequest<'_> {
         match text {
             b"0" => Ok(false),
             b"1" => Ok(true),
-            _ => Err(Error::script_reply("cancel")),
+            _ => Err(Error::script_reply("cancel").with_outcome(Outcome::Unknown)),
         }
     }
 }
