@@ -17,6 +17,7 @@ use crate::{
 };
 
 scripts! {
+    // `admin/dead_letters/replay.rs` builds its own call, because a dead letter has arbitrary fields and no encoder.
     PUBLISH_DEDUPED = "publish_deduped", [
         clock, map, "../net/commands/prelude/packed", "prelude/packed_id", "prelude/entry_id", permission,
         "prelude/payload"

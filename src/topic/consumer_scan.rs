@@ -17,7 +17,7 @@ use crate::{
 const MAX_CALLS_PER_STEP: u32 = 20;
 /// Limits how long a scan of a slow or distant server delays the other work of its thread.
 const MAX_STEP_TIME: Duration = Duration::from_millis(100);
-/// Keeps repeated scans at roughly 0.1 % of the server's time, however many keys it has.
+/// Keeps repeated scans at roughly 0.1 % of the server's time, until their interval reaches its maximum.
 const COOLDOWN_PER_CALL: Duration = Duration::from_millis(250);
 /// The delay after a step is this multiple of its duration, to limit server load.
 const DELAY_FACTOR: u32 = 4;

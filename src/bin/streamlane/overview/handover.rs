@@ -16,7 +16,7 @@ use streamlane::{
 use super::TopicStatus;
 use crate::clock;
 
-/// Instances poll the leases twice a second.
+/// Enough for an instance that gets no wake-up, and polls the leases twice a second.
 const MAX_WAIT: Duration = Duration::from_secs(3);
 /// Far below `MAX_WAIT`, so that the wait ends soon after the handover.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
