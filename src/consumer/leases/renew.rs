@@ -71,7 +71,7 @@ impl RenewRequest {
     }
 
     /// Returns the script's own arguments, in the order in which its first lines name them.
-    fn encode(&self, me: &LeaseHolder) -> [String; 14] {
+    pub(super) fn encode(&self, me: &LeaseHolder) -> [String; 14] {
         let phase = match self.phase {
             Phase::First => "first",
             Phase::Again => "again",

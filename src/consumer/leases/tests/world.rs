@@ -12,7 +12,7 @@ use crate::{
     consumer::leases::{
         rebalance::{LeaseTiming, Rebalancer},
         release::RELEASE_LEASES,
-        renew::{RENEW_LEASES, Renewal, parse_renewal},
+        renew::{Phase, RENEW_LEASES, RenewRequest, Renewal, parse_renewal},
         stamps::{Stamp, StampWatch, stamps_to_watch},
     },
     net::{HistoryId, scripts::Script},
@@ -358,26 +358,29 @@ impl World {
             m.rebalancer.clear();
         }
 
-        let state = match (m.first, holds) {
-            (true, _) => "first",
-            (false, true) => "again",
-            (false, false) => "back",
+        let phase = match (m.first, holds) {
+            (true, _) => Phase::First,
+            (false, true) => Phase::Again,
+            (false, false) => Phase::Back,
         };
         let valid = m.rebalancer.held().clone();
         let adopted = m.rebalancer.adoptable(now, TIMING);
         let may_acquire = m.rebalancer.may_acquire(now, TIMING);
         m.renewals += 1;
         let silent = self.silent_members(i);
-        let args = self.renewal_args(i, state, &silent);
+        let request = self.renew_request(i, phase, silent);
+        let mut args = vec![self.mode().to_owned(), TIMING.ttl.as_millis().to_string()];
+        args.extend(request.encode(&self.members[i].token));
+
         let summary = self.summary();
         let response = self.script(&RENEW_LEASES, &args);
         let renewal = parse_renewal(value_of(&response)).expect("a valid script reply");
 
-        let me = &args[4];
-        let presence = &args[3];
+        let me = &self.members[i].value();
+        let presence = &self.members[i].token.presence();
         let live = self.value(presence).filter(|value| value != me);
         let is_predecessor = |m: &Member| live.is_some() && self.value(&m.process) == live;
-        let replaces = state == "first" || self.members[..i].iter().any(is_predecessor);
+        let replaces = phase == Phase::First || self.members[..i].iter().any(is_predecessor);
         if let Some(later) = live.filter(|_| !replaces) {
             let matches_successor =
                 matches!(&renewal, Renewal::Superseded(token) if token.as_str() == later);
@@ -393,7 +396,7 @@ impl World {
             return;
         }
 
-        if state == "again" && !replaces && self.was_removed(i) {
+        if phase == Phase::Again && !replaces && self.was_removed(i) {
             assert!(matches!(renewal, Renewal::Removed), "{renewal:?}");
             self.members[i].rebalancer.clear();
             self.members[i].until = now;
@@ -410,11 +413,11 @@ impl World {
 
         let before = view.held.intersection(&self.owned_by(me)).count();
         let flags = RenewalFlags {
-            again: state == "again",
+            again: phase == Phase::Again,
             replaces,
             may_acquire,
         };
-        let expected = self.expect(i, flags, &valid, &adopted, &silent);
+        let expected = self.expect(i, flags, &valid, &adopted, &request.silent);
         assert_eq!(view.restored, expected.restored);
         assert_eq!(view.presence_gone, expected.presence_gone);
         assert_eq!(view.held, expected.held, "held");
@@ -454,33 +457,28 @@ impl World {
         self.assert_one_holder();
     }
 
-    fn renewal_args(&self, i: usize, state: &str, silent: &[String]) -> Vec<String> {
+    fn renew_request(&self, i: usize, phase: Phase, silent: Vec<Stamp>) -> RenewRequest {
         let m = &self.members[i];
-        vec![
-            self.mode().to_owned(),
-            TIMING.ttl.as_millis().to_string(),
-            N.to_string(),
-            m.token.presence(),
-            m.value(),
-            state.to_owned(),
-            m.profile.max.to_string(),
-            u8::from(m.rebalancer.may_acquire(self.now, TIMING)).to_string(),
-            numbers(m.rebalancer.held()),
-            numbers(&m.rebalancer.adoptable(self.now, TIMING)),
-            numbers(&m.profile.excluded),
-            String::new(),
-            m.process.clone(),
-            "0".to_owned(),
-            m.stamp().unwrap_or_default(),
-            silent.join(" "),
-        ]
+        RenewRequest {
+            partitions: N,
+            phase,
+            max_partitions: m.profile.max,
+            may_acquire: m.rebalancer.may_acquire(self.now, TIMING),
+            held: m.rebalancer.held().clone(),
+            adopted: m.rebalancer.adoptable(self.now, TIMING),
+            excluded: m.profile.excluded.clone(),
+            deferred: BTreeSet::new(),
+            process_field: m.process.clone(),
+            wants_members: false,
+            stamp: m.stamp(),
+            silent,
+        }
     }
 
-    /// Returns the members that the next renewal of member `i` tries to remove, each as `<instance ID>=<stamp>`.
-    fn silent_members(&mut self, i: usize) -> Vec<String> {
+    /// Returns the members that the next renewal of member `i` tries to remove.
+    fn silent_members(&mut self, i: usize) -> Vec<Stamp> {
         let history = HistoryId::Known(self.failovers);
-        let silent = self.members[i].stamp_watch.take_silent(history, self.now);
-        silent.iter().map(ToString::to_string).collect()
+        self.members[i].stamp_watch.take_silent(history, self.now)
     }
 
     fn was_removed(&self, i: usize) -> bool {
@@ -490,8 +488,9 @@ impl World {
     }
 
     /// Removes the members whose stamp is unchanged, and asserts that their fence has ended.
-    fn remove_members(&mut self, silent: &[String]) {
-        for (instance, stamp) in silent.iter().filter_map(|s| s.split_once('=')) {
+    fn remove_members(&mut self, silent: &[Stamp]) {
+        for text in silent.iter().map(ToString::to_string) {
+            let (instance, stamp) = text.split_once('=').unwrap();
             let is_author = |m: &&Member| stamp.starts_with(m.token.incarnation());
             let mut members = self.members.iter().filter(|m| !m.profile.foreign);
             let m = members.find(is_author).unwrap();
@@ -554,7 +553,7 @@ impl World {
         flags: RenewalFlags,
         valid: &BTreeSet<u32>,
         adopted: &BTreeSet<u32>,
-        silent: &[String],
+        silent: &[Stamp],
     ) -> Expected {
         let RenewalFlags {
             again,
