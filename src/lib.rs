@@ -74,12 +74,6 @@
 //! | `testing` | The `testing` module: [unit tests without Redis](guide::testing), temporary servers and fault injection |
 //! | `cli` | The [`streamlane` command-line tool](guide::tool) |
 
-// The lower layers have many commands and types that only `admin` uses. A build with it still finds unused code.
-#![cfg_attr(
-    not(feature = "admin"),
-    allow(dead_code, unused_imports, unreachable_pub)
-)]
-
 #[cfg(feature = "admin")]
 pub mod admin;
 mod background;

@@ -99,6 +99,7 @@ impl fmt::Display for IsoTimestamp {
 }
 
 /// Displays a timestamp with milliseconds, as in `2026-01-31T08:00:00.000Z`. The latest time is in the year 9999.
+#[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) struct DisplayTime(pub(crate) SystemTime);
 
 impl fmt::Display for DisplayTime {

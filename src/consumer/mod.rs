@@ -39,6 +39,7 @@ pub use self::{
     lane::{Gap, GapCause, RevokeCause},
     polling::{PolledBatch, PollingConsumer},
 };
+#[cfg(feature = "admin")]
 pub(crate) use self::{
     lane::RetryMetadata,
     ordered::{ADD_DEAD_LETTERS, DETECT_ERRORS, ProcessedRanges},

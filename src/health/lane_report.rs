@@ -22,6 +22,7 @@ use crate::{base::clock, metrics::Cause, topic::Member, wire::StreamId};
 /// An instance rewrites an unchanged report at this interval. Must stay well below `MAX_REPORT_AGE`.
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// An older report is stale. Three times `REPORT_INTERVAL`, so that one failed write is tolerated.
+#[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) const MAX_REPORT_AGE: Duration = Duration::from_secs(15);
 /// Longer reasons and errors are truncated.
 const MAX_TEXT_CHARS: usize = 500;
@@ -31,6 +32,7 @@ const MAX_TEXT_CHARS: usize = 500;
 /// The counts start at 0 each time the partition is assigned to the instance.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
+#[cfg_attr(not(feature = "admin"), allow(unreachable_pub))]
 pub struct LaneReport {
     /// The instance.
     pub member: Member,
@@ -56,6 +58,7 @@ pub struct LaneReport {
     pub lost: u64,
 }
 
+#[cfg_attr(not(feature = "admin"), allow(dead_code, unreachable_pub))]
 impl LaneReport {
     /// Returns a report with nothing to report.
     pub(crate) fn new(member: Member) -> Self {

@@ -35,6 +35,8 @@ pub(crate) mod view;
 
 #[cfg(feature = "msgpack")]
 pub use self::msgpack::MessagePack;
+#[cfg(feature = "admin")]
+pub(crate) use self::scratch::is_too_deep;
 #[cfg(feature = "event-sourcing")]
 pub(crate) use self::variant::VariantSeed;
 pub(crate) use self::{
@@ -45,7 +47,7 @@ pub(crate) use self::{
         UnpackOptions,
     },
     message_type::MessageType,
-    scratch::{decode_owned, is_too_deep, recycle_vec},
+    scratch::{decode_owned, recycle_vec},
     source_id::SourceId,
     variant::encode_variant,
     view::{Batch, Message, MessageContext},

@@ -100,6 +100,7 @@ fn has_large_structure(json: &[u8]) -> bool {
 }
 
 /// Returns whether the decoders would reject the depth of `json`.
+#[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) fn is_too_deep(json: &[u8]) -> bool {
     let mut depth = 0_usize;
     structure(json).any(|byte| {

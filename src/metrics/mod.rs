@@ -29,6 +29,8 @@ mod trim_stats;
 use std::{fmt, sync::Arc};
 
 use self::instruments::INSTRUMENTS;
+#[cfg(feature = "admin")]
+pub(crate) use self::lane_stats::DeadLetterCounts;
 pub use self::{
     backlog::{Backlog, ServerMemory},
     publish_stats::PublishStats,
@@ -39,8 +41,8 @@ pub(crate) use self::{
     cause::{Cause, Fault},
     lane_id::LaneId,
     lane_stats::{
-        ConsumerCounters, DURATION_BOUNDS, DeadLetterCounts, DeadLetterStats, ErrorAction,
-        HistogramSnapshot, LaneCounter, LaneState, LaneStats, SIZE_BOUNDS,
+        ConsumerCounters, DURATION_BOUNDS, DeadLetterStats, ErrorAction, HistogramSnapshot,
+        LaneCounter, LaneState, LaneStats, SIZE_BOUNDS,
     },
     loss::{Loss, report_loss},
     publish_stats::{PublishCounter, PublishCounts, PublishCountsByTopic},

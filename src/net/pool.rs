@@ -345,6 +345,7 @@ impl PooledConnection {
     }
 
     /// Borrows an idle connection, unless it [is silent](is_silent). Call while none is borrowed.
+    #[cfg_attr(not(feature = "admin"), allow(dead_code))]
     pub(crate) fn borrow_unless_silent(&mut self, deadline: Deadline) {
         self.get();
         if let Some(connection) = &mut self.borrowed

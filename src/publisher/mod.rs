@@ -52,6 +52,8 @@ mod topic_connection;
 mod topic_writer;
 mod traits;
 
+#[cfg(feature = "admin")]
+pub(crate) use self::dedupe::PUBLISH_DEDUPED;
 pub use self::{
     buffered::{BufferedPublisher, CloseReport, FlushReport, Receipt},
     dedupe::PublishAck,
@@ -65,7 +67,6 @@ pub(crate) use self::{
     call_slots::{CallSlot, CallSlots, MAX_CONCURRENT_CALLS, SlotGuard},
     connections::PublisherConnections,
     context::{EncodeBuffers, PublishContext},
-    dedupe::PUBLISH_DEDUPED,
     delay_changes::{DelayChange, QueueUpdate},
     durability::{DurableWait, exchange_write, not_durable, wait_for_replica},
     encoder::{Encoder, protocol_error},

@@ -144,6 +144,7 @@ impl Command {
     }
 
     /// Rejects commands that would make the connection unusable afterwards.
+    #[cfg_attr(not(feature = "admin"), allow(dead_code))]
     pub(crate) fn check_standalone(&self) -> Result<(), Error> {
         let name = self.name();
         let subcommand = self.args().nth(1).unwrap_or_default();

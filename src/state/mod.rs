@@ -15,6 +15,7 @@
 
 mod batch;
 mod command;
+#[cfg(feature = "admin")]
 mod commit_probe;
 mod commit_result;
 mod condition;
@@ -32,9 +33,8 @@ mod transaction;
 
 pub(crate) use self::{
     batch::{BatchResult, BatchTransaction, TransactionScope},
-    commit_probe::probe_commit,
     handler_transaction::TransactionBackend,
-    keyed_state::{INVALID_NAME, StateKey, is_valid_name, key_hash},
+    keyed_state::StateKey,
     outbox::conflict_backoff,
     prefix_client::PrefixClient,
     state_cache::StateValue,
@@ -47,4 +47,9 @@ pub use self::{
     handler_transaction::HandlerTransaction,
     keyed_state::{KeyedState, StateReader},
     outbox::{Outbox, Transaction, Update},
+};
+#[cfg(feature = "admin")]
+pub(crate) use self::{
+    commit_probe::probe_commit,
+    keyed_state::{INVALID_NAME, is_valid_name, key_hash},
 };

@@ -31,6 +31,7 @@ pub(crate) fn read_existing(keys: &Keys, topic: &str) -> Request<Option<Existing
 /// Applies the rules for the `stream_keys` setting to the `recorded` streams, which any client of the topic can write.
 /// Logs an error and returns `None` if they break a rule. Otherwise the topic's clients could direct an operator to
 /// the streams of others.
+#[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) fn verify_existing(
     connection: &mut Connection,
     keys: &Keys,

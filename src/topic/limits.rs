@@ -100,6 +100,7 @@ const MIN_SLACK: u64 = 200;
 /// The retention limits of a topic. See `Admin::alter`.
 #[derive(Clone, Copy, PartialEq, Debug)]
 #[non_exhaustive]
+#[cfg_attr(not(feature = "admin"), allow(unreachable_pub))]
 pub struct RetentionLimits {
     /// What happens when consumers fall behind (`when_full`).
     pub when_full: WhenFull,

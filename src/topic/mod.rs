@@ -40,21 +40,27 @@ pub(crate) use self::{
     cleanup::Cleanup,
     consumer_registry::{CommitMode, Registry, register_found},
     consumer_scan::{ConsumerScan, ScanRecord},
-    create::{ensure_topic, infer_partition_count, inspect_topic, restore_metadata},
+    create::{ensure_topic, inspect_topic, restore_metadata},
     credit::{HandlerScope, Measurement, PartitionCredit, RenewalSignal, Size, TopicId},
-    existing::{
-        date_position, has_stream_with_topic_name, read_existing, require_time_ids, verify_existing,
-    },
+    existing::{date_position, has_stream_with_topic_name, read_existing},
     extra_partitions::{count_streams, has_more_streams, may_have_more_streams},
     future::reject_future,
-    limits::{RetentionRecord, UNLIMITED},
-    metadata::{ClientRole, StreamKeys, TopicRef, read_metadata, read_positions},
+    metadata::{ClientRole, StreamKeys, read_metadata, read_positions},
     ownership::{OwnerEntries, Ranges},
     pauses::{MessageRef, Pauses},
     state::{RetentionEnv, Topic, read_partition_count},
-    stream_users::{leave_streams, register_consumer, stream_users},
+    stream_users::{register_consumer, stream_users},
     tail::{PartitionTail, Stamp, TopicTails},
 };
+#[cfg(feature = "admin")]
+pub(crate) use self::{
+    create::infer_partition_count,
+    existing::{require_time_ids, verify_existing},
+    limits::{RetentionRecord, UNLIMITED},
+    metadata::TopicRef,
+    stream_users::leave_streams,
+};
+#[cfg_attr(not(feature = "admin"), allow(unreachable_pub))]
 pub use self::{
     limits::RetentionLimits,
     ownership::{LeaseState, Member, Ownership},

@@ -49,6 +49,7 @@ impl MessageRef {
         commands::hsetnx(key, (self.refusal_field(), 1))
     }
 
+    #[cfg_attr(not(feature = "admin"), allow(dead_code))]
     pub(crate) fn resume(self, key: &str) -> Request<()> {
         commands::hset(key, (self.refusal_field(), RESUMED))
     }
@@ -99,6 +100,7 @@ impl Pauses {
     }
 
     /// Returns the field of each pause.
+    #[cfg_attr(not(feature = "admin"), allow(dead_code))]
     pub(crate) fn fields(&self) -> Vec<String> {
         self.times.keys().copied().map(Self::field).collect()
     }

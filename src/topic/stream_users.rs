@@ -203,6 +203,7 @@ pub(crate) fn register_consumer(
 }
 
 /// Removes one consumer of a topic, or all of them, from the topic's existing streams.
+#[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) fn leave_streams(
     connection: &mut Connection,
     keys: &Keys,

@@ -12,6 +12,13 @@
 //! Parsers borrow from their input and validate all lengths. Encoders write to caller-provided
 //! buffers.
 
+// Each parser stays beside its encoder, even if only `admin` uses it.
+// A build with it still finds unused code.
+#![cfg_attr(
+    not(feature = "admin"),
+    allow(dead_code, unused_imports, unreachable_pub)
+)]
+
 mod dead_letter;
 pub(crate) mod decimal;
 mod entry;

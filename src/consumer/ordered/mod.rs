@@ -40,11 +40,12 @@ mod window;
 pub(crate) use self::{
     flusher::{FLUSH, Flusher},
     gap_check::ReadPosition,
-    joined_letters::ADD_DEAD_LETTERS,
-    mark::DETECT_ERRORS,
-    processed::ProcessedRanges,
     replays::has_replay,
     start::Positions,
     store::KNOWN_PARTITIONS_FIELD,
     tracker::PositionTracker,
+};
+#[cfg(feature = "admin")]
+pub(crate) use self::{
+    joined_letters::ADD_DEAD_LETTERS, mark::DETECT_ERRORS, processed::ProcessedRanges,
 };

@@ -45,6 +45,7 @@ impl ProcessedRanges {
     }
 
     /// Returns `true` if any range extends beyond `id`.
+    #[cfg_attr(not(feature = "admin"), allow(dead_code))]
     pub(crate) fn ends_after(&self, id: StreamId) -> bool {
         self.ranges.last().is_some_and(|(_, through)| *through > id)
     }

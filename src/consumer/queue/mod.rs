@@ -42,11 +42,16 @@ mod tracker;
 mod waiting;
 mod xclaim;
 
+#[cfg(feature = "admin")]
 pub(crate) use self::{
     checkpoint::{GroupCheckpoint, GroupStart, checkpoint_fields},
+    member::is_streamlane_member,
+    recovery::create_group,
+};
+pub(crate) use self::{
     context::GroupContext,
-    member::{check_shared_group, is_streamlane_member},
+    member::check_shared_group,
     reader::GroupReader,
     reclaimer::Reclaimer,
-    recovery::{create_group, create_groups, create_groups_for_added, reject_other_groups},
+    recovery::{create_groups, create_groups_for_added, reject_other_groups},
 };

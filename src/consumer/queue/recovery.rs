@@ -31,6 +31,7 @@ use crate::{
 
 /// Creates the group, and the stream if needed. Returns `false` if the group exists. Blocks for one
 /// round trip.
+#[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) fn create_group(
     connection: &mut Connection,
     stream: &[u8],

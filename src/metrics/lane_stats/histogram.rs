@@ -90,6 +90,7 @@ pub(crate) struct HistogramSnapshot {
 }
 
 impl HistogramSnapshot {
+    #[cfg_attr(not(feature = "admin"), allow(dead_code))]
     pub(crate) fn add(&mut self, bounds: &Bounds, value: u64) {
         self.counts[bucket_index(bounds, value)] += 1;
         self.sum = self.sum.wrapping_add(value);

@@ -14,6 +14,9 @@
 //! - `payloads`: the index of external payloads.
 //! - `scan`, `xtrim`: `SCAN` and `XTRIM`, in steps that do not block the server.
 
+// Only `admin` sends many of these commands. A build with it still finds unused code.
+#![cfg_attr(not(feature = "admin"), allow(dead_code, unused_imports))]
+
 mod group;
 mod hash;
 mod history;

@@ -13,6 +13,7 @@ use crate::{
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Routing {
     /// All commands.
+    #[cfg_attr(not(feature = "admin"), allow(dead_code))]
     Home,
     /// Keyless commands, transactions and commands for the target's slot. This is the default.
     Pinned,

@@ -22,6 +22,7 @@ pub(crate) enum Destination {
 
 impl Destination {
     /// Returns the 0-based index among `streams` targets. Must agree with `publish_due.lua`.
+    #[cfg_attr(not(feature = "admin"), allow(dead_code))]
     pub(crate) fn index(self, streams: u32) -> u32 {
         match self {
             Self::Stream(index) => index,
@@ -73,6 +74,7 @@ pub(crate) fn write_string(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 /// Returns the destination and the fields of an item, or `None` if it is corrupt.
+#[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) fn parse(mut bytes: &[u8]) -> Option<(Destination, Vec<OwnedField>)> {
     let count = decode::read_array_len(&mut bytes).ok()?;
     let mut read_string = || {

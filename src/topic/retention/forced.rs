@@ -25,6 +25,7 @@ pub(super) fn forced_cuts(limits: &RetentionLimits, length: u64, cutoff: StreamI
 }
 
 /// Predicts how many of `length` messages a sweep deletes, given how many of the oldest are processed and expired.
+#[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) fn deletable_by_age(
     limits: &RetentionLimits,
     length: u64,

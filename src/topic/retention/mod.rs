@@ -33,12 +33,15 @@ mod usage;
 pub(crate) use self::{
     admission::{FULL_POLL_INTERVAL, admit, admit_delayed, is_at_limit},
     expiry::start_deleting_on_ack,
-    forced::deletable_by_age,
     janitor::{Check, Janitor, OwnedPartitions},
+    renewal::grant_first_credit,
+};
+#[cfg(feature = "admin")]
+pub(crate) use self::{
+    forced::deletable_by_age,
     low_watermark::{PartitionReader, read_partitions, readers, slowest},
     payloads::PayloadSweeper,
     plan::expiry_cutoff,
-    renewal::grant_first_credit,
     trimmer::{trim_packed, trim_processed},
     usage::{measure, with_payload_bytes},
 };

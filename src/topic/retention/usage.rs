@@ -279,6 +279,7 @@ impl UnprocessedPart<'_> {
 
 /// Measures each partition's stream with its request in `sizes`, and adds its external payloads. The outer error is
 /// a connection failure.
+#[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) fn with_payload_bytes(
     c: &mut Connection,
     keys: &Keys,
@@ -306,6 +307,7 @@ pub(crate) fn with_payload_bytes(
 
 /// Measures the backlogs of some of a topic's `count` partitions. `servers` has the memory of
 /// the server of each.
+#[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) fn measure(
     c: &mut Connection,
     keys: &Keys,
