@@ -566,7 +566,8 @@ impl Workload {
         })
     }
 
-    /// Trims an unread message from each partition, and waits until every consumer has reported it.
+    /// Trims an unread message from each partition, and waits until every consumer has reported it. That can take
+    /// over 20 s on a busy machine, because lanes check a slow server less often.
     pub(super) fn check_gap_detection(&self, deployment: &Deployment) {
         const ADD_AND_TRIM: &str = "redis.call('XADD', KEYS[1], '*', 'b', '') \
                                     redis.call('XTRIM', KEYS[1], 'MAXLEN', 0)";
@@ -712,9 +713,10 @@ impl Drop for Workload {
     }
 }
 
-/// Returns the latest log lines that contain `text`.
+/// Returns the latest log lines that contain `text`, except the many about messages that a handler defers.
 pub(super) fn last_logged(text: &str) -> String {
-    let lines = logged(&[text]);
+    let mut lines = logged(&[text]);
+    lines.retain(|line| !line.contains("event=message_deferred"));
     lines[lines.len().saturating_sub(60)..].join("\n")
 }
 
