@@ -214,6 +214,8 @@ impl Schedule {
                     id,
                     marker: None,
                 };
+
+                client.connection.check_idle()?;
                 let timeout = client.timeout();
                 let reply = scripts::eval(client.connection, timeout, |out, mode| {
                     request.encode(out, mode);

@@ -9,9 +9,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::client::ReclaimerClient;
+use super::client::{ReclaimerClient, ignore_missing};
 use crate::{
-    base::log,
+    base::{Deadline, log},
     consumer::leases::Lease,
     error::Result,
     net::{commands::lock::Lock, scripts::with_eval_fallback},
@@ -63,5 +63,9 @@ fn lock(client: &mut ReclaimerClient, lease: &Lease, ttl: Duration) -> Result<Op
     let env = Arc::clone(&client.group.env);
     let lock = Lock::new(&env.keys.queue_lock, lease.token().as_str());
     let lock = lock.with_ownership(&env.keys.ownership);
-    with_eval_fallback(|mode| client.query(&lock.with_mode(mode).acquire(ttl)))
+
+    let connection = client.connection()?;
+    let deadline = Deadline::after(env.timeout);
+    let acquire = |mode| lock.with_mode(mode).acquire(ttl).run(connection, deadline);
+    ignore_missing(with_eval_fallback(acquire))
 }
