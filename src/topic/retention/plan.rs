@@ -197,7 +197,7 @@ mod tests {
     use super::*;
     use crate::{
         config::WhenFull,
-        topic::{RetentionRecord, Size},
+        topic::{Size, limits::RetentionRecord},
     };
 
     const COUNT: u64 = 50_000;
