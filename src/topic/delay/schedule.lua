@@ -1,6 +1,6 @@
 -- Adds an item to a delay queue.
 --
--- KEYS: 1-3 see prelude/delay.lua, 4 dedupe marker (optional).
+-- KEYS: 1-3 see prelude/delay.lua, 4 dedupe marker.
 -- ARGV: 1-2 see prelude/delay.lua, 3 `after` or `at`, 4 time in ms, 5 name (empty for none), 6 item,
 --   7 marker TTL in ms.
 -- Reply: `<due> <item ID>`, or `<due>` for a named item, followed by ` !` if the caller took the lock;
@@ -8,11 +8,10 @@
 local name = ARGV[5]
 local due = due_time(ARGV[3], ARGV[4])
 if due - now > 315576000000 then return 'far' end
-if KEYS[4] then
-  local marker = redis.call('GET', KEYS[4])
-  if marker and marker ~= '' then return '=' .. marker end
-  redis.call('SET', KEYS[4], '', 'PX', ARGV[7])
-end
+
+local marker = redis.call('GET', KEYS[4])
+if marker and marker ~= '' then return '=' .. marker end
+redis.call('SET', KEYS[4], '', 'PX', ARGV[7])
 
 -- Otherwise the new item would be stored without its time.
 check_permission('ZADD', KEYS[1], due, '')
@@ -21,5 +20,5 @@ local id = add_item(name, due, ARGV[6])
 
 local reply = string.format('%.0f', due)
 if name == '' then reply = reply .. ' ' .. id end
-if KEYS[4] then redis.call('SET', KEYS[4], '~' .. reply, 'PX', ARGV[7]) end
+redis.call('SET', KEYS[4], '~' .. reply, 'PX', ARGV[7])
 return took_lock and reply .. ' !' or reply

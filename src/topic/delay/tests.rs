@@ -461,20 +461,26 @@ fn items_stay_queued_without_xadd_permission() {
 
 /// Runs the schedule script and returns its raw reply.
 fn schedule(fixture: &Fixture, mode: &str, ms: &str, token: &str) -> String {
+    // The marker of the previous call would make this one a duplicate.
+    let marker = "marker:{t}";
+    fixture.command(&["DEL", marker]);
+
     let item = item(0, b"x");
-    let args: [&[u8]; 12] = [
+    let args: [&[u8]; 14] = [
         b"EVAL",
         SCHEDULE.text.as_bytes(),
-        b"3",
+        b"4",
         QUEUE.as_bytes(),
         ITEMS.as_bytes(),
         b"re:dl:{t}:mover",
+        marker.as_bytes(),
         token.as_bytes(),
         b"3000",
         mode.as_bytes(),
         ms.as_bytes(),
         b"",
         &item,
+        b"60000",
     ];
     fixture.command(&args).text()
 }
