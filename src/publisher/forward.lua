@@ -4,6 +4,7 @@
 -- The first source ID to use a name keeps the plain mark and markers, which clients without source
 -- IDs also use. Those of any other end in '@' and the ID.
 --
+-- Caller: idempotency/forwarder.rs.
 -- KEYS: 1 high-water mark hash, 2 hash of first source IDs, 3 plain marker, 4 marker with the source
 --   ID, each external payload and its index, each message's stream.
 -- ARGV: 1 source, 2 position, 3 the source's field in the hash of first source IDs, 4 source ID,

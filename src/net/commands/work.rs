@@ -3,7 +3,7 @@
 //! Redis runs a script or a pipeline without a break, so all its other clients wait, and `SLOWLOG` does not show a long
 //! pipeline. Each round trip is therefore limited to about a millisecond, even if that takes more of them. Pipelines of
 //! [requests](super::Request) are split automatically, and the size of each page derives from the same limit. Scripts
-//! that read messages also stop at the size in `prelude/work.lua`.
+//! that read messages also stop at the size in `net/scripts/prelude/work.lua`.
 
 use std::iter;
 

@@ -1,5 +1,6 @@
 -- Fails if update_delays.lua would fail, because of a permission or the type of a key. Writes nothing.
 --
+-- Caller: `QueueUpdate` in publisher/delay_changes.rs.
 -- KEYS: see prelude/delay.lua.
 -- Reply: 1.
 redis.call('ZRANGE', KEYS[1], 0, 0)

@@ -1,5 +1,6 @@
 -- Adds an item to a delay queue.
 --
+-- Caller: `NewItem` in publisher/delayed.rs.
 -- KEYS: 1-3 see prelude/delay.lua, 4 dedupe marker.
 -- ARGV: 1-2 see prelude/delay.lua, 3 `after` or `at`, 4 time in ms, 5 name (empty for none), 6 item,
 --   7 marker TTL in ms.

@@ -1,6 +1,7 @@
 -- Adds and removes the items of a transaction. check_delays.lua must cover every command that this
 -- script runs, because Redis would not roll back the transaction.
 --
+-- Caller: `QueueUpdate` in publisher/delay_changes.rs.
 -- KEYS: see prelude/delay.lua.
 -- ARGV: 1-2 see prelude/delay.lua, then for each change: `after`, `at` or `cancel`, the time in ms,
 --   the name or ID (empty to generate one), and the item.
