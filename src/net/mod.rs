@@ -11,6 +11,24 @@
 //! 5. `pool`: keeps connections for reuse.
 //! 6. `scripts`: declares and runs Lua scripts.
 //! 7. `commands`: typed Redis commands, for use outside the hot paths.
+//!
+//! # Sending a request
+//!
+//! A `Connection` owns one send buffer and one `ReplyReader`. Each layer below calls the next one.
+//!
+//! | Call | Use | Allocates |
+//! |---|---|---|
+//! | `commands::xlen(key).run(..)`, `Script::invoke` | Typed commands and scripts. This is the default | Yes |
+//! | `Connection::request`, `scripts::eval` | One command, with a `Reply` that borrows the buffer | No |
+//! | `Connection::exchange` | A pipeline | No |
+//! | `Connection::send` and `read_reply` | Publishers, which need the outcome of each command | No |
+//!
+//! `read_reply` reports redirects to routing, and closes the connection if replies may be out of sync. The layers above it
+//! add the command, key and server to errors. A lane's reads bypass the reader, so that they arrive directly in the arena.
+//!
+//! Idle connections are kept in a `Pool`. Each kind of background task has its own, and so do the publishers. A
+//! `PooledConnection` borrows from a pool, replaces a socket that was closed while idle, and connects if the pool has none.
+//! Handles call `Pool::take` and `Pool::put` directly, and publishers skip that check for a socket that was just used.
 
 pub(crate) mod commands;
 mod connection;

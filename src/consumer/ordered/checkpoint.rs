@@ -2,6 +2,8 @@
 //!
 //! A failover of the stream's node rolls back this checkpoint, but not the position. The history ID
 //! stored beside the position shows a new owner that it must resume from the checkpoint.
+//!
+//! A lane writes it about every 2 s, or every `block_timeout` while it is idle.
 
 use super::{gap_check::ReadPosition, store::PositionStore};
 use crate::{

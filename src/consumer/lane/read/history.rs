@@ -3,6 +3,10 @@
 //! After a failover, the new primary may lack entries that the lane has read, and may have unread
 //! entries below its cursor. Progress held in memory is discarded unless the new server provably has
 //! the same entries. The check looks up *anchors*, a sample of the entries that the lane has read.
+//!
+//! A lane compares the server's history ID on every new connection, and an active ordered lane repeats that about
+//! every 2 s. `comparison.rs` has the rules for a changed ID. With `commit = "never"`, or if another cluster node
+//! stores the position, the lane goes back to an anchor that both servers have.
 
 use std::{
     collections::BTreeMap,
