@@ -73,18 +73,22 @@ impl fmt::Display for Gap {
             None => f.write_str("an unknown number of messages")?,
         }
 
+        let (are, were, they) = match self.lost {
+            Some(1) => ("is", "was", "it"),
+            _ => ("are", "were", "they"),
+        };
         match self.cause {
             GapCause::Removed => write!(
                 f,
-                " after {position} were trimmed or deleted before they were read"
+                " after {position} {were} trimmed or deleted before {they} {were} read"
             )?,
             GapCause::Uncounted => write!(
                 f,
-                " after {position} were trimmed or deleted, and may or may not have been read"
+                " after {position} {were} trimmed or deleted, and may or may not have been read"
             )?,
             GapCause::TailLost => write!(
                 f,
-                " are missing: the server lost the end of the stream, which had been read up \
+                " {are} missing: the server lost the end of the stream, which had been read up \
                  to {position}"
             )?,
             GapCause::Recreated => write!(
@@ -95,7 +99,7 @@ impl fmt::Display for Gap {
             GapCause::Failover => {
                 return write!(
                     f,
-                    " were lost in a failover or restart of Redis, after {} and including {position}",
+                    " {were} lost in a failover or restart of Redis, after {} and including {position}",
                     self.resumes_after
                 );
             }

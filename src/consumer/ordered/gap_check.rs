@@ -517,6 +517,15 @@ mod tests {
         let text = gap(None, None, GapCause::Removed).to_string();
         assert!(text.contains("unknown number"), "{text}");
         assert!(text.ends_with("reading resumes after 95-0"), "{text}");
+
+        for (cause, singular) in [
+            (GapCause::Removed, "deleted before it was read"),
+            (GapCause::TailLost, "1 message is missing"),
+            (GapCause::Failover, "1 message was lost"),
+        ] {
+            let text = gap(Some(1), None, cause).to_string();
+            assert!(text.contains(singular), "{text}");
+        }
     }
 
     /// A model of a stream and a reader that tracks the true number of lost entries.
