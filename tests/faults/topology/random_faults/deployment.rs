@@ -286,7 +286,12 @@ impl Deployment {
     fn is_announced(&self, primary: Node<'_>, replica: Node<'_>) -> bool {
         if self.topology == Topology::Cluster {
             return self.servers().iter().all(|server| {
-                let nodes = command_text(server, &["CLUSTER", "NODES"]);
+                // A replica of another shard can still be loading its data, and then rejects both commands.
+                let ask = |what| server.command(&["CLUSTER", what]).map(|reply| reply.text());
+                let (Ok(nodes), Ok(info)) = (ask("NODES"), ask("INFO")) else {
+                    return false;
+                };
+
                 let has_role = |node: Node<'_>, role| {
                     let address = format!(":{}@", node.port());
                     nodes
@@ -296,7 +301,7 @@ impl Deployment {
                 has_role(primary, "master")
                     && has_role(replica, "slave")
                     && !nodes.contains("fail ")
-                    && command_text(server, &["CLUSTER", "INFO"]).contains("cluster_state:ok")
+                    && info.contains("cluster_state:ok")
             });
         }
 
