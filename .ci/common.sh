@@ -88,4 +88,5 @@ with_server() {
 }
 
 # Some tests panic on purpose, and symbolizing their backtraces takes seconds.
-cargo_test() { RUST_BACKTRACE=0 cargo test --quiet --locked --all-features --no-fail-fast "$@"; }
+cargo_test_with() { RUST_BACKTRACE=0 cargo test --quiet --locked --no-fail-fast "$@"; }
+cargo_test() { cargo_test_with --all-features "$@"; }

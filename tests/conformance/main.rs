@@ -49,6 +49,7 @@ macro_rules! promises {
                 ordered keyed pool leased_queue transactional
                 double double_transactional double_pool double_leased_batch double_keyed
             );
+            #[cfg(feature = "slow-tests")]
             mod extra {
                 promises!(
                     @cells $module::$row [$($($exception)+)?]

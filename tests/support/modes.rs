@@ -18,10 +18,11 @@ use super::{
 };
 
 /// Declares the module `$name`, with one test for each listed [`Mode`] that passes the mode to `$test`, or else
-/// to the function `$name`. The test for `leased_queue` is in the submodule `extra`, which `.ci/test` skips.
+/// to the function `$name`. The test for `leased_queue` is in the submodule `extra`, which needs `slow-tests`.
 #[allow(unused_macros)]
 macro_rules! in_modes {
     (@mode leased_queue, $test:expr) => {
+        #[cfg(feature = "slow-tests")]
         mod extra {
             use super::*;
             $crate::support::in_modes!(@test leased_queue, $test);

@@ -8,6 +8,7 @@ mod cancellation;
 mod consumers;
 mod dead_letters;
 mod inspection;
+#[cfg(feature = "slow-tests")]
 mod large_topic;
 mod payload_inspection;
 mod reset;

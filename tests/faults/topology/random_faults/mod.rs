@@ -163,6 +163,7 @@ fn standalone_loses_no_message() {
 }
 
 #[test]
+#[cfg(all(feature = "slow-tests", feature = "tls"))]
 fn standalone_with_tls_loses_no_message() {
     let _serial = serial_guard();
     run(Topology::Standalone, true);
@@ -175,6 +176,7 @@ fn sentinel_loses_no_message() {
 }
 
 #[test]
+#[cfg(all(feature = "slow-tests", feature = "tls"))]
 fn sentinel_with_tls_loses_no_message() {
     let _serial = serial_guard();
     run(Topology::Sentinel, true);
@@ -187,6 +189,7 @@ fn cluster_loses_no_message() {
 }
 
 #[test]
+#[cfg(all(feature = "slow-tests", feature = "tls"))]
 fn cluster_with_tls_loses_no_message() {
     let _serial = serial_guard();
     run(Topology::Cluster, true);
