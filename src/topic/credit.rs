@@ -242,6 +242,7 @@ impl PartitionCredit {
         let mut renewals = self.renewals.lock();
         renewals.count += 1;
         renewals.failure = Some(FailedRenewal { started, error });
+        drop(renewals);
         self.renewed.notify_all();
     }
 

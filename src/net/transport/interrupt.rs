@@ -8,7 +8,7 @@ use std::{
 use super::socket::Socket;
 use crate::base::{
     clock,
-    sync::{AtomicU32, Condvar, Mutex, Ordering},
+    sync::{AtomicU32, Condvar, Mutex, MutexGuard, Ordering},
 };
 
 /// Requests thread shutdown.
@@ -45,12 +45,6 @@ impl InterruptState {
             child.abort(STOP);
         }
     }
-
-    fn wake_observer(&self) {
-        if let Some(observer) = &self.observer {
-            observer.wake();
-        }
-    }
 }
 
 impl Interrupt {
@@ -76,8 +70,19 @@ impl Interrupt {
             }
         }
 
-        state.wake_observer();
+        self.unlock_and_notify(state);
+    }
+
+    /// Wakes the sleepers and the observer. A thread that woke under the lock could preempt its holder and then sleep
+    /// again. Beside a busy thread, that costs the caller a time slice.
+    fn unlock_and_notify(&self, state: MutexGuard<'_, InterruptState>) {
+        let observer = state.observer.clone();
+        drop(state);
+
         self.woken.notify_all();
+        if let Some(observer) = observer {
+            observer.wake();
+        }
     }
 
     /// Starts an idle read, during which setting one of `bits` shuts the attached sockets down.
@@ -97,15 +102,12 @@ impl Interrupt {
     /// Sets bits and shuts the attached sockets down, so that a blocked read or write returns at
     /// once. Until the bits are cleared, sockets attached later are shut as well.
     pub(crate) fn abort(&self, bits: u32) {
-        let sockets = {
-            let mut state = self.state.lock();
-            state.abort_bits |= bits;
-            self.bits.fetch_or(bits, Ordering::Release);
-            state.abort_children();
-            state.wake_observer();
-            self.woken.notify_all();
-            std::mem::take(&mut state.sockets)
-        };
+        let mut state = self.state.lock();
+        state.abort_bits |= bits;
+        self.bits.fetch_or(bits, Ordering::Release);
+        state.abort_children();
+        let sockets = std::mem::take(&mut state.sockets);
+        self.unlock_and_notify(state);
 
         for socket in sockets.iter().filter_map(Weak::upgrade) {
             socket.shutdown();
@@ -129,6 +131,7 @@ impl Interrupt {
         let mut state = self.state.lock();
         state.abort_bits &= !bits;
         self.bits.fetch_and(!bits, Ordering::Release);
+        drop(state);
         self.woken.notify_all();
     }
 

@@ -307,8 +307,9 @@ pub(crate) struct Checkout(pub(crate) Arc<PooledLane>);
 
 impl Drop for Checkout {
     fn drop(&mut self) {
-        let _state = self.0.pool.state.lock();
+        let state = self.0.pool.state.lock();
         self.0.checkouts.fetch_sub(1, SeqCst);
+        drop(state);
         self.0.pool.checkout_ended.notify_all();
     }
 }
