@@ -118,11 +118,7 @@ impl ServerBuilder {
     /// Fails if the executable is missing or the server does not become ready. In the latter case,
     /// the error includes its log.
     pub fn start(self) -> io::Result<PrivateServer> {
-        let binary = self
-            .binary
-            .clone()
-            .or_else(|| env::var_os("STREAMLANE_TEST_SERVER").map(PathBuf::from))
-            .unwrap_or_else(|| "redis-server".into());
+        let binary = self.binary.clone().unwrap_or_else(default_binary);
         let mut server = PrivateServer {
             dir: TempDir::with_prefix("streamlane-")?,
             binary,
@@ -506,15 +502,24 @@ impl PrivateServer {
 
     fn spawn_error(&self, e: &io::Error) -> io::Error {
         let binary = self.binary.display();
-        if e.kind() == ErrorKind::NotFound {
-            io::Error::other(format!(
-                "{binary} not found; install it (apt-get install redis-server) or set \
-                 STREAMLANE_TEST_SERVER to a server executable"
-            ))
-        } else {
-            io::Error::other(format!("{binary}: {e}"))
+        if e.kind() != ErrorKind::NotFound {
+            return io::Error::other(format!("{binary}: {e}"));
         }
+
+        let missing = io::Error::other(format!(
+            "{binary} not found; install it (apt-get install redis-server) or set \
+             STREAMLANE_TEST_SERVER to a server executable"
+        ));
+        #[cfg(test)]
+        if self.binary == default_binary() {
+            tests::end_test_run(&missing);
+        }
+        missing
     }
+}
+
+fn default_binary() -> PathBuf {
+    env::var_os("STREAMLANE_TEST_SERVER").map_or_else(|| "redis-server".into(), PathBuf::from)
 }
 
 impl Drop for PrivateServer {

@@ -7,6 +7,15 @@ fn aof() -> ServerBuilder {
     PrivateServer::builder().aof(Aof::Always)
 }
 
+/// Ends `cargo test` with `error` as its last line. Otherwise hundreds of failures would hide it.
+pub(super) fn end_test_run(error: &io::Error) {
+    // The harness captures `eprintln!`. The locks keep other threads from printing after this one.
+    let _stdout = io::stdout().lock();
+    let mut stderr = io::stderr().lock();
+    let _ = io::Write::write_fmt(&mut stderr, format_args!("\n\nerror: {error}\n\n"));
+    std::process::exit(1);
+}
+
 #[test]
 fn server_replies_and_is_cleaned_up_on_drop() {
     let server = PrivateServer::start().unwrap();
