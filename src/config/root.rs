@@ -239,10 +239,17 @@ impl Settings {
         };
 
         check_spelling("consumers", "consumer", name, &names)?;
-        match names.iter().position(|n| n == name) {
-            Some(i) => Ok(entries[i].clone()),
-            None => Ok(ConsumerSettings::new(topic).name(name)),
+        if let Some(i) = names.iter().position(|n| n == name) {
+            return Ok(entries[i].clone());
         }
+
+        if !names.is_empty() {
+            log::warn!(
+                "the entries for this topic are named {names:?} and do not apply to consumer {name:?} \
+                 (event=consumer_entry_ignored topic={topic}); correct the spelling, or give {name:?} an entry of its own"
+            );
+        }
+        Ok(ConsumerSettings::new(topic).name(name))
     }
 
     /// Fails or warns if entries may be meant for this consumer, but all of them read other topics.

@@ -306,6 +306,9 @@ pub trait OrAction<T> {
 
     /// Retries the message after a delay, without using an attempt.
     ///
+    /// A queue continues with other messages meanwhile. Also set [`rate_limit`](crate::consumer::ConsumerBuilder::rate_limit),
+    /// or their retries can keep a service over its limit.
+    ///
     /// # Errors
     ///
     /// Returns the original error with [`Action::RetryAfter`].

@@ -205,7 +205,8 @@ impl ConsumerBuilder {
         ///
         /// A work queue's pool fails the job and starts a new thread, so **the retry can overlap with the old call**.
         /// It abandons at most four calls per worker, or 16 if that is more. At that limit, a hung call keeps its
-        /// worker, and the liveness probe fails.
+        /// worker, and the liveness probe fails. Also set [`rate_limit`](Self::rate_limit), or the new calls can keep a slow
+        /// service overloaded.
         ///
         /// A rebalance of a leased queue waits for the call of a scheduled retry, even after its timeout.
         pub fn handler_timeout(timeout: Duration);

@@ -76,7 +76,8 @@ impl CallTimer {
         if !is_logged {
             log::error_throttled!(
                 self.throttle.lock(),
-                "{reason}, and is cancelled (event=handler_timed_out {lane} id={id}){suppressed}"
+                "{reason}, and is cancelled; if a service is overloaded, set or lower rate_limit \
+                 (event=handler_timed_out {lane} id={id}){suppressed}"
             );
         }
 

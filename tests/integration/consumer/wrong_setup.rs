@@ -116,6 +116,76 @@ fn entry_for_another_topic_is_refused_or_logged(mode: Mode) {
 }
 in_modes!(entry_for_another_topic_is_refused_or_logged: ordered, work_queue);
 
+fn entry_for_another_consumer_of_the_topic_is_logged(mode: Mode) {
+    for (entry_name, warnings) in [
+        ("sendr", 1),
+        ("webhook-sender", 1),
+        ("service", 1),
+        ("sender", 0),
+    ] {
+        let case = Case::new(mode, 1);
+        let entry = ConsumerSettings::new(&case.topic).name(entry_name);
+        let settings = case.settings.clone().consumer_name("service");
+        let streams = Streams::open(settings.with_consumer(entry)).unwrap();
+
+        let builder = streams.consumer(&case.topic).name("sender");
+        let builder = builder.delivery(mode.delivery).handler(case.handler());
+        let _ = builder.start().unwrap().stop();
+
+        let lines = case.logged(&["WARN", "event=consumer_entry_ignored", entry_name]);
+        assert_eq!(lines.len(), warnings, "{entry_name}");
+    }
+}
+in_modes!(entry_for_another_consumer_of_the_topic_is_logged: ordered, work_queue);
+
+fn warnings_about_a_weak_dependency_name_the_rate_limit(mode: Mode) {
+    let case = Case::new(mode, 1);
+    case.publish(0, &["refused", "slow"]);
+
+    let builder = mode.configure(case.streams.consumer(&case.topic));
+    let has_refused = std::sync::atomic::AtomicBool::new(false);
+    let builder = builder.handler_timeout(SHORT).handler(move |m| {
+        if !has_refused.swap(true, std::sync::atomic::Ordering::Relaxed) {
+            return Err("HTTP 429").or_retry_after(SOON);
+        }
+        wait_until("the timeout", || m.check_cancelled().is_err());
+        m.check_cancelled()?;
+        Ok(())
+    });
+    let _consumer = builder.start().unwrap();
+
+    for event in ["event=message_deferred", "event=handler_timed_out"] {
+        wait_until(event, || !case.logged(&[event]).is_empty());
+        assert_contains(&case.logged(&[event])[0], &["rate_limit"]);
+    }
+}
+in_modes!(warnings_about_a_weak_dependency_name_the_rate_limit: ordered, pool);
+
+#[test] //TMP
+fn tmp_enqueue() {
+    let server = server();
+    let mut set = rustix::thread::CpuSet::new();
+    set.set(0);
+    rustix::thread::sched_setaffinity(None, &set).unwrap();
+    let streams = Streams::connect(&server.url()).unwrap();
+    let p = streams.buffered("t").unwrap();
+    let stop = std::sync::atomic::AtomicBool::new(false);
+    std::thread::scope(|s| {
+        s.spawn(|| while !stop.load(std::sync::atomic::Ordering::Relaxed) {});
+        let mut v: Vec<_> = (0..4000)
+            .map(|_| {
+                std::thread::sleep(ms(1));
+                let t = std::time::Instant::now();
+                p.enqueue(&Record::new("T", "x")).unwrap();
+                t.elapsed()
+            })
+            .collect();
+        stop.store(true, std::sync::atomic::Ordering::Relaxed);
+        v.sort();
+        eprintln!("enqueue {:?} {:?} {:?}", v[2000], v[3960], v[3996]);
+    });
+} //TMP
+
 fn polling_without_a_commit_is_logged(mode: Mode) {
     let case = Case::new(mode, 1);
     case.publish(0, &["a"; 11]);

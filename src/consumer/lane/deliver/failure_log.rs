@@ -41,7 +41,7 @@ impl FailureLog {
                 "event=message_skipped",
             ),
             NextAction::Defer(_) | NextAction::ScheduleRetry(_, Some(_)) => (
-                "retrying after the requested delay",
+                "retrying after the requested delay (if the service is overloaded, set or lower rate_limit)",
                 "event=message_deferred",
             ),
             NextAction::RetryWithBackoff => ("retrying with backoff", "event=message_retrying"),
