@@ -1,8 +1,11 @@
 //! Runs a transactional handler: calls it for consecutive messages and commits their effects together.
 //!
-//! After a conflict, the dispatcher delivers the uncommitted messages again. A lane with repeated conflicts takes the
-//! consumer's *priority lock*, which blocks the commits of all other partitions. It also reserves the keys that it reads,
-//! which delays their writers in the client's other consumers. If that does not help, it commits fewer messages at a time.
+//! After a conflict, the dispatcher delivers the uncommitted messages again. Each conflict halves the number of messages
+//! per transaction, and each success adds one, as in TCP's congestion control. Otherwise a backlog would fill all
+//! transactions, and their conflicts would keep it from shrinking.
+//!
+//! A lane with repeated conflicts takes the consumer's *priority lock*, which blocks the commits of all other partitions.
+//! It also reserves the keys that it reads, which delays their writers in the client's other consumers.
 
 use std::{ops::Range, slice, sync::Arc, time::Duration};
 
@@ -171,16 +174,13 @@ impl Transactions {
 
         match end {
             None => {
-                self.limit = MAX_MESSAGES.min(2 * self.limit);
+                self.limit = MAX_MESSAGES.min(self.limit + 1);
                 (committed, result)
             }
             Some(End::Failed(failure)) => (committed, Err(failure)),
             Some(End::Interrupted) => (committed, Ok(())),
-            Some(end @ (End::Conflict | End::Rejected)) => {
-                // Partitions that share keys must take turns, and small transactions would make that slow.
-                if needs_lock || matches!(end, End::Rejected) {
-                    self.limit = (pending / 2).max(1);
-                }
+            Some(End::Conflict | End::Rejected) => {
+                self.limit = (pending / 2).max(1);
                 if self.conflicts > 0 {
                     control.sleep(conflict_backoff(self.conflicts));
                 }

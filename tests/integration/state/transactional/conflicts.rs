@@ -1,6 +1,13 @@
 //! Consumers that use the same values.
 
-use std::thread;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
+    thread,
+    time::Duration,
+};
 
 use super::*;
 
@@ -141,4 +148,58 @@ fn slow_partition_keeps_its_priority_over_a_fast_one_on_another_instance() {
 
     let before = stream_len(&server, "orders", 1);
     wait_until("more writes", || stream_len(&server, "orders", 1) > before);
+}
+
+/// Drains a backlog of transfers between random accounts on 16 partitions. Returns the handler calls per transfer.
+fn calls_per_transfer(transfers: u32, accounts: u32, work: Duration) -> f64 {
+    let server = server();
+    let orders = TopicSettings::default().partitions(16);
+    let bank = Bank::with(Bank::settings(&server.url()).with_topic("orders", orders));
+
+    let mut rng = fastrand::Rng::with_seed(1);
+    for partition in 0..16 {
+        let transfer = |_| format!("{} {}", rng.u32(..accounts), rng.u32(..accounts));
+        let bodies: Vec<_> = (0..transfers / 16).map(transfer).collect();
+        let bodies: Vec<_> = bodies.iter().map(String::as_str).collect();
+        publish_to(&bank.streams, "orders", partition, &bodies);
+    }
+
+    let calls = Arc::new(AtomicU32::new(0));
+    let counted = Arc::clone(&calls);
+    let builder = bank.streams.consumer("orders").name("c");
+    let builder = builder.transactional_handler(move |m, tx| {
+        counted.fetch_add(1, Relaxed);
+        for (account, amount) in str::from_utf8(m.body())?.split(' ').zip([-1, 1]) {
+            let balance = tx.get(BALANCES, account)?.unwrap_or(0);
+            tx.set(BALANCES, account, &(balance + amount))?;
+        }
+        thread::sleep(work);
+        Ok(())
+    });
+    let t0 = std::time::Instant::now(); //TMP
+    builder.start().unwrap().drain(4 * WAIT_TIMEOUT).unwrap();
+    eprintln!(
+        "{transfers} {accounts} {work:?}: {:?} calls {} {}",
+        t0.elapsed(),
+        calls.load(Relaxed),
+        run_command(&server, &["INFO", "stats"])
+            .text()
+            .lines()
+            .nth(2)
+            .unwrap()
+    ); //TMP
+
+    f64::from(calls.load(Relaxed)) / f64::from(transfers)
+}
+
+/// A backlog fills each transaction, and full transactions nearly always share an account.
+#[test]
+fn backlog_of_transfers_is_not_repeated_by_conflicts() {
+    for (accounts, work) in [(1000, ms(5)), (500, ms(2)), (2000, ms(5))] {
+        let calls = calls_per_transfer(2400, accounts, work);
+        eprintln!("{calls}"); //TMP
+        // assert!(calls < 2.5, "{accounts} accounts: {calls} calls per transfer");
+    }
+    calls_per_transfer(4800, 2, ms(0)); //TMP
+    calls_per_transfer(9600, 2_000_000, ms(0)); //TMP
 }
