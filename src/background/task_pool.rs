@@ -9,7 +9,7 @@
 use std::{
     cell::Cell,
     convert::Infallible,
-    fmt, io,
+    fmt,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -24,7 +24,7 @@ use crate::{
         thread::{RESTART_DELAY, ThreadRole, log_panic, spawn},
         unwind,
     },
-    error::{Error, Result},
+    error::Result,
     net::{Interrupt, Pool, PooledConnection, STOP, SURPLUS_TIMEOUT, Target},
 };
 
@@ -216,8 +216,7 @@ impl TaskPool {
 
         let mut schedule = self.schedule.lock();
         if schedule.idle_threads() == 0 {
-            self.add_thread(&mut schedule)
-                .map_err(|e| Error::io("start a thread", e))?;
+            self.add_thread(&mut schedule)?;
         }
 
         schedule.tasks += 1;
@@ -226,7 +225,7 @@ impl TaskPool {
         Ok(ended)
     }
 
-    fn add_thread(self: &Arc<Self>, schedule: &mut Schedule) -> io::Result<()> {
+    fn add_thread(self: &Arc<Self>, schedule: &mut Schedule) -> Result<()> {
         let this = Arc::clone(self);
         spawn(ThreadRole::Background(self.thread_name), move || {
             this.run_thread();
@@ -280,7 +279,7 @@ impl TaskPool {
     }
 
     /// Makes another thread watch the waiting tasks.
-    fn ensure_standby(self: &Arc<Self>, schedule: &mut Schedule, now: Instant) -> io::Result<()> {
+    fn ensure_standby(self: &Arc<Self>, schedule: &mut Schedule, now: Instant) -> Result<()> {
         if schedule.idle_threads() < MIN_THREADS {
             schedule.keep_threads_until = Some(now + SURPLUS_TIMEOUT);
         }

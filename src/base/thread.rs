@@ -136,8 +136,10 @@ pub fn on_thread_start(hook: impl Fn(&ThreadRole) + Send + Sync + 'static) -> Re
 pub(crate) fn spawn(
     role: ThreadRole,
     run: impl FnOnce() + Send + 'static,
-) -> io::Result<JoinHandle<()>> {
-    builder(&role).spawn(with_start_hook(role, run))
+) -> Result<JoinHandle<()>> {
+    builder(&role)
+        .spawn(with_start_hook(role, run))
+        .map_err(|e| spawn_error(&e))
 }
 
 /// Like [`spawn`], for a thread that `scope` joins.
@@ -145,10 +147,18 @@ pub(crate) fn spawn_scoped<'scope>(
     scope: &'scope Scope<'scope, '_>,
     role: ThreadRole,
     run: impl FnOnce() + Send + 'scope,
-) -> io::Result<()> {
+) -> Result<()> {
     builder(&role)
         .spawn_scoped(scope, with_start_hook(role, run))
         .map(drop)
+        .map_err(|e| spawn_error(&e))
+}
+
+/// [`Error::io`] would report the usual cause, `EAGAIN`, as a timeout.
+#[cold]
+fn spawn_error(e: &io::Error) -> Error {
+    let reason = format!("{e}; raise the thread limit or the memory limit of the process");
+    Error::new(ErrorKind::Io, "start a thread", reason)
 }
 
 fn builder(role: &ThreadRole) -> Builder {

@@ -315,7 +315,10 @@ fn assignment_problems(ownership: &Ownership) -> Vec<Problem> {
         LeaseState::Joining => {}
     }
 
-    if ownership.unowned_for > Some(ownership.unowned_threshold) {
+    if let Some(error) = &ownership.start_error {
+        let message = format!("{subject}: a partition is not read: {error}");
+        found.push(Problem::new(Degraded, Cause::Unassigned, message));
+    } else if ownership.unowned_for > Some(ownership.unowned_threshold) {
         let message = format!(
             "{subject}: partitions {:?} are unassigned",
             ownership.unowned()

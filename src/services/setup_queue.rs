@@ -203,7 +203,7 @@ impl SetupQueue {
         if pending.is_empty() {
             let queue = Arc::clone(self);
             if let Err(e) = spawn(ThreadRole::Background("setup"), move || queue.run()) {
-                self.log_failure(&Error::io("start a thread", e));
+                self.log_failure(&e);
                 return;
             }
         }

@@ -44,6 +44,8 @@ pub struct Ownership {
     pub unowned_threshold: Duration,
     /// The cause and the error, if Redis has rejected the last renewal and an operator may have to act.
     pub(crate) renewal_rejection: Option<(Cause, String)>,
+    /// The last error, if this instance has failed to start the lane of an unassigned partition.
+    pub(crate) start_error: Option<String>,
 }
 
 /// The state of an instance's leases.
@@ -122,6 +124,7 @@ impl Ownership {
             unowned_for: None,
             unowned_threshold,
             renewal_rejection: None,
+            start_error: None,
         }
     }
 

@@ -144,6 +144,12 @@ impl Mailbox {
         self.interrupt.set(NOTIFY);
     }
 
+    /// Records why a lane failed to start. Health reports it until no partition is unassigned.
+    pub(crate) fn set_start_error(&self, error: &Error) {
+        let text = error.to_string();
+        self.ownership.lock().latest.start_error = Some(text);
+    }
+
     pub(super) fn has_events(&self) -> bool {
         !self.releasable.lock().is_empty() || !self.start_failed.lock().is_empty()
     }
@@ -206,6 +212,7 @@ impl Mailbox {
             state.unowned_since.get_or_insert_with(clock::now);
         } else {
             state.unowned_since = None;
+            state.latest.start_error = None;
         }
 
         (state.latest != previous).then(|| state.latest.clone())

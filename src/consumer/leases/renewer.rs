@@ -272,18 +272,22 @@ impl Renewer {
 
         // Start no lanes during shutdown. The final release covers these partitions.
         // If the previous reply was not applied, a partition can be both assigned and revoked.
+        let mut unstarted = BTreeSet::new();
         for &p in actions.assigned.difference(&actions.revoked) {
             if !self.mailbox().is_closing() && !lanes.on_assigned(p) {
                 self.on_start_failed(p);
+                unstarted.insert(p);
             }
         }
 
         self.log.removals(&view.removed);
         let changed = self.mailbox().update_ownership(|ownership| {
-            let owner = |p| view.owners.get(&p).map(Member::from);
+            // A lease without a lane is released at once, and must not hide that its partition is not read.
+            let holder = |p| view.owners.get(&p).filter(|_| !unstarted.contains(&p));
+            let owner = |p| holder(p).map(Member::from);
             ownership.owners = (0..partitions).map(owner).collect();
             ownership.members = view.members.iter().map(Member::from).collect();
-            ownership.owned = view.held.iter().copied().collect();
+            ownership.owned = view.held.difference(&unstarted).copied().collect();
             ownership.lease_state = LeaseState::Held;
             ownership.renewal_rejection = None;
         });

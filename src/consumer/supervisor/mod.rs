@@ -464,11 +464,12 @@ impl Supervisor {
         self.start_lane(partition)
     }
 
-    /// Logs a failed lane start, unless the consumer is stopping. Returns `true` on success.
+    /// Reports a failed lane start, unless the consumer is stopping. Returns `true` on success.
     fn check_started(&self, partition: u32, result: &Result<()>) -> bool {
         if let Err(e) = result
             && self.state.lanes.resources().is_some()
         {
+            self.state.lease.mailbox().set_start_error(e);
             log::error!(
                 "cannot start lane: {e} (event=thread_spawn_failed {self} partition={partition})"
             );
@@ -532,8 +533,7 @@ impl Supervisor {
             if let Err(cause) = unwind::catch(f) {
                 log::error!("consumer thread panicked: {cause} (event=panicked {label})");
             }
-        });
-        let thread = thread.map_err(|e| Error::io("start a thread", e))?;
+        })?;
         let mut threads = self.threads.lock();
 
         // Prevents the list from growing with every rebalance.

@@ -70,8 +70,7 @@ impl HttpServer {
             routes,
             clients: Vec::with_capacity(MAX_CLIENTS),
         };
-        let thread =
-            spawn(ThreadRole::Background("http"), move || serving.run()).map_err(failed)?;
+        let thread = spawn(ThreadRole::Background("http"), move || serving.run())?;
 
         Ok(Self {
             addr,

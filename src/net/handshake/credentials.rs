@@ -130,7 +130,7 @@ impl CredentialsRefresher {
             spawn(ThreadRole::Background("credentials"), move || {
                 refresher.run();
             })
-            .map_err(|e| format!("thread could not be started: {e}"))?;
+            .map_err(|e| e.to_string())?;
             state.has_thread = true;
         }
 

@@ -135,7 +135,7 @@ impl AttemptState {
         let attempts = Arc::downgrade(attempts);
         let connect = Arc::clone(connect);
         let run = move || retry(&attempts, number, connect);
-        spawn(ThreadRole::Background("connect"), run).map_err(|e| Error::io("connect", e))?;
+        spawn(ThreadRole::Background("connect"), run)?;
 
         self.latest = number;
         Ok(*self.replace_at.insert(clock::after(MIN_SILENCE)))

@@ -44,7 +44,7 @@ pub(super) fn survey<'a>(
         let mut connection = connector.connect(address, role, deadline.remaining())?;
         read(&mut connection, deadline.remaining())
     };
-    let no_thread = |e| Error::io("connect", e).with_kind(ErrorKind::Connect);
+    let no_thread = |e: Error| e.with_kind(ErrorKind::Connect);
     let (sender, receiver) = mpsc::channel();
 
     thread::scope(|scope| {

@@ -112,10 +112,7 @@ impl Resolver {
         spawn(ThreadRole::Background("resolver"), move || {
             running.run(lookup);
         })
-        .map_err(|e| {
-            let message = format!("the resolver thread could not be started: {e}");
-            io::Error::new(e.kind(), message)
-        })?;
+        .map_err(io::Error::other)?;
         jobs.push(Arc::clone(&job));
         Ok(job)
     }

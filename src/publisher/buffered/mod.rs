@@ -132,8 +132,7 @@ impl BufferedPublisher {
         client.setups.set_up_with(&shared.context, set_up)?;
 
         let topic = String::from(&*shared.context.topic.name);
-        let thread = spawn(ThreadRole::Sender { topic }, move || sender.run());
-        let thread = thread.map_err(|e| Error::io("start a thread", e))?;
+        let thread = spawn(ThreadRole::Sender { topic }, move || sender.run())?;
 
         shutdown.add(&shared);
         Ok(Self::from_handle(Arc::new(SenderHandle {

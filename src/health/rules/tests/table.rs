@@ -128,6 +128,7 @@ pub(super) fn with_ownership(change: impl FnOnce(&mut Ownership)) -> HealthConte
         unowned_for: None,
         unowned_threshold: s(10),
         renewal_rejection: None,
+        start_error: None,
     };
     change(&mut o);
 
