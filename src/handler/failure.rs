@@ -22,8 +22,8 @@ pub enum Action {
     /// Apply the consumer's [`OnError`](crate::config::OnError) policy, even to a retryable error of this library.
     /// The default policy dead-letters the message.
     ApplyPolicy,
-    /// Retry the message indefinitely: after 1, 2, 4, 8 and 16 seconds, then every 30 seconds. Only
-    /// this partition is blocked.
+    /// Retry the message indefinitely: after 1, 2, 4, 8 and 16 seconds, then every 30 seconds, plus up to 25% of
+    /// jitter. Only this partition is blocked.
     Block,
     /// Defer the message: retry it after this delay, without using an attempt. Use it for an HTTP 429.
     ///

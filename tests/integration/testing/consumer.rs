@@ -58,6 +58,19 @@ fn halted_delivery_resumes_with_the_next_call() {
 }
 
 #[test]
+fn blocked_messages_are_retried_with_jitter() {
+    let settings = Settings::default().with_consumer(ConsumerSettings::new("t"));
+    let mut consumer = TestConsumer::with_settings(&settings, "t", |c| c.handler(obey)).unwrap();
+    let report = consumer.deliver(&messages(&["block"])[0]);
+
+    let bases = [1, 2, 4].map(Duration::from_secs);
+    assert_ne!(report.retry_delays[..3], bases);
+    for (delay, base) in report.retry_delays.iter().zip(bases) {
+        assert!((base..=base * 5 / 4).contains(delay), "{delay:?}");
+    }
+}
+
+#[test]
 fn settings_apply_and_delays_are_recorded() {
     let entry = ConsumerSettings::new("t").delivery(Delivery::LeasedQueue);
     let settings = Settings::default().with_consumer(entry.retries(3).retry_jitter(0));

@@ -342,11 +342,13 @@ impl RetryState {
         let cause = request_error.map_or(Cause::Blocked, Cause::of_handler_request);
         control.stats().block(failed.fault(cause, "", failure));
 
+        // One outage blocks many lanes at the same time.
+        let jitter = control.settings().retry_jitter;
         if call.skips_backoff() {
-            return RETRY_DELAY;
+            return exponential(1, RETRY_DELAY, MAX_BLOCK_DELAY, jitter);
         }
         self.blocked_retries += 1;
-        exponential(self.blocked_retries, RETRY_DELAY, MAX_BLOCK_DELAY, 0)
+        exponential(self.blocked_retries, RETRY_DELAY, MAX_BLOCK_DELAY, jitter)
     }
 
     /// Reports messages whose retries hold their partition for long. Workers hold only a key.
