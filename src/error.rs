@@ -223,6 +223,7 @@ struct Repr {
     is_node_failure: bool,
     /// The server's error reply. Unlike `message`, it is never reworded.
     reply: Option<(ServerErrorKind, Box<str>)>,
+    is_slow_transfer: bool,
     source: Option<Arc<dyn error::Error + Send + Sync>>,
     /// Data whose type is defined in a higher module.
     details: Option<Arc<dyn Any + Send + Sync>>,
@@ -358,6 +359,7 @@ impl Error {
             hides_source: false,
             advice: None,
             is_node_failure: false,
+            is_slow_transfer: false,
             source: None,
             details: None,
         }))
@@ -509,6 +511,18 @@ impl Error {
     #[must_use]
     pub(crate) fn into_node_failure(mut self) -> Self {
         self.0.is_node_failure = true;
+        self
+    }
+
+    /// Returns `true` for a timeout that has ended a moving transfer, or an upload that may have been moving.
+    pub(crate) fn is_slow_transfer(&self) -> bool {
+        self.0.is_slow_transfer
+    }
+
+    /// Has no effect unless the error is a timeout.
+    #[must_use]
+    pub(crate) fn into_slow_transfer(mut self) -> Self {
+        self.0.is_slow_transfer = self.0.kind == ErrorKind::Timeout;
         self
     }
 

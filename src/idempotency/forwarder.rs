@@ -517,6 +517,7 @@ impl ForwardState {
         self.connection.ensure_ready(deadline)?;
         let has_wait = self.connection.append_wait(&mut self.out, deadline);
         self.connection.request(Repeat::Always, deadline, |c, by| {
+            c.time_only_silence();
             let replies = exchange_write(c, &self.out, 1, has_wait, by);
             self.has_lost_reply |= matches!(&replies, Err(e) if e.outcome() == Outcome::Unknown);
             replies?.remove(0)

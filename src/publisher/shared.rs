@@ -28,7 +28,7 @@ use crate::{
     base::{Deadline, lock::Mutex},
     error::{Error, ErrorKind, Result},
     net::{
-        RedirectState, Target, is_redirect,
+        MIN_UPLOAD_BYTES, RedirectState, Target, is_redirect,
         scripts::{EvalMode, is_missing_script},
     },
     services::{Context, SetUp},
@@ -463,6 +463,10 @@ impl PublisherShared {
                 continue;
             }
 
+            let id = match id {
+                Err(e) if state.command.len() >= MIN_UPLOAD_BYTES => Err(e.into_slow_transfer()),
+                id => id,
+            };
             let result = match SendResult::of_write(encoder, stamp, id) {
                 SendResult::InDoubt(doubt) => multiplexer
                     .transport()

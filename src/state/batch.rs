@@ -177,12 +177,12 @@ impl BatchTransaction {
         let context = &scope.context;
         let target = scope.target();
         let name = client_name(&[CLIENT_NAME, &scope.topic, &context.pod]);
+        let timeout = context.settings.effective_connect_timeout();
+        let mut connection = target.with_history().connect(&name, None, timeout)?;
+        connection.time_only_silence();
+
         Ok(Self {
-            connection: target.with_history().connect(
-                &name,
-                None,
-                context.settings.effective_connect_timeout(),
-            )?,
+            connection,
             context: Arc::clone(context),
             target,
             topics,
@@ -537,6 +537,7 @@ impl BatchTransaction {
         let mut c = self
             .target
             .connect(CLIENT_NAME, None, deadline.remaining())?;
+        c.time_only_silence();
         begin(&mut c, &[], &[], deadline)?.holds?;
 
         let encode = |out: &mut Vec<u8>| {
@@ -563,6 +564,8 @@ impl BatchTransaction {
         let c = &mut self.connection;
         let effects = &self.completed;
         let begun = begin(c, &effects.reads, &effects.updates, deadline)?;
+        // The conditions can be large reads, so the next round trip has its own timeout.
+        let deadline = Deadline::after(deadline.timeout());
 
         // Both `EXEC` and `DISCARD` end all watches.
         self.is_watching = false;

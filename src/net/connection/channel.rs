@@ -94,7 +94,9 @@ impl Channel {
                 "no complete reply within {} ms",
                 deadline.timeout().as_millis()
             );
-            Error::new(ErrorKind::Timeout, "call", message).with_endpoint(self.node.endpoint())
+            Error::new(ErrorKind::Timeout, "call", message)
+                .with_endpoint(self.node.endpoint())
+                .into_slow_transfer()
         };
 
         e.with_outcome(Outcome::Unknown)

@@ -138,6 +138,8 @@ impl Connector<'_> {
             broken: AtomicBool::new(false),
             demotions,
             login: login.map(Box::new),
+            times_only_silence: false,
+            upload: None,
         };
         Ok(Connection {
             history_id,

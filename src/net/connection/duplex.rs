@@ -25,8 +25,10 @@ pub(crate) struct Duplex {
 impl Duplex {
     /// Closes the sockets to other cluster nodes.
     pub(crate) fn new(connection: Connection) -> Self {
+        let mut connection = connection.into_node();
+        connection.upload = None;
         Self {
-            connection: connection.into_node(),
+            connection,
             failure: OnceLock::new(),
         }
     }
@@ -38,6 +40,7 @@ impl Duplex {
         timeout: Duration,
     ) -> std::result::Result<(), (usize, Error)> {
         self.check_open().map_err(|e| (0, e))?;
+        self.connection.socket.reset_progress();
         let sent = self.connection.socket.send_all(bytes, timeout);
         sent.map_err(|e| (e.written, self.fail(e.source, timeout)))
     }

@@ -173,6 +173,13 @@ impl Connection {
         }
     }
 
+    /// Lets requests outlast their timeout while their bytes move, and gives large ones more time after a timeout.
+    ///
+    /// Call this for work that is retried without end, which would otherwise never finish on a slow link.
+    pub(crate) fn time_only_silence(&mut self) {
+        self.channel.node.times_only_silence = true;
+    }
+
     /// Has no effect outside a cluster.
     pub(crate) fn set_routing(&mut self, routing: Routing) {
         if let Some(router) = &mut self.channel.router {
@@ -409,7 +416,7 @@ impl Connection {
         let read = self.reader.read(|buf| {
             // A reply that has already arrived is read even after the deadline.
             let timeout = deadline.io_timeout();
-            if !is_first && timeout.is_zero() {
+            if !is_first && timeout.is_zero() && !channel.node.times_only_silence {
                 return Err(channel.time_out(deadline));
             }
             is_first = false;

@@ -6,7 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     net::{
         handshake::{HelloReply, Login},
-        transport::{CircuitBreaker, Interrupt, SendError, Socket},
+        transport::{CircuitBreaker, Interrupt, MIN_UPLOAD_BYTES, SendError, Socket},
     },
     wire::resp::{self, Head, ReplyReader},
 };
@@ -43,6 +43,19 @@ pub(in crate::net) struct NodeConnection {
     pub(super) demotions: u64,
     /// `None` without a credentials provider.
     pub(super) login: Option<Box<Login>>,
+    /// See [`Connection::time_only_silence`](super::Connection::time_only_silence).
+    pub(in crate::net) times_only_silence: bool,
+    /// The last request, if it was large.
+    pub(super) upload: Option<Upload>,
+}
+
+/// A request that may still be in a buffer after it was written.
+#[derive(Clone, Copy)]
+pub(super) struct Upload {
+    bytes: usize,
+    started: Instant,
+    /// Fixed at the start. Otherwise the timeouts of concurrent uploads to a silent server would extend each other.
+    allowance: Duration,
 }
 
 impl NodeConnection {
@@ -77,8 +90,65 @@ impl NodeConnection {
         if self.login.is_some() {
             self.reauthenticate(timeout)?;
         }
+
+        self.socket.reset_progress();
+        self.upload = (bytes.len() >= MIN_UPLOAD_BYTES).then(|| Upload {
+            bytes: bytes.len(),
+            started: clock::now(),
+            allowance: self.breaker.uploads.get(),
+        });
+
         let sent = self.socket.send_all(bytes, timeout);
-        sent.map_err(|e| self.fail_send(e, timeout))
+        sent.or_else(|e| self.resume_send(bytes, e, timeout))
+    }
+
+    /// Writes the rest of `bytes` for as long as the timeout is extended.
+    #[cold]
+    fn resume_send(&self, bytes: &[u8], mut e: SendError, timeout: Duration) -> Result<()> {
+        while let Some(time) = self.extension(&e.source, timeout) {
+            let Err(next) = self.socket.send_all(&bytes[e.written..], time) else {
+                return Ok(());
+            };
+            e.written += next.written;
+            e.source = next.source;
+        }
+        Err(self.fail_send(e, timeout))
+    }
+
+    /// Waits for bytes for as long as the timeout is extended.
+    #[cold]
+    fn resume_recv(&self, buf: &mut [u8], mut e: io::Error, timeout: Duration) -> Result<usize> {
+        while let Some(time) = self.extension(&e, timeout) {
+            match self.socket.recv_until(buf, clock::after(time)) {
+                Ok(len) => return Ok(len),
+                Err(next) => e = next,
+            }
+        }
+        Err(self.fail(e, timeout).with_outcome(Outcome::Unknown))
+    }
+
+    /// Returns how much longer to wait after `e`, if it is the timeout of a transfer that may still be moving.
+    fn extension(&self, e: &io::Error, timeout: Duration) -> Option<Duration> {
+        let is_own_timeout = e.kind() == io::ErrorKind::TimedOut && e.raw_os_error().is_none();
+        if !self.times_only_silence || !is_own_timeout {
+            return None;
+        }
+
+        let silence = self.socket.since_progress();
+        let left = silence.map_or(Duration::ZERO, |silence| timeout.saturating_sub(silence));
+        if !left.is_zero() {
+            return Some(left);
+        }
+
+        let upload = self.upload?;
+        let waited = silence.unwrap_or_else(|| upload.started.elapsed());
+        if waited >= upload.allowance {
+            self.breaker.uploads.on_timeout(waited);
+            return None;
+        }
+
+        self.breaker.uploads.require(upload.allowance);
+        Some(upload.allowance.saturating_sub(waited))
     }
 
     /// Sends `AUTH` if the token was renewed. After a rejection, the previous login stays valid.
@@ -129,13 +199,12 @@ impl NodeConnection {
         by: Deadline,
     ) -> Result<usize> {
         self.check_open()?;
-        match self.socket.recv_by(buf, spin, timeout, by) {
-            Ok(len) => {
-                self.breaker.on_reply();
-                Ok(len)
-            }
-            Err(e) => Err(self.fail(e, by.timeout()).with_outcome(Outcome::Unknown)),
-        }
+        let len = match self.socket.recv_by(buf, spin, timeout, by) {
+            Ok(len) => len,
+            Err(e) => self.resume_recv(buf, e, by.timeout())?,
+        };
+        self.breaker.on_reply();
+        Ok(len)
     }
 
     /// Checks without blocking that the socket is open and has no unread data.
@@ -210,17 +279,14 @@ impl NodeConnection {
             io::ErrorKind::TimedOut if source.raw_os_error().is_some() => Error::io("call", source)
                 .with_kind(ErrorKind::Io)
                 .with_message("connection lost because its packets were not acknowledged"),
-            io::ErrorKind::TimedOut => {
-                let ms = clock::ceil_ms(timeout);
-                Error::io("call", source).with_message(format!("no reply within {ms} ms"))
-            }
+            io::ErrorKind::TimedOut => self.timeout_error(timeout),
             _ => Error::io("call", source),
         };
 
         let e = e.with_endpoint(self.endpoint());
         match e.kind() {
             _ if closed_locally => {}
-            ErrorKind::Timeout if timeout < MIN_SILENCE => {}
+            ErrorKind::Timeout if timeout < MIN_SILENCE || self.is_moving(timeout) => {}
             ErrorKind::Timeout => self.breaker.on_timeout(e.reason().to_string()),
             _ => self.breaker.on_connection_lost(),
         }
@@ -229,6 +295,29 @@ impl NodeConnection {
             Some(client) => e.with_details(client.clone()),
             None => e,
         }
+    }
+
+    /// Returns whether the request has made progress in the second half of its `timeout`.
+    fn is_moving(&self, timeout: Duration) -> bool {
+        let silence = self.socket.since_progress();
+        silence.is_some_and(|silence| silence < timeout / 2)
+    }
+
+    fn timeout_error(&self, timeout: Duration) -> Error {
+        let error = |message: String| Error::new(ErrorKind::Timeout, "call", message);
+        let ms = clock::ceil_ms(timeout);
+        if self.is_moving(timeout) {
+            let message = format!("the transfer was still in progress after {ms} ms");
+            return error(message).into_slow_transfer();
+        }
+
+        let Some(Upload { bytes, .. }) = self.upload else {
+            return error(format!("no reply within {ms} ms"));
+        };
+        error(format!(
+            "no reply within {ms} ms to a request of {bytes} bytes"
+        ))
+        .into_slow_transfer()
     }
 
     #[cold]

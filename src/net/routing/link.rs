@@ -260,7 +260,10 @@ impl LinkState {
     ) -> Result<&'a mut NodeConnection> {
         match self {
             Self::Home => Ok(home),
-            Self::Open(connection) => Ok(connection),
+            Self::Open(connection) => {
+                connection.times_only_silence = home.times_only_silence;
+                Ok(connection)
+            }
             Self::Closed(e) => Err(e.clone()),
         }
     }

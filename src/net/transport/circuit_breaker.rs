@@ -19,7 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::interrupt::Interrupt;
+use super::{interrupt::Interrupt, upload::UploadAllowance};
 use crate::{
     base::{OutageLog, Suppressed, clock, fork::PerProcess, jittered, log, sync::Mutex},
     config::{Address, ConnectOptions},
@@ -152,6 +152,7 @@ type Breakers = HashMap<(Address, u64), Arc<CircuitBreaker>>;
 /// The process-wide circuit breaker for one endpoint.
 #[derive(Debug)]
 pub(in crate::net) struct CircuitBreaker {
+    pub(in crate::net) uploads: UploadAllowance,
     endpoint: Box<str>,
     state: Mutex<BreakerState>,
     attempts: AtomicU64,
@@ -219,6 +220,7 @@ impl CircuitBreaker {
 
     fn new(endpoint: &str, now: Instant) -> Self {
         Self {
+            uploads: UploadAllowance::default(),
             endpoint: endpoint.into(),
             state: Mutex::new(BreakerState {
                 limiter: DialLimiter::new(now),

@@ -1,7 +1,7 @@
 //! Carries bytes to an address. Independent of the Redis protocol.
 //!
 //! - `circuit_breaker` limits connection attempts, `resolver` looks up the host, and `dial` connects.
-//! - `socket` reads and writes with timeouts, and `tls` encrypts its bytes.
+//! - `socket` reads and writes with timeouts, and `tls` encrypts its bytes. `upload` extends them on a slow link.
 //! - `interrupt` wakes a thread, and shuts down the socket that blocks it.
 
 pub(super) mod circuit_breaker;
@@ -11,12 +11,16 @@ pub(super) mod resolver;
 mod socket;
 #[cfg(feature = "tls")]
 mod tls;
+mod upload;
 
-pub(crate) use self::interrupt::{Interrupt, STOP};
 #[cfg(feature = "tls")]
 pub(crate) use self::tls::{check_tls_options, is_certificate_error};
 pub(super) use self::{
     circuit_breaker::CircuitBreaker,
     interrupt::REROUTE,
     socket::{SendError, Socket},
+};
+pub(crate) use self::{
+    interrupt::{Interrupt, STOP},
+    upload::MIN_UPLOAD_BYTES,
 };

@@ -27,6 +27,8 @@ pub(crate) struct Socket {
     inner: socket2::Socket,
     /// Cached `SO_RCVTIMEO` in microseconds, or 0 if unset.
     read_timeout: AtomicU64,
+    /// The coarse time at which bytes last arrived or a blocked write continued, or 0 if there is none.
+    progress_ms: AtomicU64,
     shut_down: AtomicBool,
     retired: AtomicBool,
     process: Process,
@@ -47,6 +49,7 @@ impl Socket {
         Self {
             inner,
             read_timeout: AtomicU64::new(0),
+            progress_ms: AtomicU64::new(0),
             shut_down: AtomicBool::new(false),
             retired: AtomicBool::new(false),
             process: Process::default(),
@@ -182,7 +185,10 @@ impl Socket {
 
         let recv = |buf: &mut [u8], flags| match rustix::net::recv(&self.inner, buf, flags)? {
             (_, 0) => Err(io::ErrorKind::UnexpectedEof.into()),
-            (_, n) => Ok(n),
+            (_, n) => {
+                self.record_progress();
+                Ok(n)
+            }
         };
         #[cfg(feature = "tls")]
         if let Some(tls) = self.tls.get() {
@@ -206,7 +212,10 @@ impl Socket {
                 Err(e) if e.kind() == WouldBlock => {
                     let deadline = *deadline.get_or_insert_with(|| clock::after(timeout));
                     match self.poll_until(PollFlags::OUT, deadline) {
-                        Ok(()) => continue,
+                        Ok(()) => {
+                            self.record_progress();
+                            continue;
+                        }
                         Err(e) => e,
                     }
                 }
@@ -226,6 +235,25 @@ impl Socket {
             return tls.write(bytes, send);
         }
         send(bytes)
+    }
+
+    #[inline]
+    fn record_progress(&self) {
+        self.progress_ms
+            .store(clock::coarse_ms(), Ordering::Relaxed);
+    }
+
+    /// Starts to measure the progress of a new request.
+    #[inline]
+    pub(in crate::net) fn reset_progress(&self) {
+        self.progress_ms.store(0, Ordering::Relaxed);
+    }
+
+    /// Returns the time since bytes last arrived or a blocked write continued, if either has happened.
+    pub(in crate::net) fn since_progress(&self) -> Option<Duration> {
+        let at_ms = self.progress_ms.load(Ordering::Relaxed);
+        let elapsed_ms = clock::coarse_ms().saturating_sub(at_ms);
+        (at_ms != 0).then_some(Duration::from_millis(elapsed_ms))
     }
 
     /// Shuts down both directions and unblocks all I/O. The descriptor is closed on drop.

@@ -311,6 +311,10 @@ impl BatchSender {
 
     /// Sends the chunk and reads its replies.
     fn exchange(&mut self, encoder: &Encoder) {
+        if let Ok(connection) = self.connection.connection_mut() {
+            connection.time_only_silence();
+        }
+
         let timeout = self.shared.context.timeout * (1 << self.timeouts);
         let timeouts = timeouts(&self.shared, encoder, timeout);
         self.pipeline

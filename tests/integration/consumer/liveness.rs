@@ -182,8 +182,7 @@ fn drain_leaves_a_backlog_only_to_a_member_that_renews(Mode { delivery, .. }: Mo
 }
 in_modes!(drain_leaves_a_backlog_only_to_a_member_that_renews: ordered, work_queue, leased_queue);
 
-/// Complete entries in a partially received reply count as progress. Ordered only: a queue first needs a complete
-/// `XPENDING` reply within the read slack.
+/// Complete entries in a partially received reply count as progress.
 #[test]
 fn slow_link_delivers_messages_from_partial_replies() {
     let topic = "slow-link";
@@ -208,7 +207,7 @@ fn slow_link_delivers_messages_from_partial_replies() {
     relay.fault(Direction::Replies, Fault::Trickle(Duration::from_millis(1)));
     consumer.resume();
 
-    // Stream checks time out on this link and delay the reads, so each message gets its own timeout.
+    // Stream checks are slow on this link and delay the reads, so each message gets its own timeout.
     for n in 1..=10 {
         seen.wait_for(n);
     }

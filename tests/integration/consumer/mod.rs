@@ -19,5 +19,6 @@ mod reading;
 mod rebalance_hooks;
 mod round_trips;
 mod sharing;
+mod slow_links;
 mod stop_errors;
 mod wrong_setup;

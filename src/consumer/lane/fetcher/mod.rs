@@ -4,10 +4,7 @@
 
 mod request;
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use smallvec::SmallVec;
 
@@ -313,7 +310,10 @@ impl Fetcher {
                         self.fetch_size.halve();
                         return Ok(self.truncate_reply(batch, "is too slow"));
                     }
-                    self.fill(batch, at, &mut began)?;
+                    if batch.arena.received().len() > at {
+                        began.get_or_insert_with(clock::now);
+                    }
+                    self.fill(batch, at)?;
                 }
             }
         }
@@ -356,19 +356,14 @@ impl Fetcher {
     }
 
     /// Receives more bytes of the reply that starts at offset `at`.
-    fn fill(
-        &mut self,
-        batch: &mut FetchedBatch,
-        at: usize,
-        began: &mut Option<Instant>,
-    ) -> Result<()> {
+    fn fill(&mut self, batch: &mut FetchedBatch, at: usize) -> Result<()> {
         let partial = batch.arena.received().len() > at;
         let timeout = if self.io.is_idle() {
             self.env.idle_timeout()
         } else {
             self.env.reply_timeout()
         };
-        match self.io.receive(&mut batch.arena, partial, began, timeout) {
+        match self.io.receive(&mut batch.arena, partial, timeout) {
             Ok(()) => Ok(()),
             Err(e) => {
                 // Servers close connections that exceed the output buffer limit, usually before
@@ -487,7 +482,6 @@ impl Fetcher {
         key: Option<&[u8]>,
     ) -> Result<(usize, PipelinedReplies)> {
         let mut at = 0;
-        let mut began = None;
         let mut rejected = None;
         let mut replies = PipelinedReplies::new();
         for _ in 0..n {
@@ -510,7 +504,7 @@ impl Fetcher {
                     Err(resp::ParseError::Invalid(reason)) => {
                         return Err(self.protocol_error(reason));
                     }
-                    Err(resp::ParseError::Incomplete(_)) => self.fill(batch, at, &mut began)?,
+                    Err(resp::ParseError::Incomplete(_)) => self.fill(batch, at)?,
                 }
             }
         }

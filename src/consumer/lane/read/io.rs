@@ -6,7 +6,6 @@ use std::{
 };
 
 use crate::{
-    base::clock,
     consumer::lane::signals::{PAUSE, WAKE},
     error::{Error, ErrorKind, Result},
     message::Arena,
@@ -14,7 +13,7 @@ use crate::{
     services::ConsumerEnv,
 };
 
-/// A partial reply must complete within this multiple of the read slack. Otherwise the rest is requested again.
+/// After this multiple of `read_timeout`, the complete entries of a partial reply are delivered and the rest is requested again.
 const PARTIAL_REPLY_SLACKS: u32 = 10;
 
 /// A connection that can be closed and reopened, and that may have one read outstanding.
@@ -112,7 +111,9 @@ impl LaneIo {
     pub(crate) fn connect(&mut self) -> Result<()> {
         let name = &self.client_name;
         let timeout = self.env.timeout;
-        self.connection = Some(self.target.connect(name, Some(&self.interrupt), timeout)?);
+        let mut connection = self.target.connect(name, Some(&self.interrupt), timeout)?;
+        connection.time_only_silence();
+        self.connection = Some(connection);
         Ok(())
     }
 
@@ -169,17 +170,8 @@ impl LaneIo {
         &mut self,
         arena: &mut Arena,
         partial: bool,
-        began: &mut Option<Instant>,
         timeout: Duration,
     ) -> Result<()> {
-        if partial {
-            began.get_or_insert_with(clock::now);
-            if self.is_late(*began) {
-                let reason = "the reply arrived too slowly";
-                return Err(Error::new(ErrorKind::Timeout, "read", reason));
-            }
-        }
-
         // Only spin for the first bytes of a reply.
         let spin = if partial {
             Duration::ZERO

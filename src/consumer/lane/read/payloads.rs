@@ -202,7 +202,6 @@ impl Payloads {
         let timeout = self.env.settings.read_timeout;
         io.connection("fetch")?.send(&self.out, timeout)?;
         let mut at = reply_end;
-        let mut began = None;
         let mut rejected = None;
         for i in 0..self.requested.len() {
             let head = loop {
@@ -214,7 +213,7 @@ impl Payloads {
                     }
                     Err(ParseError::Incomplete(need)) if need <= limit => {
                         let partial = arena.received().len() > reply_end;
-                        io.receive(arena, partial, &mut began, timeout)?;
+                        io.receive(arena, partial, timeout)?;
                     }
                     Err(ParseError::Incomplete(_)) => {
                         return Err(invalid_reply("excess data"));
