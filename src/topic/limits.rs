@@ -3,6 +3,7 @@
 //! Settings create a topic, and `Admin::alter` changes it. A setting that differs from the record changes nothing,
 //! because one outdated service could otherwise delete messages or fill the server. Creation lasts until the first
 //! message: services start in any order, so until then settings can choose the limits that are still open.
+//! `when_full` is not one of them, because a running service relies on the default `reject`.
 //!
 //! Each change increases the record's version. A record that is lower without a newer version was lost, for example in a
 //! failover, and is restored.
@@ -38,13 +39,12 @@ scripts! {
 /// The metadata fields, in the order that [`RetentionRecord::parse`] and [`RetentionRecord::fields`] use.
 ///
 /// A new topic writes them one by one. The size limit comes first, because a length limit without it has none.
-const FIELDS: [&str; 10] = [
+const FIELDS: [&str; 9] = [
     "maxHistoryBytes",
     field::MAX_LEN,
     "trim",
     "clampReleaseThreshold",
     "retentionSeconds",
-    "rejectChosen",
     "whenFull",
     "maxBacklog",
     "maxBacklogBytes",
@@ -243,8 +243,6 @@ pub(crate) struct RetentionRecord {
     pub(crate) threshold: Option<f64>,
     /// [`UNLIMITED`] if an operator removed the age limit.
     pub(crate) seconds: Option<u64>,
-    /// Distinguishes an explicit `reject` from the one that a new topic records by default.
-    pub(crate) is_reject_chosen: bool,
     pub(crate) when_full: Option<WhenFull>,
     pub(crate) max_backlog: Option<u64>,
     pub(crate) max_backlog_bytes: Option<u64>,
@@ -262,7 +260,6 @@ impl RetentionRecord {
             seconds: s
                 .retention
                 .map(|age| age.as_secs() + u64::from(age.subsec_nanos() > 0)),
-            is_reject_chosen: s.when_full == Some(WhenFull::Reject),
             when_full: s.when_full,
             max_backlog: s.max_backlog,
             max_backlog_bytes: s.max_backlog_bytes,
@@ -305,7 +302,6 @@ impl RetentionRecord {
             trim,
             threshold,
             seconds,
-            reject_chosen,
             when_full,
             backlog,
             backlog_bytes,
@@ -325,7 +321,6 @@ impl RetentionRecord {
             trim: parse_mode(&TRIM_MODES, trim),
             threshold: threshold.parse().ok().filter(|t| (0.0..=1.0).contains(t)),
             seconds: positive(seconds).or((seconds == "None").then_some(UNLIMITED)),
-            is_reject_chosen: !reject_chosen.is_empty(),
             when_full: parse_mode(&FULL_MODES, when_full),
             max_backlog: positive(backlog),
             max_backlog_bytes: positive(backlog_bytes),
@@ -349,7 +344,6 @@ impl RetentionRecord {
             mode_name(&TRIM_MODES, self.trim),
             self.threshold.map(|t| t.to_string()),
             self.seconds.map(limit_text),
-            self.is_reject_chosen.then(|| "1".to_owned()),
             mode_name(&FULL_MODES, self.when_full),
             self.max_backlog.map(|n| n.to_string()),
             self.max_backlog_bytes.map(|n| n.to_string()),
@@ -375,7 +369,6 @@ impl RetentionRecord {
                 .chain(other.threshold)
                 .reduce(f64::max),
             seconds: self.seconds.max(other.seconds),
-            is_reject_chosen: self.is_reject_chosen || other.is_reject_chosen,
             when_full: max_mode(&FULL_MODES, [self.when_full, other.when_full]),
             max_backlog: self.max_backlog.max(other.max_backlog),
             max_backlog_bytes: self.max_backlog_bytes.max(other.max_backlog_bytes),
@@ -391,7 +384,6 @@ impl RetentionRecord {
             trim: self.trim.or(other.trim),
             threshold: self.threshold.or(other.threshold),
             seconds: self.seconds.or(other.seconds),
-            is_reject_chosen: self.is_reject_chosen || other.is_reject_chosen,
             when_full: self.when_full.or(other.when_full),
             max_backlog: self.max_backlog.or(other.max_backlog),
             max_backlog_bytes: self.max_backlog_bytes.or(other.max_backlog_bytes),
@@ -399,22 +391,15 @@ impl RetentionRecord {
         }
     }
 
-    /// Takes from `configured` the limits that are open: unset, or recorded only as the default of a new topic.
+    /// Takes from `configured` the limits that are open: those that are unset, and the default length of a new topic.
     fn choose(self, configured: Self) -> Self {
         let mut chosen = self;
         if self.max_history_bytes != Some(UNLIMITED) {
             chosen.max_history_bytes = None;
             chosen.max_len = None;
         }
-        if self.when_full == Some(WhenFull::Reject) && !self.is_reject_chosen {
-            chosen.when_full = None;
-        }
 
-        let mut record = chosen.or(configured).or(self);
-        if chosen.when_full.is_some() {
-            record.is_reject_chosen = self.is_reject_chosen;
-        }
-        record
+        chosen.or(configured).or(self)
     }
 
     /// Fills unset fields with the defaults.

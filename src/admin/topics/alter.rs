@@ -82,7 +82,6 @@ impl fmt::Display for AlterPreview {
 impl AlterTopic {
     /// Sets the action when consumers fall behind. [`WhenFull::DropOldest`] trims the partitions to the length limit.
     pub fn when_full(mut self, choice: WhenFull) -> Self {
-        self.changes.is_reject_chosen = choice == WhenFull::Reject;
         self.changes.when_full = Some(choice);
         self
     }

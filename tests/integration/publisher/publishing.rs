@@ -226,7 +226,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     }));
 
     want.push(
-        "HMGET re:m:{t1} maxHistoryBytes maxLen trim clampReleaseThreshold retentionSeconds rejectChosen whenFull \
+        "HMGET re:m:{t1} maxHistoryBytes maxLen trim clampReleaseThreshold retentionSeconds whenFull \
          maxBacklog maxBacklogBytes retentionVersion partitions v sourceId"
             .into(),
     );

@@ -202,9 +202,10 @@ fn settings_choose_the_open_limits_of_a_topic_that_was_never_used() {
 
     // Columns: the settings of the consumer that creates the topic; the resulting limits.
     for (first, when_full, max_len) in [
-        (unset(), WhenFull::DropOldest, 5),
-        (unset().max_len(10_000), WhenFull::DropOldest, 10_000),
+        (unset(), WhenFull::Reject, 5),
+        (unset().max_len(10_000), WhenFull::Reject, 10_000),
         (rejecting, WhenFull::Reject, 5),
+        (dropping().partitions(1), WhenFull::DropOldest, 5),
     ] {
         let topic = &unique_topic();
         let creator = process(&server.url(), topic, first);
@@ -220,6 +221,36 @@ fn settings_choose_the_open_limits_of_a_topic_that_was_never_used() {
         publish(&creator, topic, 0..1);
         let limits = recorded(&creator.admin(), topic);
         assert_eq!((limits.when_full, limits.max_len), (when_full, max_len));
+    }
+}
+
+#[test]
+fn settings_never_turn_reject_into_drop_oldest() {
+    let server = server();
+    let visits: [fn(&Streams, &str); 3] = [
+        |streams, topic| drop(streams.publisher(topic).unwrap()),
+        |streams, topic| drop(streams.buffered(topic).unwrap()),
+        |streams, topic| {
+            let consumer = streams.consumer(topic).name("other").handler(|_| Ok(()));
+            drop(consumer.start().unwrap());
+        },
+    ];
+    for visit in visits {
+        let topic = &unique_topic();
+        let service = process(&server.url(), topic, unset());
+        let seen = Seen::default();
+        let start = || recording(service.consumer(topic).name("c"), &seen).start();
+        drop(start().unwrap());
+
+        visit(&process(&server.url(), topic, exact(300)), topic);
+        let when_full = recorded(&service.admin(), topic).when_full;
+        assert_eq!(when_full, WhenFull::Reject);
+        let command = format!("topics alter {topic} --when-full drop_oldest");
+        assert_eq!(warned(&command).len(), 1);
+
+        publish_batch(&service, topic, 0..2000);
+        start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(seen.all().len(), 2000);
     }
 }
 
