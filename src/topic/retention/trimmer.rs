@@ -40,8 +40,7 @@ impl Trimmer<'_> {
             Reason::Ack => (true, TrimReason::Ack),
             Reason::Age => (self.trim != Trim::Approx, TrimReason::Age),
             Reason::AgeUpToPosition => (self.trim != Trim::Approx, TrimReason::MinId),
-            Reason::Length => (self.trim == Trim::Exact, TrimReason::MinId),
-            Reason::Memory => (false, TrimReason::MinId),
+            Reason::Length | Reason::Memory => (self.trim == Trim::Exact, TrimReason::MinId),
             Reason::BeforeForced => (true, TrimReason::MinId),
             Reason::Headroom => (self.trim == Trim::Exact, TrimReason::MaxLen),
         };

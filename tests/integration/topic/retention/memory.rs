@@ -88,6 +88,33 @@ fn processed_messages_give_way() {
 }
 
 #[test]
+fn processed_payloads_give_way_before_a_publish_fails() {
+    let server = server();
+    run_command(&server, &["CONFIG", "SET", "maxmemory", "64mb"]);
+    let topic = &unique_topic();
+    let external = TopicSettings::default().claim_check_above(1024);
+    let streams = open_with_topic(&server.url(), topic, external.partitions(1));
+    let consumer = streams.consumer(topic).name("c");
+    let consumer = consumer.commit_interval(SECOND / 200).handler(|_| Ok(()));
+    let _consumer = consumer.start().unwrap();
+
+    let publisher = streams.publisher(topic).unwrap();
+    let body = vec![b'x'; 1_000_000];
+    let mut failures = Vec::new();
+    for _ in 0..160 {
+        match publisher.publish("k", "T", &body) {
+            Ok(id) => wait_until("the commit", || {
+                stored_position(&server, topic, "c", 0) == Some(id)
+            }),
+            Err(e) => failures.push(e),
+        }
+    }
+    assert!(failures.is_empty(), "{}: {failures:?}", failures.len());
+    wait_for_log(&["event=memory_trimmed", topic]);
+    assert_no_oom(&server);
+}
+
+#[test]
 fn only_partitions_with_a_backlog_are_rejected_after_a_warning() {
     let (server, streams) = small_server();
     let start = |topic, seen| {
