@@ -147,7 +147,7 @@ fn join(
     let slot = instance_slot(context, env);
     let lease = Lease::new(env, &context.renewers, &context.wakeups, holder, slot);
     let lease = Arc::new(lease);
-    let (progress, count, pauses) = context.retry_until_ready(Duration::ZERO, || {
+    let (progress, count, pauses) = context.retry_until_ready(|| {
         let c = &mut context.dial(&env.target, "streams-admin", Duration::MAX)?;
         let prepare = if env.is_live() {
             find_topic

@@ -198,10 +198,8 @@ impl Context {
                 Err(e) => return Err(context.with_all_acl_rules(e)),
             }
         } else {
-            // A sidecar or the server may start at the same time as this process.
-            let min_wait = context.settings.effective_connect_timeout();
             let mut connection = context
-                .retry_until_ready(min_wait, || context.dial_any("streams-admin"))
+                .retry_until_ready(|| context.dial_any("streams-admin"))
                 .map_err(|e| context.with_all_acl_rules(e))?;
             durability_check::check_server(&mut connection);
         }
@@ -339,12 +337,9 @@ impl Context {
     }
 
     /// Runs `f`, retrying for up to `start_timeout` while the server is not ready or may be failing over. Other
-    /// retryable errors are retried for `min_wait`.
-    pub(crate) fn retry_until_ready<T>(
-        &self,
-        min_wait: Duration,
-        mut f: impl FnMut() -> Result<T>,
-    ) -> Result<T> {
+    /// retryable errors are retried for `connect_timeout`, because a sidecar or the server may start at the same time as
+    /// this process.
+    pub(crate) fn retry_until_ready<T>(&self, mut f: impl FnMut() -> Result<T>) -> Result<T> {
         let start_timeout = self.settings.start_timeout;
         let started = clock::now();
         let mut logged = false;
@@ -370,7 +365,7 @@ impl Context {
             let timeout = if should_wait {
                 start_timeout
             } else {
-                start_timeout.min(min_wait)
+                start_timeout.min(self.settings.effective_connect_timeout())
             };
             let remaining = (started + timeout).saturating_duration_since(clock::now());
             if !e.is_retryable() || remaining.is_zero() {

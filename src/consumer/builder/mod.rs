@@ -430,9 +430,9 @@ impl ConsumerBuilder {
     /// stored before this returns. The assignment changes later as instances join and leave.
     ///
     /// Blocks for a few round trips, or up to 60 s while the server is failing over or loading its
-    /// dataset.
+    /// dataset. Other connection failures are retried for `connect_timeout`.
     ///
-    /// With `abortConnect=false` in the URL, it also waits that long for an unreachable server, and then fails.
+    /// With `abortConnect=false` in the URL, it also waits 60 s for an unreachable server, and then fails.
     ///
     /// # Errors
     ///

@@ -1,6 +1,12 @@
 //! How settings, topic metadata and server configuration affect startup.
 
-use std::thread;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicI32, Ordering::Relaxed},
+    },
+    thread,
+};
 
 use streamlane::{
     config::{ConsumerSettings, Delivery, TopicSettings},
@@ -9,7 +15,7 @@ use streamlane::{
     *,
 };
 
-use crate::support::*;
+use crate::support::{harness::StubResponse, proxy::intercepting_proxy, *};
 
 /// Drains the topic and returns the consumer name and the batch sizes.
 fn batches(builder: ConsumerBuilder) -> (String, Vec<usize>) {
@@ -524,6 +530,32 @@ fn open_retries_while_a_sidecar_closes_or_refuses_connections() {
             relay.refuse_new(false).unwrap();
             opened.join().unwrap().unwrap();
         });
+    }
+}
+
+in_modes!(start_retries_if_a_connection_is_cut: ordered, work_queue, leased_queue);
+
+fn start_retries_if_a_connection_is_cut(Mode { delivery, .. }: Mode) {
+    let server = server();
+    for request in (1..40).step_by(4) {
+        let until_cut = Arc::new(AtomicI32::new(0));
+        let remaining = Arc::clone(&until_cut);
+        let proxy = intercepting_proxy(&server, move |_, _| {
+            (remaining.fetch_sub(1, Relaxed) == 1).then_some(StubResponse::Close)
+        });
+        let topic = &unique_topic();
+        let settings = settings(&proxy.url(), topic, 1).connect_timeout(WAIT_TIMEOUT);
+        let streams = Streams::open(settings).unwrap();
+
+        until_cut.store(request, Relaxed);
+        let seen = Seen::default();
+        let consumer = streams.consumer(topic).name("c").delivery(delivery);
+        let started = recording(consumer, &seen).start();
+        let _consumer = started.unwrap_or_else(|e| panic!("request {request}: {e}"));
+
+        until_cut.store(0, Relaxed);
+        publish(&open(&server.url(), topic, 1), topic, 0..1);
+        assert_eq!(seen.wait_for(1), ["0"]);
     }
 }
 
