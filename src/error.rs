@@ -209,6 +209,7 @@ impl ServerErrorKind {
 pub struct Error(Box<Repr>);
 
 #[derive(Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 struct Repr {
     kind: ErrorKind,
     outcome: Outcome,
@@ -221,9 +222,11 @@ struct Repr {
     /// A remedy, such as an ACL rule. Displayed last, so that it can be copied. It is not part of the `reason`.
     advice: Option<Box<str>>,
     is_node_failure: bool,
+    /// Whether a retry cannot help, although the cause may be temporary.
+    is_permanent: bool,
+    is_slow_transfer: bool,
     /// The server's error reply. Unlike `message`, it is never reworded.
     reply: Option<(ServerErrorKind, Box<str>)>,
-    is_slow_transfer: bool,
     source: Option<Arc<dyn error::Error + Send + Sync>>,
     /// Data whose type is defined in a higher module.
     details: Option<Arc<dyn Any + Send + Sync>>,
@@ -253,11 +256,11 @@ impl Error {
 
     /// Returns `true` if the same call may succeed later without intervention.
     ///
-    /// Always `false` after [`Outcome::Applied`]. Can be `true` after [`Outcome::Unknown`], when a
-    /// retry may apply the operation twice.
+    /// Always `false` after [`Outcome::Applied`], and for a flush that has lost messages. Can be `true` after
+    /// [`Outcome::Unknown`], when a retry may apply the operation twice.
     pub fn is_retryable(&self) -> bool {
         match self.0.kind {
-            _ if self.0.outcome == Outcome::Applied => false,
+            _ if self.0.is_permanent || self.0.outcome == Outcome::Applied => false,
             ErrorKind::Connect | ErrorKind::Server => self
                 .server_error_kind()
                 .is_none_or(ServerErrorKind::is_retryable),
@@ -360,6 +363,7 @@ impl Error {
             advice: None,
             is_node_failure: false,
             is_slow_transfer: false,
+            is_permanent: false,
             source: None,
             details: None,
         }))
@@ -523,6 +527,13 @@ impl Error {
     #[must_use]
     pub(crate) fn into_slow_transfer(mut self) -> Self {
         self.0.is_slow_transfer = self.0.kind == ErrorKind::Timeout;
+        self
+    }
+
+    /// Makes the error not retryable, whatever its kind.
+    #[must_use]
+    pub(crate) fn into_permanent(mut self) -> Self {
+        self.0.is_permanent = true;
         self
     }
 

@@ -46,15 +46,25 @@ impl FlushReport {
             None
         };
 
-        Self {
+        let mut report = Self {
             stored: new.stored,
             refused: new.refused,
             unknown: new.unknown,
             dropped: new.dropped,
             returned: new.returned,
             queued: result.queued,
-            error,
+            error: None,
+        };
+        report.error = error.map(|e| report.restrict_retry(e));
+        report
+    }
+
+    /// Another flush covers only the messages that are still queued, so its `Ok` would hide the others.
+    fn restrict_retry(&self, error: Error) -> Error {
+        if self.lost() + self.returned > 0 {
+            return error.into_permanent();
         }
+        error
     }
 
     /// Returns `true` if all messages were stored.
@@ -73,6 +83,9 @@ impl FlushReport {
     /// Returns the most recent error if messages were lost. Otherwise returns
     /// [`ErrorKind::Timeout`] if some are still queued, or [`ErrorKind::Stopped`] if some were
     /// returned unsent. The outcome is [`Outcome::Unknown`] if any are still queued or may have been stored.
+    ///
+    /// The error is [retryable](Error::is_retryable) only if no message was lost or returned, because another flush
+    /// does not send those again.
     pub fn into_result(self) -> Result<()> {
         if self.is_clean() {
             return Ok(());
@@ -86,7 +99,7 @@ impl FlushReport {
             n => (ErrorKind::Timeout, format!("{n} message(s) still queued")),
         };
 
-        let incomplete = Error::new(kind, "flush", description);
+        let incomplete = self.restrict_retry(Error::new(kind, "flush", description));
         let is_lost = self.lost() > 0;
         let error = match self.error {
             Some(e) if is_lost => e,

@@ -46,6 +46,55 @@ fn thread_learns_of_its_loss_once_although_another_has_flushed() {
 }
 
 #[test]
+fn loss_is_not_retryable() {
+    let ways: [fn(&Streams, &mut BufferedPublisher) -> Option<Error>; 4] = [
+        |_, publisher| publisher.flush(WAIT_TIMEOUT).into_result().err(),
+        |_, publisher| publisher.flush(WAIT_TIMEOUT).error,
+        |_, publisher| publisher.close(WAIT_TIMEOUT).report.into_result().err(),
+        |streams, _| streams.stop().err(),
+    ];
+    for (way, report) in ways.into_iter().enumerate() {
+        let (server, streams, mut publisher) = start();
+        streams.stop().unwrap(); // A later stop reports the losses since this one.
+        lose_one(&server, &publisher);
+        let e = report(&streams, &mut publisher).unwrap();
+        assert!(!e.is_retryable(), "way {way}: {e}");
+    }
+}
+
+#[test]
+fn flush_is_retryable_only_if_all_its_messages_are_still_queued() {
+    let server = server();
+    let small = BufferedPublisherSettings::default()
+        .buffer_size(4)
+        .batch_size(1)
+        .drop_oldest(true)
+        .shutdown_timeout(Duration::ZERO);
+    let all = settings(&server.url(), "out", 1).with_buffered_publisher("out", small);
+    let mut publisher = Streams::open(all).unwrap().buffered("out").unwrap();
+    run_command(&server, &["CLIENT", "PAUSE", "60000", "WRITE"]);
+
+    // Columns: the messages to enqueue, whether to reclaim them, and whether the error is retryable.
+    for (count, reclaims, is_retryable) in [
+        (1, false, true),
+        (20, false, false),
+        (0, false, true),
+        (0, true, false),
+    ] {
+        for _ in 0..count {
+            publisher.enqueue(&Record::new("T", "x")).unwrap();
+        }
+        if reclaims {
+            assert!(!publisher.reclaim().is_empty());
+            publisher.enqueue(&Record::new("T", "x")).unwrap();
+        }
+
+        let e = publisher.flush(Duration::ZERO).into_result().unwrap_err();
+        assert_eq!(e.is_retryable(), is_retryable, "{e}");
+    }
+}
+
+#[test]
 fn close_does_not_hide_a_loss_from_later_callers() {
     let (server, _streams, mut publisher) = start();
     lose_one(&server, &publisher);
