@@ -89,7 +89,7 @@ use crate::{
 /// [`enqueue_timeout`](Self::enqueue_timeout) blocks for up to the given timeout.
 ///
 /// [`Streams::stop`](crate::Streams::stop) flushes the publisher. Dropping the last handle closes the publisher, blocking for up to `shutdown_timeout`
-/// (default 5 s) plus 0.5 s.
+/// (default 5 s) plus 0.5 s. It skips that timeout while the messages of a failed `stop` are still queued.
 pub struct BufferedPublisher {
     handle: Arc<SenderHandle>,
     /// The totals at which this handle's next report starts.
@@ -385,7 +385,7 @@ impl Drop for SenderHandle {
         }
 
         let baseline = self.shutdown.baseline(&self.shared);
-        let (result, unsent) = self.close(self.shared.settings.shutdown_timeout);
+        let (result, unsent) = self.close(self.shared.drop_timeout());
         if !unsent.is_empty() {
             let reason = self
                 .shared

@@ -51,6 +51,8 @@ pub(super) struct SharedQueue {
     closing: AtomicBool,
     /// When a handler of this topic last had to wait for the queue, on the coarse clock.
     handler_wait_ms: AtomicU64,
+    /// The number of messages, completed or not, that a stop has already waited for.
+    covered_by_stop: AtomicU64,
     drop_log: Mutex<LogThrottle>,
 }
 
@@ -76,6 +78,7 @@ impl SharedQueue {
             completed: Condvar::new(),
             closing: AtomicBool::new(false),
             handler_wait_ms: AtomicU64::new(0),
+            covered_by_stop: AtomicU64::new(0),
             drop_log: Mutex::default(),
             context: Arc::new(context),
             queue,
@@ -341,6 +344,21 @@ impl SharedQueue {
         self.notifier.wake();
         self.wait_until(timeout, |a| a.is_flush_complete(number) || a.sender_exited)
             .finish_flush(number)
+    }
+
+    /// Records that a stop has used `shutdown_timeout` for the messages of `result`.
+    pub(super) fn note_stop_flush(&self, result: &FlushResult) {
+        let covered = result.totals.sum() + result.queued;
+        self.covered_by_stop.fetch_max(covered, Ordering::Relaxed);
+    }
+
+    /// Returns how long a drop waits. It does not wait again while the messages of a failed stop are still queued.
+    pub(super) fn drop_timeout(&self) -> Duration {
+        let completed = self.accounting.lock().snapshot(0).totals.sum();
+        if completed < self.covered_by_stop.load(Ordering::Relaxed) {
+            return Duration::ZERO;
+        }
+        self.settings.shutdown_timeout
     }
 
     /// Rejects new messages and waits for the sender to exit, interrupting it after `timeout`.

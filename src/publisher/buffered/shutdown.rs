@@ -39,6 +39,8 @@ impl OpenQueue {
     fn flush(&self, start: Instant) -> Result<()> {
         let timeout = self.shared.settings.shutdown_timeout;
         let result = self.shared.flush(timeout.saturating_sub(start.elapsed()));
+        self.shared.note_stop_flush(&result);
+
         let new = result.totals - self.baseline;
         let report = FlushReport::new(&self.shared, result, new);
         report

@@ -1,6 +1,6 @@
 //! `Streams::stop`, `Streams::wait` and `Consumer::drain` fail if messages or commits were abandoned.
 
-use std::thread;
+use std::{thread, time::Instant};
 
 use streamlane::{
     config::{BufferedPublisherSettings, Delivery},
@@ -53,6 +53,41 @@ fn publisher_that_only_a_handler_holds() {
         }
         assert_stop_fails(&streams, "outputs");
     }
+}
+
+#[test]
+fn drop_does_not_wait_again_for_the_messages_of_a_failed_stop() {
+    let timeout = 3 * SECOND;
+    let server = server();
+    let publisher = BufferedPublisherSettings::default().shutdown_timeout(timeout);
+    let streams = open_without_xadd(&server, publisher);
+    let outputs = streams.buffered("outputs").unwrap();
+    outputs.enqueue(&Record::new("T", "x")).unwrap();
+    assert_stop_fails(&streams, "still queued");
+
+    let start = Instant::now();
+    drop(outputs);
+    assert!(start.elapsed() < timeout, "{:?}", start.elapsed());
+    assert_stop_fails(&streams, "was dropped");
+}
+
+#[test]
+fn drop_waits_for_new_messages_once_those_of_a_failed_stop_are_stored() {
+    let server = server();
+    let publisher = BufferedPublisherSettings::default().shutdown_timeout(3 * SECOND);
+    let streams = open_without_xadd(&server, publisher);
+    let mut outputs = streams.buffered("outputs").unwrap();
+    let record = Record::new("T", "x").partition(0);
+    outputs.enqueue(&record).unwrap();
+    assert_stop_fails(&streams, "still queued");
+
+    run_command(&server, &["ACL", "SETUSER", "default", "+xadd"]);
+    outputs.flush(WAIT_TIMEOUT).into_result().unwrap();
+    run_command(&server, &["CLIENT", "PAUSE", "200", "WRITE"]);
+    outputs.enqueue(&record).unwrap();
+    drop(outputs);
+    streams.stop().unwrap();
+    assert_eq!(stream_len(&server, "outputs", 0), 2);
 }
 
 #[test]
