@@ -237,6 +237,9 @@ impl Forwarder {
 
     /// Sets the TTL of dedupe markers, rounded up to milliseconds. Default: 7 days.
     ///
+    /// Each forwarded message keeps a marker of about 167 bytes on the target server for that long. At 100 messages per
+    /// second, **the default needs 10 GB**.
+    ///
     /// It should exceed twice the longest lag of a source. A message below the mark that has no marker fails with
     /// [`ErrorKind::OutOfOrder`], unless it is older than half of `ttl`. It then counts as forwarded, with a warning.
     ///
