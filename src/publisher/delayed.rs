@@ -164,7 +164,8 @@ impl ScheduledMessage {
         UNIX_EPOCH + Duration::from_millis(self.due_ms)
     }
 
-    /// Returns the destination partition at the time of scheduling. If the topic grows, the message follows its key.
+    /// Returns the destination partition at the time of scheduling. If the topic grows, the message can move to another
+    /// partition; see [`Publisher::schedule`](crate::Publisher::schedule).
     pub fn partition(&self) -> u32 {
         self.partition
     }

@@ -247,14 +247,14 @@ impl<'a> Record<'a> {
     /// - If Redis loses the marker (a crash without fsync, a failover), the message can be stored
     ///   again.
     ///
-    /// `id` must be 1 to 1024 bytes and not blank. `ttl` must be at least 1 ms and is rounded up to
+    /// `id` must be 1 to 1024 bytes and not blank. `ttl` must be between 1 ms and 100 years, and is rounded up to
     /// milliseconds. Requires permission to run scripts.
     ///
     /// A [scheduled](crate::Publisher::schedule) duplicate returns the original message's handle. While that marker
     /// exists, sending the same ID without a delay fails. Cancelling does not remove the marker. The TTL starts at
     /// scheduling, so it should exceed the delay plus any retries.
     ///
-    /// Buffered publishers, transactions and forwarders reject a record with a dedupe ID.
+    /// Buffered publishers, transactions, forwarders and packed topics reject a record with a dedupe ID.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {

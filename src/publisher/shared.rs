@@ -249,8 +249,9 @@ impl Publisher {
     ///   crashes. If no process is running, the message waits until one starts.
     /// - The stream ID is assigned on delivery. Messages with the same key are ordered by due time,
     ///   then by scheduling order.
-    /// - The partition and the `max_len` used for trimming are fixed at scheduling time, even if the
-    ///   topic grows.
+    /// - If the topic grows, the message goes to its key's new partition. It keeps its partition if it has no key or an
+    ///   explicit partition, or if the topic has a custom partitioner or `co_locate_partitions = false`.
+    /// - The topic's limits at the time of delivery apply. While the partition is full, the message waits.
     /// - Scheduled messages use Redis memory that neither `max_len` nor any other setting limits.
     ///   Their bodies are always stored inline, regardless of `claim_check_above`.
     /// - If a due message cannot be published, for example because the stream key has the wrong
@@ -273,8 +274,10 @@ impl Publisher {
     ///
     /// # Errors
     ///
-    /// Fails like [`send`](Self::send), or if the time is before 1970 or more than 10 years ahead. After an unknown
-    /// outcome the message may be scheduled. Set a [dedupe ID](Record::dedupe) to make retries safe.
+    /// Fails like [`send`](Self::send), if the topic is packed, or if the time is before 1970 or more than 10 years
+    /// ahead. [`ErrorKind::TopicFull`] means that the server is nearly full. A full backlog does not fail the call.
+    ///
+    /// After an unknown outcome the message may be scheduled. Set a [dedupe ID](Record::dedupe) to make retries safe.
     pub fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
         let shared = &*self.shared;
         let _timer = shared.context.counts.time_call();
