@@ -217,7 +217,8 @@ impl Idempotency {
 
 /// The result of [`Idempotency::claim`].
 ///
-/// Match all three variants. A handler that treats `InProgress` like `Completed` loses its message after a crash.
+/// While another claim is active, `claim` returns [`ErrorKind::Conflict`] instead. A handler that treats that error
+/// like `Completed` loses its message after a crash.
 #[derive(Debug)]
 #[must_use = "dropping a claim releases it"]
 pub enum ClaimResult {

@@ -182,7 +182,7 @@ impl<'a> HandlerTransaction<'a> {
     ///
     /// # Errors
     ///
-    /// Fails if the message is invalid or has a dedupe ID, or if the topic is full or in another cluster slot.
+    /// Fails if the message is invalid or has a dedupe ID, or if the topic is full, packed or in another cluster slot.
     pub fn send(&mut self, topic: &str, record: &Record<'_>) -> Result<()> {
         self.backend.send(topic, record)
     }

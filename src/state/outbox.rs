@@ -54,9 +54,10 @@ pub(crate) fn conflict_backoff(conflicts: u32) -> Duration {
 /// # Ok(()) }
 /// ```
 ///
-/// All keys in a transaction must hash to the topic's slot; use [`state_key`](Self::state_key) to
-/// build them. With `co_locate_partitions = false`, each partition has its own slot. A transaction can
-/// then publish to only one partition, and its keys must use the full stream key as their hash tag.
+/// All keys in a transaction must hash to the topic's slot; use [`state_key`](Self::state_key) to build them. With
+/// `co_locate_partitions = false`, each partition has its own slot. A transaction can then publish to only one
+/// partition, and its keys must use the full stream key as their hash tag. In a cluster, such a topic cannot have an
+/// outbox.
 ///
 /// Cloning is cheap. Clones run [up to 64 calls](crate::guide::publishing#sharing-a-handle) at the same time.
 #[derive(Clone)]
@@ -318,8 +319,9 @@ impl Transaction {
     ///
     /// # Errors
     ///
-    /// - Before sending: [`ErrorKind::Argument`] if the transaction is empty, a command is not allowed,
-    ///   a key is in another slot, or a timer has an invalid name or time; [`ErrorKind::TooLarge`] for an oversized message.
+    /// - Before sending: [`ErrorKind::Argument`] if the transaction is empty, a command is not allowed, a key is in
+    ///   another slot, or a timer has an invalid name or time; [`ErrorKind::TooLarge`] for an oversized message;
+    ///   [`ErrorKind::Config`] for a message or timer on a packed topic.
     /// - [`Outcome::NotApplied`](crate::Outcome::NotApplied): the transaction was not fully sent,
     ///   or Redis rejected it. A rejection has the code and key of the first rejected command.
     /// - [`Outcome::Unknown`](crate::Outcome::Unknown): the reply was lost. Read the state to find

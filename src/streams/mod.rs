@@ -244,7 +244,7 @@ impl Streams {
     ///
     /// # Errors
     ///
-    /// Fails if `scope` is empty or contains a brace or a control character.
+    /// Fails if `scope` is empty, has leading or trailing whitespace, or contains a brace or a control character.
     pub fn idempotency(&self, scope: impl AsRef<str>) -> Result<Idempotency> {
         let scope = scope.as_ref();
         check_scope(scope)?;
