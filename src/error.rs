@@ -16,7 +16,7 @@ pub enum ErrorKind {
     Config,
     /// An argument is invalid. Nothing was sent.
     Argument,
-    /// The topic or partition does not exist.
+    /// The topic, partition, consumer or message does not exist.
     NotFound,
     /// Name resolution, connecting or the handshake failed.
     Connect,
@@ -38,8 +38,9 @@ pub enum ErrorKind {
     TooLarge,
     /// A queue was full, so the message was rejected or dropped.
     BufferFull,
-    /// The backlog of the partition has reached `max_backlog` or `max_backlog_bytes`. Nothing was sent. Publishing
-    /// succeeds again once the slowest consumer has made progress; see [retention](crate::guide::retention).
+    /// The backlog of the partition has reached `max_backlog` or `max_backlog_bytes`, or the server is nearly full and
+    /// the partition or the delayed messages have used up their reserve. Nothing was sent. Publishing usually succeeds
+    /// again once the slowest consumer has made progress; see [retention](crate::guide::retention).
     TopicFull,
     /// The handle, consumer or partition was stopped.
     Stopped,

@@ -9,13 +9,13 @@ use crate::base::lock::Mutex;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum TrimReason {
-    /// The partition exceeded its maximum length. Excludes trimming by `XADD`, which Redis does not
-    /// report.
+    /// `Admin::trim` shortened the partition to a length, or a `drop_oldest` topic made room for new messages at
+    /// `clamp_release_threshold`. Excludes trimming by `XADD`, which Redis does not report.
     MaxLen,
-    /// All consumers had processed the messages, and trimming stopped at the slowest consumer's
-    /// position.
+    /// All consumers had processed the messages. A `reject` topic deleted them because of `max_len` or to free memory,
+    /// or trimming by age stopped at the slowest consumer's position.
     MinId,
-    /// The messages were older than `retention`.
+    /// The messages were older than `retention`, or than the age passed to `Admin::trim`.
     Age,
     /// The messages were processed and deleted under [`AckDelete`](crate::config::AckDelete). With
     /// `immediate`, every acknowledged message counts, even if it was already deleted.

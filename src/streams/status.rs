@@ -23,9 +23,8 @@ impl Streams {
 
     /// Returns the number of messages this client has deleted, by topic and partition.
     ///
-    /// Covers the background trimmer (`retention`) and
-    /// [`AckDelete`](crate::config::AckDelete). Excludes trimming to `max_len` on publish, which Redis does
-    /// not report.
+    /// Covers background trimming by age, length and memory, [`AckDelete`](crate::config::AckDelete) and `Admin::trim`.
+    /// Excludes trimming to `max_len` on publish, which Redis does not report.
     pub fn trim_stats(&self) -> Vec<TrimStats> {
         self.context.counters.trims.snapshot()
     }
