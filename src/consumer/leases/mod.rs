@@ -8,6 +8,22 @@
 //! it fall silent. Its *fence* is the local deadline that lanes check before each call. A *survey* is a renewal that
 //! reads all members and computes the plan.
 //!
+//! # The fields of the hash
+//!
+//! A member's *token* is `<instance ID>|<pod>#<incarnation>`. The *incarnation* is a random number that distinguishes
+//! members with the same name. The token of a foreign member has none. Each field expires after `lease_ttl`, unless it
+//! is renewed.
+//!
+//! | Field | Value | Purpose |
+//! |---|---|---|
+//! | `<partition>` | The owner's token | The lease of a partition |
+//! | `i:<instance ID>` | The token | The presence field, which makes the instance a member |
+//! | `process:<incarnation>,<TTL>,<start>` | The token | Orders processes with the same instance ID, and shows that the clock was set back. The name can end in `:<scope>:<PID>:<start time>`, which `local_members` checks |
+//! | `stamp:<instance ID>` | `<incarnation>,<count>,<timeout>` | The stamp. Exists only if the member has a takeover timeout |
+//! | `takes:<instance ID>` | The maximum number of partitions, then the excluded partitions | Limits the member's part of the plan. Exists only if the member has such a limit |
+//! | `summary` | Seven numbers, then the incarnations of the members that must acquire or release a partition | The result of the last survey. While it is valid, the other members need no survey |
+//! | `foreign-full` | The SHA-1 of the partition count and all tokens | Foreign members have left a partition unassigned, so the plan offers them no more |
+//!
 //! # The states of a member
 //!
 //! The state is a [`LeaseState`](crate::topic::LeaseState) in the mailbox. Only `renewer` changes it.

@@ -1,5 +1,27 @@
 //! Deletes old messages, and limits the backlog and memory of topics that keep their unprocessed messages.
 //!
+//! # How a `reject` topic stays within its limits
+//!
+//! 1. A process measures the *backlog* of a partition: the messages after the *low watermark*, which is the ID up to
+//!    which all consumers have processed the partition.
+//! 2. The measurement grants *credit*: the messages and bytes that this process may append before it must measure
+//!    again. Credit is a small part of the room that the backlog limits and the server's memory leave.
+//! 3. Each append uses credit. When half of it is used, a background task repeats steps 1 and 2.
+//! 4. An append without credit waits for that renewal, and fails with `TopicFull` if the partition is full. A partition
+//!    is full at a backlog limit. From 80% of `maxmemory`, it is also full once it has filled its *reserve*, which is
+//!    its share of the server's free memory.
+//! 5. A renewal requests a trim if the partition stores too many messages or is near a limit. The *janitor*, the
+//!    background service that trims, also checks the partitions periodically.
+//! 6. The janitor plans and applies *cuts*. A cut deletes the messages before an ID, but keeps a minimum number of
+//!    messages. It deletes no message after the low watermark, so a full backlog shrinks only as consumers process it.
+//!
+//! A `drop_oldest` topic needs no credit, because `XADD` trims it to `max_len`. Its cuts by age can also delete
+//! unprocessed messages.
+//!
+//! Several processes can trim one partition. They need no lock, because decisions depend only on server state.
+//!
+//! # Modules
+//!
 //! - `plan`: the rule that decides each cut of processed messages. `forced` decides when a `drop_oldest` topic deletes
 //!   others. `trimmer` applies the cuts of both.
 //! - `partition`: measures partitions, trims them and grants credit.
@@ -10,8 +32,6 @@
 //! - `expiry`: loads age limits, expires dead letters, and decides whether a consumer may delete as it acknowledges.
 //! - `payloads`: deletes the external payloads whose entry was deleted.
 //! - `sweep`: trims by age. `report_log` logs the result.
-//!
-//! Several processes can trim one partition. They need no lock, because decisions depend only on server state.
 
 mod admission;
 mod discovery;
