@@ -132,15 +132,16 @@ pub(super) fn delayed(client: &mut TopicClient<'_>, layout: &StoredLayout) -> Re
     Ok(client.run_all(&queues, commands::zcard)?.iter().sum())
 }
 
-/// Returns the earliest due time of the topic's delayed messages, in Unix milliseconds.
+/// Returns the earliest due time of each of the topic's delay queues, in Unix milliseconds.
 #[expect(clippy::cast_sign_loss, reason = "negative scores are due")]
 pub(super) fn first_due_ms(
     client: &mut TopicClient<'_>,
     layout: &StoredLayout,
-) -> Result<Option<u64>> {
+) -> Result<Vec<Option<u64>>> {
     let queues = delay_queues(client, layout);
     let heads = client.run_all(&queues, |queue| commands::zrange_by_rank(queue, 0, 0))?;
-    Ok(heads.iter().flatten().map(|(_, due)| *due as u64).min())
+    let due_ms = |head: &Vec<(_, f64)>| head.first().map(|(_, due)| *due as u64);
+    Ok(heads.iter().map(due_ms).collect())
 }
 
 fn delay_queues(client: &TopicClient<'_>, layout: &StoredLayout) -> Vec<String> {

@@ -15,7 +15,7 @@ use crate::{
     base::{Escaped, clock, log},
     consumer::{leases::Lease, position_table::PositionTable},
     error::{Error, ErrorKind},
-    health::{PartitionStatus, SampleTarget, Thresholds},
+    health::{PartitionStatus, RetryAges, SampleTarget, Thresholds},
     metrics::{Cause, ConsumerSnapshot, Fault, LaneCounter, LaneSnapshot, LaneState},
     net::Target,
     services::{ConsumerEnv, ConsumerStatus},
@@ -164,17 +164,31 @@ impl ConsumerState {
 
         // In a shared stream, every pending message may be in a long call on another member.
         if self.env.is_work_queue() || spec.id == LaneId::Retry {
-            status.pending_lag = self.paused_with_jobs_for(lane);
+            status.pending_lag = self.progress.group().and_then(|g| g.waiting_for(spec.id));
         }
+        status.lag = status.lag.max(status.other_lag());
         status
     }
 
-    /// Returns how long a queue's lane has been paused, if it holds jobs. No other member runs them meanwhile.
-    fn paused_with_jobs_for(&self, lane: &LaneHandle) -> Option<Duration> {
-        let stats = &lane.spec.stats;
-        let group = self.progress.group()?;
-        let holds_jobs = stats.state() == LaneState::Paused && group.has_batch(lane.spec.id);
-        holds_jobs.then(|| Duration::from_millis(stats.in_state_ms()))
+    /// Returns whether the lane's messages can be in the retry stream or its schedule.
+    fn may_have_retries(&self, id: LaneId) -> bool {
+        match &self.progress {
+            Progress::Positions(positions) => positions.replays.is_repeating(),
+            Progress::Group(_) => id == LaneId::Retry,
+        }
+    }
+
+    /// Returns the key of the queue that holds the delayed messages of a partition. A live reader samples none.
+    fn delays_key(&self, lane: &LaneHandle) -> Option<String> {
+        if self.env.is_live() || lane.spec.id == LaneId::Retry {
+            return None;
+        }
+
+        let keys = &self.env.key_names;
+        if self.env.topic_settings.co_locate_partitions {
+            return Some(keys.delays(&self.env.topic));
+        }
+        Some(keys.delays(&String::from_utf8_lossy(&lane.spec.key)))
     }
 }
 
@@ -281,6 +295,7 @@ impl ConsumerStatus for ConsumerState {
         let handled_by_consumer = lanes.iter().map(handled).sum();
 
         let mut targets = Vec::new();
+        let mut previous_delays = None;
         for lane in lanes {
             let spec = &lane.spec;
             spec.failure_rate.record_progress(handled_by_consumer);
@@ -304,8 +319,16 @@ impl ConsumerStatus for ConsumerState {
             let dead_lettered = spec.stats.get(LaneCounter::DeadLettered);
             lane.lag.record_progress(position, dead_lettered);
             let group = self.progress.group().cloned();
+            let delays = self.delays_key(&lane);
+            let is_repeated = delays == previous_delays;
+            previous_delays.clone_from(&delays);
+
             targets.push(SampleTarget {
                 dead_letters: dead_letter_key.take(),
+                retry_ages: self
+                    .may_have_retries(id)
+                    .then(|| RetryAges::read(&self.env.keys)),
+                delays: delays.filter(|_| !is_repeated),
                 topic: Arc::clone(&self.env.topic),
                 consumer: Arc::clone(&self.env.name),
                 partition: id,

@@ -126,9 +126,19 @@ fn check_lag(p: &PartitionStatus) -> Option<Problem> {
     let limit = p.thresholds.degraded_lag;
     let is_paused = p.state == LaneState::Paused;
     let unread_lag = p.lag.filter(|_| p.lag_entries != Some(0));
-    let oldest = unread_lag.max(p.pending_lag);
+    let oldest = unread_lag.max(p.other_lag());
     if !(is_reading(p) || is_paused) || oldest <= Some(limit) {
         return None;
+    }
+
+    let overdue = |subject: &str| overrun(subject, oldest, "degraded_lag", limit);
+    if oldest == p.retry_lag {
+        let lag = overdue("a retry or replay has been unfinished for");
+        return Some(Problem::new(Degraded, Cause::Lagging, lag + &last_error(p)));
+    }
+    if oldest == p.delayed_lag {
+        let lag = overdue("a delayed message has been due for");
+        return Some(Problem::new(Degraded, Cause::Lagging, lag));
     }
 
     let pending = p.pending_lag.and(p.pending).unwrap_or(0);
@@ -136,7 +146,7 @@ fn check_lag(p: &PartitionStatus) -> Option<Problem> {
         .lag_entries
         .map_or("an unknown number of".into(), |n| (n + pending).to_string());
     let subject = format!("{count} messages waiting, the oldest for up to");
-    let lag = overrun(&subject, oldest, "degraded_lag", limit);
+    let lag = overdue(&subject);
 
     let held_by = p
         .held_by

@@ -54,6 +54,8 @@ struct LagState {
     /// An earlier tail that is not processed yet, and when it was sampled. Its age stands in for the
     /// lag if the IDs are not times.
     waiting: Option<(StreamId, u64)>,
+    /// When a sample last found no delayed message that was due.
+    no_delayed_due_ms: Option<u64>,
     dead_letters: WindowCounter,
 }
 
@@ -65,6 +67,10 @@ pub(crate) struct ServerSample {
     pub(crate) pending_sample: PendingSample,
     /// The length of the dead-letter stream, if requested.
     pub(crate) dead_letters: Option<u64>,
+    /// The age of the oldest unfinished retry or replay, if requested.
+    pub(crate) retry_age: Option<Duration>,
+    /// The due time of the first delayed message, if requested.
+    pub(crate) first_delayed_ms: Option<u64>,
 }
 
 /// The server state combined with the consumer's position at sampling time.
@@ -77,6 +83,8 @@ struct LagSample {
     oldest_age: Option<Duration>,
     /// Queue modes: the age of the second oldest pending entry.
     pending_age: Option<Duration>,
+    /// How long the first delayed message has been due.
+    delayed_age: Option<Duration>,
 }
 
 impl LagSample {
@@ -225,6 +233,25 @@ impl LagState {
         Some(Duration::from_millis(now_ms.saturating_sub(sampled_ms)))
     }
 
+    /// Returns how long the first delayed message has been due.
+    fn update_delayed_age(
+        &mut self,
+        due_ms: Option<u64>,
+        now_ms: u64,
+        wall_ms: u64,
+    ) -> Option<Duration> {
+        let Some(age_ms) = due_ms.and_then(|due_ms| wall_ms.checked_sub(due_ms)) else {
+            self.no_delayed_due_ms = Some(now_ms);
+            return None;
+        };
+
+        // A message can be scheduled for a time in the past, but has not waited since then.
+        let max_ms = self
+            .no_delayed_due_ms
+            .map_or(u64::MAX, |then_ms| now_ms.saturating_sub(then_ms));
+        Some(Duration::from_millis(age_ms.min(max_ms)))
+    }
+
     fn apply_sample(
         &mut self,
         position: Option<(StreamId, Option<u64>)>,
@@ -262,6 +289,7 @@ impl LagState {
             lag,
             oldest_age,
             pending_age: waiting.and_then(|id| self.age(id, now_ms, wall_ms)),
+            delayed_age: self.update_delayed_age(reply.first_delayed_ms, now_ms, wall_ms),
         };
         self.sample = Some(sample);
 
@@ -288,6 +316,8 @@ impl LagState {
         status.position_unchanged = self.position.map(|_| since(self.position_since_ms));
         status.sample_is_fresh = fresh.is_some();
         status.behind_for = self.behind_ms.filter(|_| fresh.is_some()).map(since);
+        status.retry_lag = fresh.and_then(|sample| sample.reply.retry_age);
+        status.delayed_lag = fresh.and_then(|sample| sample.delayed_age);
 
         if let Some(sample) = sample {
             status.sample_age = Some(since(sample.taken_ms));

@@ -8,6 +8,7 @@
 //! [`diagnose`] apply the rules to statuses that you supply.
 
 // Measuring: the `sampler` thread feeds each lane's `lag_tracker`, which uses `group_lag` for queues.
+// It reads `retry_ages` for the messages that have left their partition.
 // Each lane feeds its own `failure_rate`.
 // Evaluating: `diagnosis` finds the problems of a partition. `rules` adds those of the process, and produces the types
 // in `report`, which `http` serves.
@@ -23,6 +24,7 @@ mod http;
 mod lag_tracker;
 pub(crate) mod lane_report;
 mod report;
+mod retry_ages;
 mod rules;
 mod sampler;
 
@@ -39,6 +41,7 @@ pub use self::{
 pub(crate) use self::{
     failure_rate::FailureRate,
     lag_tracker::LagTracker,
+    retry_ages::RetryAges,
     rules::liveness_failure,
     sampler::{SampleTarget, Sampler},
 };

@@ -9,6 +9,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use super::{
     group_lag::{decode, parse_group, parse_pending},
     lag_tracker::{LagTracker, ServerSample},
+    retry_ages::RetryAges,
 };
 use crate::{
     background::{Round, Service},
@@ -17,7 +18,7 @@ use crate::{
     metrics::{LaneId, LaneStats, Loss, report_loss},
     net::{
         Connection, Target,
-        commands::{StreamInfo, Work, is_group_missing},
+        commands::{Request, StreamInfo, Work, is_group_missing},
     },
     wire::{
         Position,
@@ -50,6 +51,10 @@ pub(crate) struct SampleTarget {
     pub(crate) on_pending: Option<Box<dyn Fn(u64)>>,
     /// The dead-letter key. Set on only one partition per consumer, because all share it.
     pub(crate) dead_letters: Option<Box<[u8]>>,
+    /// Set on a queue's retry lane, and on the lanes of an ordered consumer that has replays.
+    pub(crate) retry_ages: Option<Request<RetryAges>>,
+    /// The queue of delayed messages. If the partitions share it, it is set on only one of them.
+    pub(crate) delays: Option<String>,
     pub(crate) position: Position,
     pub(crate) stats: Arc<LaneStats>,
     pub(crate) lag_tracker: Arc<LagTracker>,
@@ -254,6 +259,8 @@ impl Sampler {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SampleRequest {
     DeadLetters,
+    RetryAges,
+    Delays,
     Pending,
     Groups,
     Length,
@@ -275,6 +282,19 @@ fn encode_requests(
         sent(SampleRequest::DeadLetters);
     }
 
+    if let Some(request) = &target.retry_ages {
+        request.write_packed_command(out);
+        sent(SampleRequest::RetryAges);
+    }
+
+    if let Some(delays) = &target.delays {
+        resp::encode_command(
+            out,
+            &[b"ZRANGE", delays.as_bytes(), b"0", b"0", b"WITHSCORES"],
+        );
+        sent(SampleRequest::Delays);
+    }
+
     if target.on_pending.is_some() {
         resp::encode_command(out, &[b"XPENDING", key, group, b"-", b"+", PENDING_COUNT]);
         sent(SampleRequest::Pending);
@@ -292,6 +312,13 @@ fn encode_requests(
 
     StreamInfo::encode_update(out, key, known);
     sent(SampleRequest::Stream);
+}
+
+/// Returns the score in a `ZRANGE` reply for the first item of a delay queue.
+#[expect(clippy::cast_sign_loss, reason = "negative scores are due")]
+fn parse_first_due_ms(reply: &[u8]) -> Option<u64> {
+    let items: Vec<(Vec<u8>, f64)> = decode(reply)?;
+    items.first().map(|(_, ms)| *ms as u64)
 }
 
 /// The parsed replies for one partition.
@@ -327,6 +354,11 @@ impl SampleReply {
                 self.needs_stream = self.sample.stream.is_none();
             }
             SampleRequest::DeadLetters => self.sample.dead_letters = decode(reply),
+            SampleRequest::RetryAges => {
+                let ages = decode::<RetryAges>(reply);
+                self.sample.retry_age = ages.and_then(|ages| ages.of(target.partition));
+            }
+            SampleRequest::Delays => self.sample.first_delayed_ms = parse_first_due_ms(reply),
             SampleRequest::Groups => {
                 let is_error = self.check_error(request, reply);
                 if !is_error {

@@ -204,8 +204,8 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     ),
     Metric::new(
         Gauge.named("streams.lag.ms", MS),
-        "Upper bound on the age of the oldest unprocessed message; for queues, the oldest \
-         undelivered one.",
+        "Age of the oldest unfinished message since it was first due, including retries and \
+         delayed messages.",
         Lane(|l| l.status.lag.map(nanos)),
     ),
     Metric::new(

@@ -65,14 +65,20 @@ pub struct PartitionStatus {
     /// The exact number of unprocessed messages (queue modes: undelivered messages). `None` if it
     /// cannot be determined, for example after `XDEL`.
     pub lag_entries: Option<u64>,
-    /// An upper bound on the age of the oldest unprocessed message (queue modes: oldest undelivered
-    /// message). Zero if [caught up](Self::caught_up). If the stream's IDs are
+    /// The age of the oldest unfinished message, counted from when it was first due, which `degraded_lag` limits. The
+    /// [guide](crate::guide::health#lag) lists the messages that count.
+    ///
+    /// For unread messages it is an upper bound, and zero if [caught up](Self::caught_up). If the stream's IDs are
     /// [not times](StreamId::checked_timestamp), this is the time since a sample first showed the backlog.
     /// `None` while the lane is starting, unless a sample has found unread messages.
     pub lag: Option<Duration>,
     /// Leased queues: the age of the second oldest pending message, as of the last sample. The oldest may be a long job.
-    /// Work queues and retry lanes: the duration of a pause in which the lane holds jobs.
+    /// Work queues and retry lanes: how long the lane has held jobs that wait for another job, or for a pause to end.
     pub(crate) pending_lag: Option<Duration>,
+    /// The age of the oldest unfinished retry or replay, as of the last sample.
+    pub(crate) retry_lag: Option<Duration>,
+    /// How long the first delayed message had been due at the last sample.
+    pub(crate) delayed_lag: Option<Duration>,
     /// The stream length, including messages that were already read.
     pub stream_length: Option<u64>,
     /// The ID of the newest entry, or `0-0` if the stream is empty.
@@ -166,6 +172,11 @@ pub struct PartitionStatus {
 }
 
 impl PartitionStatus {
+    /// Returns the highest age of the unfinished messages that are not among the unread ones.
+    pub(crate) fn other_lag(&self) -> Option<Duration> {
+        self.pending_lag.max(self.retry_lag).max(self.delayed_lag)
+    }
+
     /// Returns whether the lane was paused by the application rather than by an operator.
     pub(crate) fn is_paused_by_application(&self) -> bool {
         self.state == LaneState::Paused && self.is_state_requested

@@ -27,6 +27,7 @@ mod tls;
 mod topics;
 mod ui;
 mod untrusted;
+mod waiting_work;
 
 #[allow(dead_code, unreachable_pub)]
 #[path = "../support/tls.rs"]

@@ -20,7 +20,7 @@ use crate::{
     },
     error::Result,
     health::{
-        Cause, Thresholds,
+        Cause, RetryAges, Thresholds,
         lane_report::{LaneReport, MAX_REPORT_AGE, parse_report},
     },
     metrics::LaneId,
@@ -181,6 +181,9 @@ pub struct PartitionProgress {
     /// The oldest unprocessed entry; its [timestamp](StreamId::checked_timestamp) gives its age. `None` if
     /// the consumer is caught up, no progress is stored, or Redis rejects the query.
     pub oldest: Option<StreamId>,
+    /// The age of the oldest unfinished retry, replay or delayed message, counted from when it was first due. Partitions
+    /// that are co-located share their delayed messages.
+    pub overdue: Option<Duration>,
     /// The causes of the partition's problems, sorted. Empty if it has none.
     pub causes: Vec<Cause>,
     /// Whether the position is beyond the end of the stream, which is a case of [`Cause::Stopped`].
@@ -200,6 +203,18 @@ pub struct PartitionProgress {
 }
 
 impl PartitionProgress {
+    /// Returns the age of the [oldest](Self::oldest) entry or of the [overdue](Self::overdue) work, whichever is
+    /// higher, if it is known. `now` should be the [time of the query](ConsumerProgress::at).
+    pub fn oldest_age(&self, now: SystemTime) -> Option<Duration> {
+        let in_stream = match self.oldest {
+            Some(id) => id
+                .checked_timestamp()
+                .map(|at| now.duration_since(at).unwrap_or_default()),
+            None => self.is_caught_up().then_some(Duration::ZERO),
+        };
+        in_stream.max(self.overdue)
+    }
+
     /// Returns the first cause, or [`Cause::Healthy`].
     pub fn cause(&self) -> Cause {
         self.causes.first().copied().unwrap_or_default()
@@ -298,6 +313,9 @@ pub(in crate::admin) fn load_progress(
         partitions.push(progress);
     }
     find_oldest(client, consumer, &mut partitions, streams)?;
+    let since = |due: &Option<u64>| Some(Duration::from_millis(now.checked_sub((*due)?)?));
+    let delayed: Vec<_> = first_due.iter().map(since).collect();
+    find_overdue(client, consumer, &mut partitions, &delayed, retries)?;
 
     // Other libraries have no heartbeats, and Redis 7.0 does not count an empty read as activity.
     let is_recent =
@@ -326,8 +344,10 @@ pub(in crate::admin) fn load_progress(
         is_fully_replayed: dead_letters > 0
             && commands::if_available(is_fully_replayed(client, consumer, dead_letters))?
                 == Some(true),
-        overdue: first_due
-            .map(|due| Duration::from_millis(now.saturating_sub(due)))
+        overdue: delayed
+            .into_iter()
+            .flatten()
+            .max()
             .filter(|late| *late >= MIN_OVERDUE),
         ..ConsumerProgress::default()
     };
@@ -484,8 +504,7 @@ fn complete_causes(progress: &mut ConsumerProgress, pauses: &Pauses, reporters: 
         }
 
         // Other libraries store no reports, so the default limit applies to them.
-        let oldest = p.oldest.and_then(StreamId::checked_timestamp);
-        let age = oldest.and_then(|oldest| progress.at.duration_since(oldest).ok());
+        let age = p.oldest_age(progress.at);
         if !is_reported && p.causes.is_empty() && age > Some(Thresholds::default().degraded_lag) {
             p.causes.push(Cause::Lagging);
         }
@@ -520,6 +539,28 @@ fn find_oldest(
         partition.oldest = reply.ok().flatten();
     }
 
+    Ok(())
+}
+
+/// Fills in the age of each partition's overdue work. `delayed` has the age in each delay queue.
+fn find_overdue(
+    client: &mut TopicClient<'_>,
+    consumer: &str,
+    partitions: &mut [PartitionProgress],
+    delayed: &[Option<Duration>],
+    retries: u64,
+) -> Result<()> {
+    let mut ages = None;
+    if retries > 0 {
+        let request = RetryAges::read(&client.keys.consumer(client.topic, consumer));
+        ages = commands::if_available(client.run(&request))?;
+    }
+
+    // There is one delay queue per partition, or one for all.
+    for (p, delayed) in partitions.iter_mut().zip(delayed.iter().cycle()) {
+        let lane = LaneId::Partition(p.partition);
+        p.overdue = ages.as_ref().and_then(|ages| ages.of(lane)).max(*delayed);
+    }
     Ok(())
 }
 

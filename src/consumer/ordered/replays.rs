@@ -71,7 +71,7 @@ impl ReplaySignal {
 
     /// Returns `true` if the signal will be raised again, because any partition still has replays.
     #[inline]
-    pub(super) fn is_repeating(&self) -> bool {
+    pub(crate) fn is_repeating(&self) -> bool {
         self.is_waiting.load(Relaxed)
     }
 }

@@ -179,10 +179,10 @@ impl GroupContext {
             .map(|checkpoint| checkpoint.pending_count)
     }
 
-    /// Returns whether a lane has started a batch and not finished it.
-    pub(crate) fn has_batch(&self, lane: LaneId) -> bool {
+    /// Returns how long a lane has held jobs that are waiting. No other member runs them meanwhile.
+    pub(crate) fn waiting_for(&self, lane: LaneId) -> Option<Duration> {
         let in_flight = self.lanes.0.lock().get(&lane).cloned();
-        in_flight.is_some_and(|in_flight| in_flight.has_batch())
+        in_flight?.waiting_for()
     }
 
     /// Updates the pending count with a sampled value.

@@ -7,6 +7,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use super::{
@@ -180,9 +181,13 @@ impl InFlight {
         self.entries.lock().is_waiting = is_waiting;
     }
 
-    /// Returns whether the lane has started a batch and not finished it.
-    pub(super) fn has_batch(&self) -> bool {
-        self.entries.lock().has_batch
+    /// Returns how long ago the lane read its batch, if jobs of it are waiting. A single job may be in a long call.
+    pub(super) fn waiting_for(&self) -> Option<Duration> {
+        let is_paused = self.spec.stats.state() == LaneState::Paused;
+        let entries = self.entries.lock();
+        let has_waiting = entries.has_batch && (is_paused || entries.jobs.count_open() > 1);
+        let age_ms = clock::coarse_ms().saturating_sub(entries.since_ms);
+        has_waiting.then(|| Duration::from_millis(age_ms))
     }
 
     /// Returns the IDs of all jobs.

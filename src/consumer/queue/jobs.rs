@@ -179,6 +179,12 @@ impl JobTable {
         self.next = 0;
     }
 
+    /// Returns the number of jobs that wait for a call, or are in one.
+    pub(super) fn count_open(&self) -> usize {
+        let open = self.jobs.iter().filter(|job| job.state == JobState::Open);
+        open.count()
+    }
+
     /// Returns the number of jobs that are done, and not part of an outstanding acknowledgement.
     pub(super) fn count_done(&self) -> usize {
         let done = self.jobs.iter().filter(|job| job.state == JobState::Done);

@@ -185,7 +185,10 @@ fn retry_args(
     info: &DeliveryInfo,
     delay: Duration,
 ) -> Vec<Vec<u8>> {
+    // A message enters the retry stream when it is due.
+    let entered_ms = (lane == LaneId::Retry).then_some(info.entry.ms());
     let origin = RetryMetadata {
+        first_due_ms: info.origin.first_due_ms.or(entered_ms),
         since_ms: info.failed_since_ms(message.failures),
         attempts: info
             .origin
@@ -201,7 +204,15 @@ fn retry_args(
         LaneId::Partition(_) => "",
     };
     let entry = info.entry.to_string();
-    let item = format!("{prefix}{}-{}-{entry}", origin.partition, origin.attempts);
+
+    // `health::RetryAges` parses the ID, so that it need not read the item.
+    let suffix = origin
+        .first_due_ms
+        .map_or(String::new(), |ms| format!("-{ms}"));
+    let item = format!(
+        "{prefix}{}-{}-{entry}{suffix}",
+        origin.partition, origin.attempts
+    );
     let mut args = vec![entry, item, delay.as_millis().to_string()];
     for (name, value) in origin.pairs() {
         args.extend([name.into(), value]);

@@ -21,8 +21,7 @@ use crate::{
         table::Table,
     },
     overview::{
-        Overview, Problem, Severity, TopicStatus, format_memory, lag, lanes, last_error,
-        oldest_age, total_lag,
+        Overview, Problem, Severity, TopicStatus, format_memory, lag, lanes, last_error, total_lag,
     },
     suggestion::command_line,
 };
@@ -39,7 +38,7 @@ use crate::{
 ///
 ///   unreachable   the owner has no connection to the partition's server
 ///   refused       Redis rejects writes, a read, a commit or the handler's output
-///   unassigned    no live instance owns the partition
+///   unassigned    no live instance owns the partition, or a topic has no consumer
 ///   conflict      another client keeps changing state that the handler reads
 ///   blocked       the partition waits for one failing or deferred message
 ///   stopped       the error policy stopped it, or its position is invalid
@@ -51,7 +50,8 @@ use crate::{
 ///   lost          unprocessed messages were deleted or skipped
 ///   dead_letters  dead letters need a replay, or are at their limit
 ///
-/// `oldest age` is the age of the oldest uncommitted entry, and `backlog` is the
+/// `oldest age` is the age of the oldest unfinished message, counted from when it
+/// was first due. It includes retries and delayed messages. `backlog` is the
 /// used share of the topic's limit. `skipped`, `dead` (dead-lettered) and `lost`
 /// count from when the partition was assigned to its owner. Unless you name a
 /// topic, a consumer with nothing to report takes one line.
@@ -217,7 +217,7 @@ fn show_consumer(out: &mut Output, topic: &TopicStatus, progress: &ConsumerProgr
         .right("lag", lag)
         .optional("pending", |p| p.pending.map(with_commas))
         .optional("oldest age", |p| {
-            oldest_age(p, progress.at).map(format_duration)
+            p.oldest_age(progress.at).map(format_duration)
         })
         .optional("backlog", |p| {
             backlog_percent(topic, p).map(|n| format!("{n}%"))
@@ -290,7 +290,7 @@ fn to_json(
         "dead_letters": progress.dead_letters,
         "overdue_ms": progress.overdue.map(json::millis),
         "oldest": p.oldest,
-        "oldest_age_ms": oldest_age(p, progress.at).map(json::millis),
+        "oldest_age_ms": p.oldest_age(progress.at).map(json::millis),
         "backlog_percent": backlog_percent(topic, p),
         "memory_percent": topic.description.as_ref().and_then(|d| d.server_memory?.percent()),
         "position": p.position,

@@ -264,18 +264,6 @@ pub(crate) fn lag(p: &PartitionProgress) -> String {
     }
 }
 
-/// Returns the age of the oldest unprocessed message.
-pub(crate) fn oldest_age(p: &PartitionProgress, now: SystemTime) -> Option<Duration> {
-    match (p.oldest, p.is_caught_up()) {
-        (Some(id), _) => Some(
-            now.duration_since(id.checked_timestamp()?)
-                .unwrap_or_default(),
-        ),
-        (None, true) => Some(Duration::ZERO),
-        (None, false) => None,
-    }
-}
-
 /// Returns the name of a consumer's mode for all text, JSON and pages. It is the value of `delivery` where that is known.
 ///
 /// Redis records only that a consumer has a group. The leases of its instances show which kind of queue it is.
@@ -290,7 +278,7 @@ pub(crate) fn mode(c: &ConsumerProgress) -> &'static str {
     }
 }
 
-/// Returns the age of the oldest unprocessed message of all partitions.
+/// Returns the age of the oldest unfinished message of all partitions.
 pub(crate) fn max_age(c: &ConsumerProgress) -> Option<Duration> {
-    c.partitions.iter().map(|p| oldest_age(p, c.at)).max()?
+    c.partitions.iter().map(|p| p.oldest_age(c.at)).max()?
 }

@@ -16,11 +16,11 @@ use streamlane::{
         topics::PartitionDescription,
     },
     config::WhenFull,
-    health::{self, Cause, Status},
+    health::{self, Cause, Status, Thresholds},
     metrics::Backlog,
 };
 
-use super::{Overview, TopicStatus, blocked_lanes, oldest_age};
+use super::{Overview, TopicStatus, blocked_lanes};
 use crate::{
     clock::now,
     exit::CliError,
@@ -344,8 +344,46 @@ fn topic_problems(topic: &TopicStatus) -> Vec<Problem> {
         add(problem.suggest("delayed list {T}"), &is_cause);
     }
 
+    problems.extend(missing_consumer(topic));
     problems.extend(memory_trim(topic));
     problems
+}
+
+/// Reports a topic that keeps old messages for a consumer that does not exist, as after a misspelled topic name.
+fn missing_consumer(topic: &TopicStatus) -> Option<Problem> {
+    let description = topic.description.as_ref()?;
+    let rejects = description.limits.when_full == WhenFull::Reject && !topic.backlogs.is_empty();
+    let has_consumer = topic
+        .consumers
+        .iter()
+        .any(|c| c.kind != ConsumerKind::Ephemeral)
+        || topic.backlogs.iter().any(|b| !b.slowest.is_empty());
+    // A high backlog is a problem of its own, with the same remedy.
+    let is_high = topic
+        .backlogs
+        .iter()
+        .any(|b| b.percent >= Backlog::HIGH_PERCENT);
+    if !rejects || has_consumer || is_high {
+        return None;
+    }
+
+    let firsts = description
+        .partitions
+        .iter()
+        .filter_map(|p| p.first?.checked_timestamp());
+    let age = now().duration_since(firsts.min()?).ok()?;
+    if age <= Thresholds::default().degraded_lag {
+        return None;
+    }
+
+    let summary = format!(
+        "no consumer has read its {}, the oldest for {}, so it will fill up; start one, or check the topic name in its \
+         publishers",
+        counted(description.entries(), "message", "messages"),
+        format_duration(age)
+    );
+    let problem = Problem::new(&topic.name, None, Cause::Unassigned, summary);
+    Some(problem.warning_if(true).suggest("topics describe {T}"))
 }
 
 /// Reports a recent trim for memory, which the server's memory may no longer show.
@@ -469,6 +507,9 @@ fn consumer_problems(topic: &TopicStatus, progress: &ConsumerProgress) -> Vec<Pr
             problems.push(match found.cause {
                 Cause::DeadLetters => with_dead_letter_commands(problem),
                 Cause::Migrating => problem,
+                Cause::Lagging if progress.scheduled_retries > 0 => {
+                    problem.suggest("retries list {T} {C}")
+                }
                 _ => problem.suggest("pending {T} {C}"),
             });
         }
@@ -628,15 +669,7 @@ fn lane_problem(progress: &ConsumerProgress, p: &PartitionProgress, cause: Cause
     let mut problem = if let Some((lane, found)) = found {
         reported_problem(progress, lane, found)
     } else {
-        let state = if p.pending > Some(0) {
-            "unacknowledged"
-        } else {
-            "unprocessed"
-        };
-        let age = format_duration(oldest_age(p, progress.at).unwrap_or_default());
-        let oldest = p.oldest.unwrap_or_default();
-        let summary = format!("message {oldest} is {state} after {age}");
-        Problem::of(progress, cause, summary).warning_if(true)
+        Problem::of(progress, cause, describe_oldest(progress, p)).warning_if(true)
     };
     if cause == Cause::Blocked {
         problem.summary += "; retrying, and resumes by itself once the error is fixed";
@@ -674,6 +707,16 @@ fn lane_problem(progress: &ConsumerProgress, p: &PartitionProgress, cause: Cause
         (Cause::DeadLetters, _) => with_dead_letter_commands(problem),
         (Cause::Lagging, _) if p.pending > Some(0) => problem.suggest("pending {T} {C}"),
         _ => show(problem),
+    }
+}
+
+fn describe_oldest(progress: &ConsumerProgress, p: &PartitionProgress) -> String {
+    let oldest_age = p.oldest_age(progress.at);
+    let age = format_duration(oldest_age.unwrap_or_default());
+    match p.oldest.filter(|_| oldest_age != p.overdue) {
+        Some(id) if p.pending > Some(0) => format!("message {id} is unacknowledged after {age}"),
+        Some(id) => format!("message {id} is unprocessed after {age}"),
+        None => format!("a retry or delayed message is unfinished {age} after it was first due"),
     }
 }
 

@@ -11,6 +11,7 @@
 //! | `!since` | Time of the first failure in Unix ms (client clock), or 0 |
 //! | `!attempts` | Retries by the error policy, including this one |
 //! | `!deliveries` | Deliveries so far; defaults to `!attempts` |
+//! | `!due` | When the first retry was due, in Unix ms (server clock); absent in that retry, whose entry ID has the time |
 
 use crate::{
     message::IndexEntry,
@@ -26,9 +27,8 @@ pub(crate) struct RetryMetadata {
     pub(crate) attempts: u32,
     /// Includes deliveries under earlier entry IDs.
     pub(crate) deliveries: u32,
+    pub(crate) first_due_ms: Option<u64>,
 }
-
-const FIELD_COUNT: usize = 6;
 
 impl RetryMetadata {
     /// Creates metadata with no failures, as for a replayed message.
@@ -39,19 +39,24 @@ impl RetryMetadata {
             since_ms: 0,
             attempts: 0,
             deliveries: 0,
+            first_due_ms: None,
         }
     }
 
     /// Returns the metadata fields in stored form.
-    pub(crate) fn pairs(&self) -> [(&'static str, String); FIELD_COUNT] {
-        [
-            ("!", FIELD_COUNT.to_string()),
+    pub(crate) fn pairs(&self) -> Vec<(&'static str, String)> {
+        let mut pairs = vec![
             ("!partition", self.partition.to_string()),
             ("!first", self.first.to_string()),
             ("!since", self.since_ms.to_string()),
             ("!attempts", self.attempts.to_string()),
             ("!deliveries", self.deliveries.to_string()),
-        ]
+        ];
+        pairs.extend(self.first_due_ms.map(|ms| ("!due", ms.to_string())));
+
+        let count = pairs.len() + 1;
+        pairs.insert(0, ("!", count.to_string()));
+        pairs
     }
 
     /// Parses and strips the metadata fields from `record`. Returns `None` and leaves it unchanged
@@ -83,6 +88,7 @@ impl RetryMetadata {
         let mut since_ms = 0;
         let mut attempts = 0;
         let mut deliveries = None;
+        let mut first_due_ms = None;
         for _ in 1..count {
             let (name, value, end) = pair()?;
             at = end;
@@ -92,6 +98,7 @@ impl RetryMetadata {
                 b"!since" => since_ms = decimal::parse(value)?,
                 b"!attempts" => attempts = u32::try_from(decimal::parse(value)?).ok()?,
                 b"!deliveries" => deliveries = Some(u32::try_from(decimal::parse(value)?).ok()?),
+                b"!due" => first_due_ms = decimal::parse(value),
                 _ => {}
             }
         }
@@ -102,6 +109,7 @@ impl RetryMetadata {
             since_ms,
             attempts,
             deliveries: deliveries.unwrap_or(attempts),
+            first_due_ms,
         };
         Some((origin, at as u32, count))
     }

@@ -11,7 +11,7 @@ use std::{
 
 use streamlane::admin::consumers::{ConsumerKind, ConsumerProgress, PartitionProgress};
 
-use crate::overview::{Overview, Problem, first_cause, oldest_age};
+use crate::overview::{Overview, Problem, first_cause};
 
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4";
 
@@ -50,7 +50,7 @@ pub(super) fn render(overview: &Overview) -> String {
     );
     let mut ages = Gauge::new(
         "oldest_age_seconds",
-        "Age of the oldest uncommitted message.",
+        "Age of the oldest uncommitted message, retry or overdue delayed message.",
     );
     let mut instances = Gauge::new("instances", "Instances that have a heartbeat.");
     let mut states = Gauge::new(
@@ -130,7 +130,7 @@ fn exact_age(consumer: &ConsumerProgress) -> Option<Duration> {
     let mut ages = consumer
         .partitions
         .iter()
-        .map(|p| oldest_age(p, consumer.at));
+        .map(|p| p.oldest_age(consumer.at));
     ages.try_fold(Duration::ZERO, |oldest, age| Some(oldest.max(age?)))
 }
 

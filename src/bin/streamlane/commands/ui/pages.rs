@@ -257,7 +257,7 @@ fn consumer_page(snapshot: &Snapshot, scope: &Scope, consumer: &ConsumerProgress
             .map_or("-".into(), |o| escape(o.to_string()))
     };
 
-    let age = |p: &PartitionProgress| duration(overview::oldest_age(p, consumer.at));
+    let age = |p: &PartitionProgress| duration(p.oldest_age(consumer.at));
     let partitions = Table::new(&consumer.partitions)
         .column("Partition", "", |p| p.partition)
         .column(
