@@ -40,7 +40,7 @@ pub(crate) enum Consumers {
 ///   streamlane consumers list orders
 ///
 /// `committed` is the lowest committed ID of any partition. `behind` is the age of
-/// the oldest uncommitted message. `lag` counts those after the position. For a
+/// the oldest unfinished message. `lag` counts those after the position. For a
 /// queue, `last commit` is the time of its last read.
 ///
 /// `mode` is ordered, work_queue, leased_queue, queue (either kind, while no
