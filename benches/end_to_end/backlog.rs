@@ -32,7 +32,10 @@ fn round(bench: &Bench, when_full: WhenFull) -> BenchResult<Vec<f64>> {
     let _consumer = streams
         .consumer(&topic)
         .name("reader")
-        .batch_handler(|_: &Batch<'_>| -> HandlerResult { Ok(()) })
+        .batch_handler(|batch: &Batch<'_>| -> HandlerResult {
+            batch.done_all();
+            Ok(())
+        })
         .start()?;
     let publisher = streams.publisher(&topic)?;
     let body = drain::body(100);

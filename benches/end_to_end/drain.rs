@@ -349,6 +349,7 @@ impl DrainBench<'_> {
                     move |batch: &Batch<'_>| {
                         let bytes = batch.messages().map(|m| sum(m.body())).sum();
                         lane_meter.add(batch.len(), bytes);
+                        batch.done_all();
                         Ok(())
                     }
                 })
@@ -393,6 +394,7 @@ impl DrainBench<'_> {
                 move |batch: &Batch<'_>| {
                     let bytes = batch.messages().map(|m| sum(m.body())).sum();
                     lane_meter.add(batch.len(), bytes);
+                    batch.done_all();
                     Ok(())
                 }
             })
@@ -427,8 +429,9 @@ impl DrainBench<'_> {
         self.run(|builder, meter| {
             builder.batch_handler_factory(move |_| {
                 let mut lane_meter = meter.lane(0);
-                typed_batch::<Trade<'_>>(Json::default(), move |trades, _| {
+                typed_batch::<Trade<'_>>(Json::default(), move |trades, batch| {
                     lane_meter.add(trades.len(), trades.iter().map(Trade::size).sum());
+                    batch.done_all();
                     Ok(())
                 })
             })

@@ -61,6 +61,7 @@ fn batches(bench: &Bench) -> BenchResult<Vec<f64>> {
             move |batch: &Batch<'_>| {
                 let bytes = batch.messages().map(|m| drain::sum(m.body())).sum();
                 lane_meter.add(batch.len(), bytes);
+                batch.done_all();
                 Ok(())
             }
         })

@@ -179,6 +179,7 @@ fn batches(streams: &Streams, n: u64) -> BenchResult<()> {
                 countdown.add(batch.len() as u64, bytes, || {
                     batch.check_cancelled().is_err()
                 });
+                batch.done_all();
                 Ok(())
             }
         })

@@ -239,7 +239,7 @@ impl PolledBatch<'_> {
     /// Panics if `f` panics. The whole batch is then redelivered.
     pub fn each(self, f: impl FnMut(&Message<'_>) -> HandlerResult) {
         let batch = self.batch();
-        let result = batch.each(f);
+        let result = process_each(&batch, f);
         let processed = batch.progress().unwrap_or(0);
         match result {
             Ok(()) => self.commit_first(processed),
@@ -255,8 +255,8 @@ impl PolledBatch<'_> {
     /// Commits nothing after [`check_cancelled`](Self::check_cancelled) has failed for the batch or one of its messages,
     /// because the loop may have ended early. Use [`commit_first`](Self::commit_first) in that case.
     pub fn commit(self) {
-        let has_stopped_early = self.batch().has_stopped_early();
-        self.commit_first(if has_stopped_early { 0 } else { usize::MAX });
+        let was_cancelled = self.batch().context.cancellation.get().is_some();
+        self.commit_first(if was_cancelled { 0 } else { usize::MAX });
     }
 
     /// Like [`commit`](Self::commit), but only for messages `0..n`. A later poll returns the rest. `n` is clamped to
@@ -322,4 +322,24 @@ impl fmt::Debug for PolledBatch<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("PolledBatch").field(&self.batch()).finish()
     }
+}
+
+/// Calls `f` for each message and marks it as done, until the first error or a cancellation.
+fn process_each(
+    batch: &Batch<'_>,
+    mut f: impl FnMut(&Message<'_>) -> HandlerResult,
+) -> HandlerResult {
+    batch.done(0);
+    for (i, message) in batch.iter().enumerate() {
+        if batch.context.is_cancelled_coarse() {
+            break;
+        }
+
+        f(&message)?;
+        if batch.context.cancellation.get().is_some() {
+            break; // `f` has seen the cancellation, and may have abandoned its message.
+        }
+        batch.done(i + 1);
+    }
+    Ok(())
 }

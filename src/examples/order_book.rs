@@ -87,7 +87,7 @@ fn matcher(consumer: ConsumerBuilder) -> ConsumerBuilder {
 }
 
 fn handle(message: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
-    let request = message.variant()?.ok_or("unknown request type")?;
+    let request = message.variant()?;
     let symbol = message.key().as_str()?;
     let open = tx.get(BOOKS, symbol)?.unwrap_or_default();
     let mut book = Book { symbol, open, tx };
@@ -267,7 +267,7 @@ fn main() -> support::Result {
         Event::Expired { id: 3, unfilled: 6 },
     ] {
         let event = events.recv_timeout(Duration::from_mins(1))?;
-        assert_eq!(event.as_ref(), Some(&expected));
+        assert_eq!(event, expected);
         println!("{expected:?}");
     }
 
@@ -313,7 +313,7 @@ mod tests {
         }
 
         fn events(&self) -> Vec<Event> {
-            let decode = |event: &TestMessage| event.message().variant().unwrap().unwrap();
+            let decode = |event: &TestMessage| event.message().variant().unwrap();
             self.0.published("events").iter().map(decode).collect()
         }
     }

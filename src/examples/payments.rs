@@ -32,7 +32,7 @@ impl MessageType for Payment {
 
 /// Books or declines one payment. The new balances and the result take effect exactly once.
 fn pay(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
-    let Payment { from, to, cents } = m.typed()?.ok_or("not a payment")?;
+    let Payment { from, to, cents } = m.typed()?;
     let funds = tx.get(BALANCES, &from)?.unwrap_or(OPENING_BALANCE);
     if funds < cents {
         return Ok(tx.send("results", &Record::new("Declined", m.body()))?);

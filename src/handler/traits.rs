@@ -8,13 +8,15 @@ use crate::message::{Batch, Message};
 /// The builder's factory creates one handler per lane, so its state needs no lock. Closures with a
 /// matching signature implement this trait.
 pub trait BatchHandler: Send {
-    /// Processes a batch. Returning `Ok` marks all its messages as processed, unless [`Batch::each`] has stopped early or
-    /// [`Batch::check_cancelled`] has failed.
+    /// Processes a batch, and marks the processed messages with [`Batch::done`] or [`Batch::done_all`].
+    ///
+    /// After `Ok`, the unmarked messages are redelivered without using an attempt. An `Ok` that marks no message
+    /// [blocks](super::Action::Block), whatever the error policy is.
     ///
     /// # Errors
     ///
     /// A [`Failure`](crate::Failure) applies to the first message not marked as
-    /// [`done`](Batch::done), or to the whole batch if `done` was not called.
+    /// [`done`](Batch::done), or to the whole batch if the handler has called neither method.
     ///
     /// # Panics
     ///

@@ -3,7 +3,7 @@
 //! A message of another type fails. It must not be decoded, because two types can have the same fields. It must not be
 //! skipped either, because a misspelt name would then lose every message.
 
-use std::{any::type_name, mem};
+use std::mem;
 
 use serde::de::DeserializeOwned;
 
@@ -15,15 +15,12 @@ use super::{
 };
 use crate::{
     base::unwind,
-    error::{Error, ErrorKind},
+    error::ErrorKind,
     message::{Batch, Message, MessageType, recycle_vec},
 };
 
 /// Limits the decompressed bodies of one batch, unless it has only one message.
 const MAX_DECOMPRESSED_BYTES: usize = 16 << 20;
-
-/// A publisher can make a type any length, and a longer one would displace the remedy from a shortened error.
-const MAX_QUOTED_TYPE_BYTES: usize = 100;
 
 /// Names a decoded type that can borrow from the lane's buffers, for [`typed`] and [`typed_batch`].
 ///
@@ -144,7 +141,7 @@ pub fn typed_owned<T: MessageType>(
 ///
 /// A message that has another type, fails to decode or is [`malformed`](crate::Message::malformed) does not affect
 /// the others. The batch ends before it, the consumer's error policy applies to that message alone,
-/// and the remaining messages form the next batch. [`Batch::done`] and handler errors apply only to
+/// and the remaining messages form the next batch. [`Batch::done`], [`Batch::done_all`] and handler errors apply only to
 /// the messages that `handle` received.
 ///
 /// A batch also ends before its [decompressed](Codec::decompressed_len) bodies would exceed 16 MiB.
@@ -159,6 +156,7 @@ pub fn typed_owned<T: MessageType>(
 ///     for (order, message) in orders.iter().zip(batch) {
 ///         println!("{} {}", message.id(), order.customer);
 ///     }
+///     batch.done_all();
 ///     Ok(())
 /// });
 /// ```
@@ -253,11 +251,7 @@ fn decode_all<'a, C: Codec<'a, V>, V>(
 /// Decodes the variant of `E` that the message type names.
 pub(crate) fn decode_variant<E: DeserializeOwned>(message: &Message<'_>) -> HandlerResult<E> {
     match message.variant() {
-        Ok(Some(value)) => Ok(value),
-        Ok(None) => {
-            let expected = format!("the variants of {}", type_name::<E>());
-            Err(wrong_type(message, &expected))
-        }
+        Ok(value) => Ok(value),
         // `E` is not a supported enum, so every message would fail.
         Err(e) if e.kind() == ErrorKind::Argument => Err(Failure::new(Action::NeverSkip, e)),
         Err(e) => Err(e.into()),
@@ -266,27 +260,10 @@ pub(crate) fn decode_variant<E: DeserializeOwned>(message: &Message<'_>) -> Hand
 
 #[inline]
 fn check_type(message: &Message<'_>, expected: Option<&str>) -> HandlerResult {
-    match expected {
-        Some(name) if message.message_type() != name => Err(wrong_type(message, name)),
-        _ => Ok(()),
+    if let Some(name) = expected {
+        message.require_type(name)?;
     }
-}
-
-#[cold]
-fn wrong_type(message: &Message<'_>, expected: &str) -> Failure {
-    let found = message.message_type().as_bytes();
-    let remedy = if found.is_empty() {
-        "decode messages without a type with `Message::json` or `handler::any_type`"
-    } else {
-        "if this consumer should skip that type, set a `filter` with the types that it handles"
-    };
-
-    let id = message.id();
-    let found = found[..found.len().min(MAX_QUOTED_TYPE_BYTES)].escape_ascii();
-    let reason = format!(
-        "message {id} has the type \"{found}\", but the handler takes only {expected}; {remedy}"
-    );
-    Error::new(ErrorKind::Malformed, "decode", reason).into()
+    Ok(())
 }
 
 #[cfg(all(test, feature = "msgpack"))]
@@ -314,6 +291,7 @@ mod tests {
             let mut calls = Vec::new();
             let mut handler = any_type_batch::<Text>(codec.clone(), |values, batch| {
                 calls.push((values.len(), batch.len()));
+                batch.done_all();
                 Ok(())
             });
             handler.handle(&TestBatch::new(&messages).batch()).unwrap();

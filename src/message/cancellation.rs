@@ -1,7 +1,7 @@
 //! Remembers why a handler call was cancelled.
 //!
-//! A handler that has seen a cancellation may have abandoned its work, whatever it returns. Its `Ok` therefore covers
-//! only the messages that it has marked as done. A handler that never checks cannot have stopped early, so its `Ok` counts.
+//! A handler that has seen a cancellation may have abandoned its work, whatever it returns. The `Ok` of a message
+//! handler therefore does not count, unless the handler has never checked. A batch handler marks its messages instead.
 
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 

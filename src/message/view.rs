@@ -1,6 +1,7 @@
 //! Borrowed views of messages in the arena, valid for one handler call.
 
 use std::{
+    any::type_name,
     borrow::Cow,
     cell::Cell,
     fmt,
@@ -28,6 +29,9 @@ use crate::{
     net::{Interrupt, STOP},
     wire::{DecodeError, Field, Headers, StreamId, resp::Cursor},
 };
+
+/// A publisher can make a type any length, and a longer one would displace the remedy from a shortened error.
+const MAX_QUOTED_TYPE_BYTES: usize = 100;
 
 /// State shared by all messages of a lane.
 #[derive(Debug)]
@@ -79,6 +83,13 @@ impl MessageContext {
     fn check_cancelled(&self) -> Result<()> {
         self.observe_cancellation(self.fence.allows_calls());
         self.cancellation.require_none()
+    }
+
+    /// Like [`check_cancelled`](Self::check_cancelled), but with the coarse clock, for a check before each message.
+    #[inline]
+    pub(crate) fn is_cancelled_coarse(&self) -> bool {
+        self.observe_cancellation(self.fence.allows_calls_at(clock::coarse_ms()));
+        self.cancellation.get().is_some()
     }
 
     /// Records the current cause of a cancellation, if there is one, as seen by the call.
@@ -133,6 +144,9 @@ impl MessageContext {
 
 /// Messages from one partition, in stream order, borrowed for one handler call.
 ///
+/// **Only the messages that the handler marks are processed**, with [`done`](Self::done) or [`done_all`](Self::done_all).
+/// The others are redelivered.
+///
 /// All slices point into the lane's receive buffer and cannot outlive the call:
 ///
 /// ```compile_fail,E0521
@@ -170,8 +184,6 @@ pub struct Batch<'a> {
     on_done: &'a dyn Fn(&IndexEntry),
     /// The number of messages marked as done plus one, or 0 if `done` was never called.
     done: Cell<usize>,
-    /// Whether `each` was called. It marks every processed message, so the others are unprocessed.
-    uses_each: Cell<bool>,
 }
 
 impl<'a> Batch<'a> {
@@ -188,7 +200,6 @@ impl<'a> Batch<'a> {
             context,
             on_done,
             done: Cell::new(0),
-            uses_each: Cell::new(false),
         }
     }
 
@@ -232,7 +243,7 @@ impl<'a> Batch<'a> {
         Some(Message::new(self.arena, entry, self.context))
     }
 
-    /// Marks messages `0..n` as processed, so that they are not redelivered if the handler fails.
+    /// Marks messages `0..n` as processed, so that they are not redelivered. Call it after their work is complete.
     ///
     /// The position advances immediately. With `interval` it is committed within
     /// `commit_interval`, even while the handler is still running.
@@ -260,47 +271,27 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Calls `f` for each message and marks it as done on success, so that a failure affects only
-    /// one message.
+    /// Marks all messages as processed. Call it after their work is complete, because a later failure applies to none of them.
     ///
-    /// Stops at the first error, or when the call is [cancelled](Self::check_cancelled). The messages that are not done
-    /// then stay unprocessed, even if the handler returns `Ok`.
-    ///
-    /// `f` must complete the work for its message. To validate or collect messages for a later step, use
-    /// [`iter`](Self::iter), which marks nothing.
-    ///
-    /// # Errors
-    ///
-    /// Returns the first error from `f`.
-    pub fn each<E>(&self, mut f: impl FnMut(&Message<'a>) -> Result<(), E>) -> Result<(), E> {
-        let context = self.context;
-        let done_before = self.progress().unwrap_or(0);
-        self.uses_each.set(true);
-        self.done(0);
-
-        for (i, m) in self.messages().enumerate() {
-            // A second pass must reach the messages that are already done, because they are never redelivered.
-            let must_stop = || context.cancellation.get().is_some() && i >= done_before;
-            context.observe_cancellation(context.fence.allows_calls_at(clock::coarse_ms()));
-            if must_stop() {
-                break;
-            }
-
-            f(&m)?;
-            if must_stop() {
-                break; // `f` has seen the cancellation, and may have abandoned its message.
-            }
-            self.done(i + 1);
-        }
-
-        Ok(())
+    /// ```
+    /// # use streamlane::{Batch, HandlerResult};
+    /// # fn insert_rows(_: &[&[u8]]) -> std::io::Result<()> { Ok(()) }
+    /// fn handle(batch: &Batch<'_>) -> HandlerResult {
+    ///     let rows: Vec<_> = batch.iter().map(|message| message.body()).collect();
+    ///     insert_rows(&rows)?;
+    ///     batch.done_all();
+    ///     Ok(())
+    /// }
+    /// ```
+    pub fn done_all(&self) {
+        self.done(self.len());
     }
 
     /// Fails if the handler should stop early. Call it with `?` between the steps of a long call.
     ///
-    /// Once it has failed, it keeps failing until the handler returns, and **only the messages marked as
-    /// [`done`](Self::done) are processed**, even if the handler returns `Ok`. The others are redelivered without using an
-    /// attempt. The exception is a timeout before any message is done, which is an ordinary failure.
+    /// Once it has failed, it keeps failing until the handler returns. The messages that are not marked as
+    /// [`done`](Self::done) are redelivered without using an attempt. The exception is a timeout before any message is
+    /// done, which is an ordinary failure.
     ///
     /// ```
     /// # use streamlane::{Batch, HandlerResult};
@@ -356,13 +347,6 @@ impl<'a> Batch<'a> {
 
     pub(crate) fn entries(&self) -> &'a [IndexEntry] {
         &self.entries[..self.len()]
-    }
-
-    /// Returns `true` if `Ok` does not cover the whole batch, because the call may have ended before its last message.
-    #[inline]
-    pub(crate) fn has_stopped_early(&self) -> bool {
-        let needs_marks = self.uses_each.get() || self.context.cancellation.get().is_some();
-        needs_marks && self.progress() != Some(self.len())
     }
 
     /// Returns the number of messages marked as done, or `None` if `done` was never called.
@@ -617,7 +601,7 @@ impl<'a> Message<'a> {
         self.context.is_interrupted()
     }
 
-    /// Decodes the body as JSON if the message has the [`MessageType`] of `T`. Returns `None` for any other type.
+    /// Decodes the body as JSON if the message has the [`MessageType`] of `T`.
     ///
     /// For a topic with several types, [`variant`](Self::variant) lets the compiler check that each one is handled.
     ///
@@ -626,24 +610,23 @@ impl<'a> Message<'a> {
     /// # #[derive(serde::Deserialize)] struct OrderPlaced { id: u64 }
     /// # impl MessageType for OrderPlaced { const MESSAGE_TYPE: &'static str = "OrderPlaced"; }
     /// fn handle(message: &Message) -> HandlerResult {
-    ///     if let Some(order) = message.typed::<OrderPlaced>()? {
-    ///         println!("placed {}", order.id);
-    ///     }
+    ///     let order: OrderPlaced = message.typed()?;
+    ///     println!("placed {}", order.id);
     ///     Ok(())
     /// }
     /// ```
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Malformed`] if the type matches and the body is not valid JSON for `T`.
-    pub fn typed<T: MessageType + DeserializeOwned>(&self) -> Result<Option<T>> {
-        if self.message_type() != T::MESSAGE_TYPE {
-            return Ok(None);
-        }
-        self.json().map(Some)
+    /// Returns [`ErrorKind::Malformed`] if the message has another type, or if the body is not valid JSON for `T`. To skip
+    /// other types, set a [`filter`](crate::consumer::ConsumerBuilder::filter) or check
+    /// [`message_type`](Self::message_type) first.
+    pub fn typed<T: MessageType + DeserializeOwned>(&self) -> Result<T> {
+        self.require_type(T::MESSAGE_TYPE)?;
+        self.json()
     }
 
-    /// Decodes the body as JSON into the variant of `E` that the message type names. Returns `None` for any other type.
+    /// Decodes the body as JSON into the variant of `E` that the message type names.
     ///
     /// [`Record::variant`](crate::Record::variant) creates such a message. serde's `rename`, `rename_all` and `alias`
     /// apply to the names. A unit variant accepts any JSON body. In steady state, only the value itself allocates.
@@ -658,9 +641,8 @@ impl<'a> Message<'a> {
     ///
     /// fn handle(message: &Message) -> HandlerResult {
     ///     match message.variant()? {
-    ///         Some(Order::Placed { id }) => println!("placed {id}"),
-    ///         Some(Order::Cancelled { id }) => println!("cancelled {id}"),
-    ///         None => {} // A type that this service does not know.
+    ///         Order::Placed { id } => println!("placed {id}"),
+    ///         Order::Cancelled { id } => println!("cancelled {id}"),
     ///     }
     ///     Ok(())
     /// }
@@ -668,15 +650,17 @@ impl<'a> Message<'a> {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Malformed`] if the body is not valid JSON for the variant, which includes an unknown variant of
-    /// an enum inside the body. Returns [`ErrorKind::Argument`] if `E` is not an enum or has serde's `tag` or `untagged`
-    /// attribute.
-    pub fn variant<E: DeserializeOwned>(&self) -> Result<Option<E>> {
+    /// Returns [`ErrorKind::Malformed`] if no variant has the message's type, as [`typed`](Self::typed) does, or if the body
+    /// is not valid JSON for the variant. Returns [`ErrorKind::Argument`] if `E` is not an enum or has serde's `tag` or
+    /// `untagged` attribute.
+    pub fn variant<E: DeserializeOwned>(&self) -> Result<E> {
         let Some(variant) = VariantSeed::find(self.message_type().as_bytes())? else {
-            return Ok(None);
+            let expected = format!("the variants of {}", type_name::<E>());
+            return Err(self.wrong_type(&expected));
         };
-        let value = variant.decode(self.body());
-        value.map(Some).map_err(|e| self.invalid_json(e))
+        variant
+            .decode(self.body())
+            .map_err(|e| self.invalid_json(e))
     }
 
     /// Decodes the body as JSON into an owned value, whatever the message type is.
@@ -699,6 +683,31 @@ impl<'a> Message<'a> {
         scratch
             .decode(self.body())
             .map_err(|e| self.invalid_json(e))
+    }
+
+    #[inline]
+    pub(crate) fn require_type(&self, expected: &str) -> Result<()> {
+        if self.message_type() != expected {
+            return Err(self.wrong_type(expected));
+        }
+        Ok(())
+    }
+
+    #[cold]
+    fn wrong_type(&self, expected: &str) -> Error {
+        let found = self.message_type().as_bytes();
+        let remedy = if found.is_empty() {
+            "decode messages without a type with `Message::json` or `handler::any_type`"
+        } else {
+            "if this consumer should skip that type, set a `filter` with the types that it handles"
+        };
+
+        let id = self.id();
+        let found = found[..found.len().min(MAX_QUOTED_TYPE_BYTES)].escape_ascii();
+        let reason = format!(
+            "message {id} has the type \"{found}\", but the handler takes only {expected}; {remedy}"
+        );
+        Error::new(ErrorKind::Malformed, "decode", reason)
     }
 
     #[cold]

@@ -181,7 +181,8 @@ impl fmt::Debug for TestMessage {
 
 /// A batch to pass to a batch handler.
 ///
-/// To check the effect of [`Batch::done`], use [`TestConsumer::deliver_all`](super::TestConsumer::deliver_all).
+/// A direct call does not check that the handler marks its messages with [`Batch::done`] or [`Batch::done_all`]. For that,
+/// use [`TestConsumer::deliver_all`](super::TestConsumer::deliver_all).
 #[must_use]
 pub struct TestBatch {
     reply: Vec<u8>,

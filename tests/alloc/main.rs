@@ -553,7 +553,11 @@ fn batch_read(fixture: &Fixture) -> Vec<AllocCount> {
         builder.batch_handler_factory(move |_| {
             let mut pacer = pacer();
             move |b: &Batch<'_>| -> HandlerResult {
-                b.each(check_message)?;
+                for (i, m) in b.iter().enumerate() {
+                    b.check_cancelled()?;
+                    check_message(&m)?;
+                    b.done(i + 1);
+                }
                 pacer.advance(b.len());
                 Ok(())
             }
@@ -673,19 +677,13 @@ fn several_types_handler(fixture: &Fixture) -> Vec<AllocCount> {
         OrderPlaced { id: u64 },
     }
 
-    #[derive(Deserialize)]
-    enum Unknown {
-        OrderCancelled,
-    }
-
     measure_lanes(true, |pacer| {
         let builder = fixture.reader("types").commit_interval(FLUSH_INTERVAL);
         builder.handler_factory(move |_| {
             let mut pacer = pacer();
             move |m: &Message<'_>| {
-                assert!(m.typed::<OrderId>()?.is_some_and(|order| order.id == 4711));
-                assert!(m.variant::<Unknown>()?.is_none());
-                let known = m.variant::<Known>()?.ok_or("unknown type")?;
+                assert_eq!(m.typed::<OrderId>()?.id, 4711);
+                let known = m.variant::<Known>()?;
                 assert_eq!(Record::variant(&known)?.body(), br#"{"id":4711}"#);
                 pacer.advance(1);
                 Ok(())
@@ -704,6 +702,7 @@ fn orders(
             assert!(order.id == 4711 && order.customer == "a customer's name");
         }
         pacer.advance(orders.len());
+        batch.done_all();
         Ok(())
     })
 }
@@ -775,7 +774,11 @@ fn group_batches(fixture: &Fixture) -> Vec<AllocCount> {
         worker(fixture, "group-batches").batch_handler_factory(move |_| {
             let mut pacer = pacer();
             move |b: &Batch<'_>| -> HandlerResult {
-                b.each(check_message)?;
+                for (i, m) in b.iter().enumerate() {
+                    b.check_cancelled()?;
+                    check_message(&m)?;
+                    b.done(i + 1);
+                }
                 pacer.advance(b.len());
                 Ok(())
             }

@@ -114,9 +114,9 @@ pub fn blocked_batch_names_only_a_message_that_is_known_to_fail(mode: Mode) {
                 on_alone.turn_on();
             }
             if records_progress {
-                return batch.each(&obey);
+                return mark_each(batch, &obey);
             }
-            batch.messages().try_for_each(|m| obey(&m))
+            mark_together(batch, &obey)
         });
         let consumer = builder.start().unwrap();
 

@@ -125,6 +125,8 @@ exceptions! { $
         "docs/concurrency.md", "A batch handler receives one message at a time.";
     BATCHES_ARE_FULL: polling polling_queue batch batch_queue,
         "consumer/builder/settings.rs", "With a batch handler or polling, only this setting limits the reads.";
+    MARKS_DECIDE: batch batch_queue double_leased_batch,
+        "docs/consuming.md", "**Only the messages that a batch handler marks are processed.**";
     ONE_POLLING_THREAD: polling polling_queue,
         "docs/polling.md", "A poll returns a batch of one partition";
     NO_HANDLER: polling polling_queue,
@@ -294,9 +296,9 @@ promises! {
     takeover::stop_of_a_replaced_owner_revokes_its_partition_as_lost except NEEDS_SERVER, NO_OWNERS;
     takeover::outage_longer_than_the_takeover_timeout_moves_nothing except NEEDS_SERVER, NO_OWNERS, REPEATS_CALLS;
 
-    unfinished::ok_after_a_cancellation_leaves_the_message_unprocessed except NEEDS_SERVER;
-    unfinished::ok_after_a_timeout_uses_an_attempt;
-    unfinished::ignored_error_of_each_loses_no_message except NO_HANDLER;
+    unfinished::ok_after_a_cancellation_leaves_the_message_unprocessed except NEEDS_SERVER, MARKS_DECIDE;
+    unfinished::ok_after_a_timeout_uses_an_attempt except MARKS_DECIDE;
+    unfinished::ignored_error_of_a_batch_loses_no_message except NO_HANDLER;
 
     crashes::waiting_suspect_occupies_no_worker except NEEDS_SERVER, NO_WINDOW, NO_POOL;
     crashes::resume_allows_one_more_call_after_max_deliveries except NEEDS_SERVER;
@@ -438,7 +440,7 @@ mod call_threads {
         lifecycle::error_of_a_cancelled_call_is_not_a_failure;
         lifecycle::handler_can_stop_its_own_consumer;
         unfinished::ok_after_a_cancellation_leaves_the_message_unprocessed;
-        unfinished::ignored_error_of_each_loses_no_message;
+        unfinished::ignored_error_of_a_batch_loses_no_message;
     }
 }
 

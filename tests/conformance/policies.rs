@@ -532,7 +532,7 @@ pub fn handler_state_lasts_until_a_panic(mode: Mode) {
     case.run(|b| match b.on_error(OnError::Discard) {
         b if mode.has_batch_handler => b.batch_handler_factory(move |p| {
             let handler = factory(p);
-            move |batch: &Batch<'_>| batch.each(&handler)
+            move |batch: &Batch<'_>| mark_each(batch, &handler)
         }),
         b => b.handler_factory(factory),
     });

@@ -128,38 +128,46 @@ fn loop_that_ends_at_a_stop_commits_only_what_it_has_marked() {
     }
 }
 
-pub fn ignored_error_of_each_loses_no_message(mode: Mode) {
-    let case = Case::new(mode, 1);
-    case.publish(0, &["a", "fail", "b"]);
-    let seen = Seen::default();
-    let record = seen.clone();
-    let obey = case.handler();
-    let handler = move |batch: &Batch<'_>| {
-        let _ = batch.each(|m| obey(m).map(|()| record.push(body_text(m))));
-        Ok(())
-    };
+#[test]
+fn ok_without_a_mark_after_a_timeout_uses_an_attempt() {
+    for mode in [Mode::BATCH, Mode::BATCH_QUEUE, Mode::DOUBLE_LEASED_BATCH] {
+        let case = Case::new(mode, 1);
+        case.publish(0, &["long"]);
+        let seen = Seen::default();
+        let record = seen.clone();
+        let handler = move |batch: &Batch<'_>| {
+            let message = batch.get(0).unwrap();
+            record.push(message.attempt());
+            give_up(&message)
+        };
 
-    assert_eq!(case.run(|b| b.retries(0).batch_handler(handler)), 1);
-    assert_eq!(sorted(seen.all()), ["a", "b"]);
+        let policy = retrying_policies(mode).last().unwrap();
+        let configure = |b| retrying(policy, 1)(b).handler_timeout(SECOND);
+        assert_eq!(case.run(|b| configure(b).batch_handler(handler)), 1);
+        assert_eq!(seen.all(), [1, 2], "{mode:?}");
+    }
 }
 
-#[test]
-fn second_pass_of_each_reaches_the_messages_that_the_first_has_marked() {
-    let messages = ["a", "b", "c"].map(|body| testing::TestMessage::new("k", "T", body));
-    let owner = testing::TestBatch::new(&messages);
-    let batch = owner.batch();
-    let mut seen = Vec::new();
-    let mut visit = |m: &Message<'_>| -> HandlerResult {
-        seen.push(body_text(m));
-        if m.body() == b"b" {
-            owner.cancel();
-        }
+pub fn ignored_error_of_a_batch_loses_no_message(mode: Mode) {
+    let case = Case::new(mode, 1);
+    case.publish(0, &["a", "flaky", "b"]);
+    let seen = Seen::default();
+    let record = seen.clone();
+    let has_failed = Switch::default();
+    let handler = move |batch: &Batch<'_>| {
+        let _ = mark_each(batch, |m| {
+            if m.body() == b"flaky" && !has_failed.is_on() {
+                has_failed.turn_on();
+                return Err(LedgerDown.into());
+            }
+            record.push(body_text(m));
+            Ok(())
+        });
         Ok(())
     };
 
-    batch.each(&mut visit).unwrap();
-    batch.each(&mut visit).unwrap();
-    assert_eq!(seen, ["a", "b", "a", "b"]);
+    assert_eq!(case.run(|b| b.retries(0).batch_handler(handler)), 0);
+    assert_eq!(sorted(seen.all()), ["a", "b", "flaky"]);
 }
 
 #[derive(serde::Deserialize)]
@@ -196,14 +204,16 @@ pub fn typed_handler_fails_another_type_unless_it_is_filtered(mode: Mode) {
         |b, seen| {
             b.batch_handler_factory(move |_| {
                 let seen = seen.clone();
-                typed_batch::<OrderPlaced>(Json::default(), move |orders, _| {
+                typed_batch::<OrderPlaced>(Json::default(), move |orders, batch| {
                     for order in orders {
                         seen.push(order.0);
                     }
+                    batch.done_all();
                     Ok(())
                 })
             })
         },
+        |b, seen| b.handler(move |m| bill(&seen)(m.typed()?, m)),
     ];
     for (index, form) in forms.into_iter().enumerate() {
         let expected = if index == 1 {

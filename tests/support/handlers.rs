@@ -168,3 +168,37 @@ impl HandlerGate {
         Ok(m.check_cancelled()?)
     }
 }
+
+/// A batch handler that does nothing.
+#[allow(clippy::unnecessary_wraps, reason = "must match the handler signature")]
+pub fn mark_all(batch: &Batch<'_>) -> HandlerResult {
+    batch.done_all();
+    Ok(())
+}
+
+/// Handles and marks one message after another, until the first error or a cancellation.
+pub fn mark_each(
+    batch: &Batch<'_>,
+    mut handle: impl FnMut(&Message<'_>) -> HandlerResult,
+) -> HandlerResult {
+    batch.done(0);
+    for (i, message) in batch.iter().enumerate() {
+        if batch.check_cancelled().is_err() {
+            break;
+        }
+        handle(&message)?;
+        batch.done(i + 1);
+    }
+    Ok(())
+}
+
+/// Marks the messages only after all have succeeded, so an error applies to the whole batch.
+pub fn mark_together(
+    batch: &Batch<'_>,
+    mut handle: impl FnMut(&Message<'_>) -> HandlerResult,
+) -> HandlerResult {
+    for message in batch {
+        handle(&message)?;
+    }
+    mark_all(batch)
+}

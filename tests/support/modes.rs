@@ -14,7 +14,8 @@ use streamlane::{
 };
 
 use super::{
-    HOUR, SHORT, SOON, pending_count, queue::xinfo_field, run_command, stored_position, stream_key,
+    HOUR, SHORT, SOON, mark_each, pending_count, queue::xinfo_field, run_command, stored_position,
+    stream_key,
 };
 
 /// Declares the module `$name`, with one test for each listed [`Mode`] that passes the mode to `$test`, or else
@@ -139,7 +140,7 @@ pub struct Mode {
     pub delivery: Delivery,
     /// Whether a pool of [`WORKERS`] runs the handler.
     pub has_pool: bool,
-    /// Whether a batch handler passes the messages on with `Batch::each`.
+    /// Whether a batch handler passes the messages on with `mark_each`.
     pub has_batch_handler: bool,
     /// Whether the handler is transactional, and counts its successful calls in Redis.
     pub is_transactional: bool,
@@ -334,7 +335,7 @@ impl Mode {
         handler: impl Fn(&Message<'_>) -> HandlerResult + Send + Sync + 'static,
     ) -> ConsumerBuilder {
         if self.has_batch_handler {
-            return builder.batch_handler(move |batch| batch.each(&handler));
+            return builder.batch_handler(move |batch| mark_each(batch, &handler));
         }
 
         if self.is_transactional {

@@ -10,8 +10,8 @@ use streamlane::{
 };
 
 use super::{
-    SHORT, Seen, command_int, exists, ms, pending_count, run_command, stream_key, wait_until,
-    worker,
+    SHORT, Seen, command_int, exists, mark_each, ms, pending_count, run_command, stream_key,
+    wait_until, worker,
 };
 
 /// Heartbeat TTL, long enough for a busy machine.
@@ -255,5 +255,5 @@ pub fn make_idle(server: &PrivateServer, key: &str, ids: &[String]) {
 pub fn batched(
     handle: impl Fn(&Message<'_>) -> HandlerResult + Send + Sync,
 ) -> impl Fn(&Batch<'_>) -> HandlerResult + Send + Sync {
-    move |batch| batch.each(&handle)
+    move |batch| mark_each(batch, &handle)
 }

@@ -150,6 +150,9 @@ impl ConsumerBuilder {
     }
 
     /// Like [`handler`](Self::handler), but for batches.
+    ///
+    /// Only the messages that `handle` marks are processed, so it usually ends with [`Batch::done_all`]. See
+    /// [`BatchHandler::handle`].
     pub fn batch_handler<F>(self, handle: F) -> Self
     where
         F: Fn(&Batch<'_>) -> HandlerResult + Send + Sync + 'static,

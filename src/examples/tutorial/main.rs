@@ -61,12 +61,11 @@ fn bill(message: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult
     let mut credit = tx.get(CREDIT, account)?.unwrap_or_default();
     let had_credit = credit.units > 0;
     match message.variant()? {
-        Some(Usage::CreditAdded { payment_id, units }) => {
+        Usage::CreditAdded { payment_id, units } => {
             credit.units += units;
             credit.last_payment_id = payment_id;
         }
-        Some(Usage::RequestServed { units }) => credit.units -= units,
-        None => return Err("unknown message type".into()),
+        Usage::RequestServed { units } => credit.units -= units,
     }
 
     tx.set(CREDIT, account, &credit)?;

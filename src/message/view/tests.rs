@@ -160,7 +160,7 @@ fn cancellation_outlasts_a_renewal_until_the_next_call() {
 
         context.fence.extend(RenewalTime::now(), hour, None);
         with_batch(&[("1-0", BARE)], &context, |batch| {
-            assert!(batch.has_stopped_early() && batch.check_cancelled().is_err());
+            assert!(batch.check_cancelled().is_err());
         });
         assert_eq!(context.cancellation.get(), Some(cause));
 
@@ -170,30 +170,25 @@ fn cancellation_outlasts_a_renewal_until_the_next_call() {
 }
 
 #[test]
-fn each_marks_progress_and_stops_on_error_or_cancellation() {
+fn done_all_marks_only_the_visible_messages() {
     let three = [("1-0", BARE), ("2-0", BARE), ("3-0", BARE)];
-    let context = context();
-    with_batch(&three, &context, |batch| {
-        let failed = batch.each(|m| if m.id().ms() == 2 { Err("no") } else { Ok(()) });
-        assert_eq!((failed, batch.progress()), (Err("no"), Some(1)));
+    with_batch(&three, &context(), |batch| {
+        batch.truncate(2);
+        batch.done_all();
+        assert_eq!(batch.progress(), Some(2));
     });
-    with_batch(&three, &context, |batch| {
-        let stop = |m: &Message<'_>| -> Result<(), ()> {
-            if m.id().ms() == 2 {
-                context.interrupt.set(STOP);
-            }
-            Ok(())
-        };
-        assert_eq!((batch.each(stop), batch.progress()), (Ok(()), Some(2)));
-        assert!(
-            batch.check_cancelled().is_err() && batch.get(0).unwrap().check_cancelled().is_err()
-        );
-    });
+}
 
+#[test]
+fn stop_cancels_the_batch_and_its_messages() {
+    let context = context();
     with_batch(&[("1-0", BARE)], &context, |batch| {
-        let never =
-            |_: &Message<'_>| -> Result<(), ()> { unreachable!("the batch is already cancelled") };
-        assert_eq!((batch.each(never), batch.progress()), (Ok(()), Some(0)));
+        assert!(!context.is_cancelled_coarse());
+
+        context.interrupt.set(STOP);
+        assert!(context.is_cancelled_coarse());
+        assert!(batch.check_cancelled().is_err());
+        assert!(batch.get(0).unwrap().check_cancelled().is_err());
     });
 }
 

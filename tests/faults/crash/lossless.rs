@@ -19,7 +19,9 @@ use streamlane::{
 
 use super::serial_guard;
 use crate::{
-    support::{numbers, process::Process, rng::Rng, run_command, stream_len, wait_up_to},
+    support::{
+        mark_each, numbers, process::Process, rng::Rng, run_command, stream_len, wait_up_to,
+    },
     workload::WAIT_TIMEOUT,
 };
 
@@ -230,7 +232,7 @@ fn stage() {
             (&output).write_all(&bytes)?;
         }
 
-        batch.each(|m| {
+        mark_each(batch, |m| {
             if fails(stage, m) {
                 Err("invalid".into())
             } else {

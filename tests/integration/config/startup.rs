@@ -24,6 +24,7 @@ fn batches(builder: ConsumerBuilder) -> (String, Vec<usize>) {
     let consumer = builder
         .batch_handler(move |batch| {
             record.push(batch.len());
+            batch.done_all();
             Ok(())
         })
         .start()

@@ -93,6 +93,7 @@ fn read_ahead_prefetches_one_batch() {
             for m in batch.messages() {
                 record.push(String::from_utf8_lossy(m.body()).into_owned());
             }
+            batch.done_all();
             Ok(())
         });
         let mut monitor = Monitor::of(&server);

@@ -85,12 +85,12 @@ fn best_effort_skips_whole_batch_unless_progress_is_reported() {
             .batch_handler(move |batch| {
                 record.push(texts(batch));
                 if failed.load(SeqCst) {
-                    return Ok(());
+                    return mark_all(batch);
                 }
 
                 match progress {
                     Progress::Each => {
-                        return batch.each(|m| {
+                        return mark_each(batch, |m| {
                             if body_text(m) == "2" && !failed.swap(true, SeqCst) {
                                 return Err(LedgerDown.into());
                             }
@@ -138,7 +138,7 @@ fn blocked_batch_resumes_at_first_unprocessed_message() {
                     wait_until("the test to read the position", || may_advance.is_on());
                     batch.done(1);
                 }
-                _ => return Ok(()),
+                _ => return mark_all(batch),
             }
 
             Err(LedgerDown).or_block()
@@ -161,7 +161,7 @@ fn blocked_batch_resumes_at_first_unprocessed_message() {
 #[test]
 fn cancelled_batch_commits_only_processed_messages() {
     let server = server();
-    for (topic, by_each) in [("each-off", true), ("done-off", false)] {
+    for (topic, returns_ok) in [("ok-off", true), ("error-off", false)] {
         let streams = open(&server.url(), topic, 1);
         let ids = publish_to(&streams, topic, 0, &["0", "1", "2", "3"]);
         let entered = Seen::default();
@@ -180,8 +180,8 @@ fn cancelled_batch_commits_only_processed_messages() {
                         wait_until("cancellation", || m.is_interrupted());
                     }
                 };
-                if by_each {
-                    return batch.each(|m| {
+                if returns_ok {
+                    return mark_each(batch, |m| {
                         handle(m);
                         Ok(())
                     });
@@ -217,5 +217,102 @@ fn cancelled_batch_commits_only_processed_messages() {
             .unwrap();
         next.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(rest.all(), ["2", "3"], "{topic}");
+    }
+}
+
+#[test]
+fn loop_that_ends_at_its_own_flag_loses_no_message() {
+    for mode in [Mode::BATCH, Mode::BATCH_QUEUE, Mode::POOL_TIMED] {
+        for finished in [0, 2] {
+            let case = case::Case::new(mode, 1);
+            let bodies = ["a", "b", "c", "d"];
+            case.publish(0, &bodies);
+            let seen = Seen::default();
+            let record = seen.clone();
+            let has_left = Switch::default();
+            let on_leave = has_left.clone();
+            let builder = mode.builder(&case.streams, &case.topic).retries(0);
+            let builder = builder.batch_handler(move |batch| {
+                for (i, message) in batch.iter().enumerate() {
+                    if message.body() >= bodies[finished].as_bytes() {
+                        on_leave.turn_on();
+                        break;
+                    }
+                    record.push(body_text(&message));
+                    batch.done(i + 1);
+                }
+                Ok(())
+            });
+            let consumer = builder.start().unwrap();
+            wait_until("the loop to end early", || has_left.is_on());
+            seen.wait_for(finished);
+            let _ = consumer.stop();
+
+            let rest = case.restart();
+            assert_eq!(sorted(seen.all()), bodies[..finished], "{mode:?}");
+            assert_eq!(case::bodies(&rest), bodies[finished..], "{mode:?}");
+        }
+    }
+}
+
+#[test]
+fn unmarked_messages_are_redelivered_without_using_an_attempt() {
+    let (_server, streams, _) = topic_with_messages("pairs", 5);
+    let seen = Seen::default();
+    let record = seen.clone();
+    let consumer = streams.consumer("pairs").name("c");
+    let consumer = consumer.batch_handler(move |batch| {
+        let attempt = batch.get(0).unwrap().attempt();
+        record.push(format!("{} ({attempt})", texts(batch)));
+        batch.done(2);
+        Ok(())
+    });
+    let consumer = consumer.start().unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+
+    assert_eq!(seen.all(), ["0 1 2 3 4 (1)", "2 3 4 (1)", "4 (1)"]);
+    let status = &consumer.partitions()[0];
+    assert_eq!((status.handled, status.failures), (5, 0));
+}
+
+#[test]
+fn ok_without_a_mark_blocks_under_every_policy() {
+    use config::OnError::{DeadLetter, Discard, StopPartition};
+    use streamlane::{consumer::ConsumerBuilder, message::Json};
+
+    struct Number;
+
+    impl handler::Schema for Number {
+        type Of<'a> = u8;
+    }
+
+    let forms: [fn(ConsumerBuilder) -> ConsumerBuilder; _] = [
+        |c| c.batch_handler(|_| Ok(())),
+        |c| {
+            c.batch_handler(|batch| {
+                batch.done(0);
+                Ok(())
+            })
+        },
+        |c| {
+            c.batch_handler_factory(|_| {
+                handler::any_type_batch::<Number>(Json::default(), |_, _| Ok(()))
+            })
+        },
+    ];
+    let (_server, streams, _) = topic_with_messages("unmarked", 3);
+    for (index, form) in forms.into_iter().enumerate() {
+        for policy in [DeadLetter, Discard, StopPartition] {
+            let mut double = testing::TestConsumer::new("t", |c| form(c.on_error(policy))).unwrap();
+            let report = double.deliver(&testing::TestMessage::new("k", "T", "1"));
+            assert_eq!(report.disposition, testing::Disposition::Blocked);
+            assert!(report.errors[0].contains("batch.done_all()"), "{report:?}");
+        }
+
+        let builder = streams.consumer("unmarked").name(format!("c{index}"));
+        let consumer = form(builder).start().unwrap();
+        let status = wait_for_state(&consumer, 0, consumer::LaneState::Blocked);
+        assert!(status.reason.contains("batch.done_all()"), "{status:?}");
+        assert_eq!(status.handled, 0);
     }
 }

@@ -12,6 +12,8 @@ use streamlane::{
     testing::{Disposition::*, TestConsumer, TestMessage},
 };
 
+use crate::support::{mark_all, mark_each};
+
 #[derive(serde::Deserialize)]
 struct Order {
     customer: String,
@@ -50,7 +52,7 @@ fn every_form_infers_its_types_and_keeps_the_error_for_classify() {
         },
         |c| c.json_handler(|order, _| Ok(bill(order)?)),
         |c| c.handler_factory(move |_| typed_owned(Json::default(), |order, _| Ok(bill(order)?))),
-        |c| c.batch_handler(|batch| Ok(batch.each(handle)?)),
+        |c| c.batch_handler(|batch| mark_each(batch, |m| Ok(handle(m)?))),
     ];
     let orders = ["1", "-1", "invalid"]
         .map(|cents| format!(r#"{{"customer":"ann","cents":{cents}}}"#))
@@ -91,7 +93,7 @@ fn second_handler_or_filter_is_refused() {
     let streams = crate::support::open(&server.url(), "orders", 1);
     let additions: [fn(ConsumerBuilder) -> ConsumerBuilder; _] = [
         |c| c.json_handler(|_: Order, _| Ok(())),
-        |c| c.batch_handler(|_| Ok(())),
+        |c| c.batch_handler(mark_all),
         |c| c.transactional_handler(|_, _| Ok(())),
         |c| c.filter(["Refund"]),
     ];
@@ -137,6 +139,11 @@ fn only_an_explicit_call_decodes_another_type() {
         |c| c.variant_handler(|Known::Order(order), _| Ok(bill(order)?)),
         checked,
     );
+    check(|c| c.handler(|m| Ok(bill(m.typed()?)?)), checked);
+    check(
+        |c| c.handler(|m| Ok(m.variant::<Known>().map(drop)?)),
+        checked,
+    );
     check(|c| c.variant_handler(|_: Order, _| Ok(())), [Blocked; 3]);
 
     let unchecked = [Processed; 3];
@@ -146,7 +153,9 @@ fn only_an_explicit_call_decodes_another_type() {
         unchecked,
     );
     check(
-        |c| c.batch_handler_factory(|_| any_type_batch::<Body>(Json::default(), |_, _| Ok(()))),
+        |c| {
+            c.batch_handler_factory(|_| any_type_batch::<Body>(Json::default(), |_, b| mark_all(b)))
+        },
         unchecked,
     );
 }

@@ -91,6 +91,7 @@ fn decode_error_skips_only_that_message() {
             let record = record.clone();
             typed_batch::<Order>(Json::default(), move |orders, batch| {
                 record.push(words(orders, batch));
+                batch.done_all();
                 Ok(())
             })
         });
@@ -219,6 +220,7 @@ fn handler_result_applies_only_to_delivered_messages() {
                 if record.len() == 1 {
                     return first_result(batch);
                 }
+                batch.done_all();
                 Ok(())
             })
         });
@@ -249,6 +251,7 @@ fn strict_policy_stops_at_undecodable_message() {
             let record = record.clone();
             typed_batch::<Order>(Json::default(), move |orders, batch| {
                 record.push(words(orders, batch));
+                batch.done_all();
                 Ok(())
             })
         });
@@ -283,6 +286,7 @@ fn malformed_entry_is_treated_as_decode_error() {
         let record = record.clone();
         typed_batch::<Order>(Json::default(), move |orders, batch| {
             record.push(words(orders, batch));
+            batch.done_all();
             Ok(())
         })
     });
@@ -428,6 +432,7 @@ fn collect_batches(codec: ShiftCodec, seen: Seen<String>) -> impl BatchHandler {
         }
         let words: Vec<String> = values.iter().map(|v| v.0.concat()).collect();
         seen.push(words.join(" "));
+        batch.done_all();
         Ok(())
     })
 }
@@ -527,6 +532,7 @@ fn handler_is_reused_if_factory_panics() {
         typed_batch::<Order>(Json::default(), move |orders, batch| {
             record.push(words(orders, batch));
             assert!(record.len() > 1, "a bug at first");
+            batch.done_all();
             Ok(())
         })
     });

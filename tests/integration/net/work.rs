@@ -241,6 +241,7 @@ fn jobs_are_kept_alive_in_short_calls() {
         while batch.len() > 100 && !is_finished.is_on() {
             thread::sleep(SOON);
         }
+        batch.done_all();
         Ok(())
     });
     let _consumer = consumer.start().unwrap();

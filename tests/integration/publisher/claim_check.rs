@@ -81,6 +81,7 @@ fn read_by(streams: &Streams, topic: &str, kind: &str) -> Vec<(StreamId, Vec<u8>
                 for m in batch {
                     to.push((m.id(), m.body().to_vec()));
                 }
+                batch.done_all();
                 Ok(())
             }
         }),
@@ -846,6 +847,7 @@ fn payload_fetches_respect_batch_bytes() {
             move |batch: &Batch<'_>| -> HandlerResult {
                 assert!(batch.iter().all(|m| m.body().len() == MB));
                 to.push(batch.len());
+                batch.done_all();
                 Ok(())
             }
         });

@@ -93,14 +93,14 @@ fn typed_decodes_only_its_own_message_type() {
     }
 
     for (message_type, body, expected) in [
-        ("Count", "7", Ok(Some(7))),
+        ("Count", "7", Ok(7)),
         ("Count", "seven", Err(ErrorKind::Malformed)),
-        ("Counted", "7", Ok(None)),
-        ("", "not JSON", Ok(None)),
+        ("Counted", "7", Err(ErrorKind::Malformed)),
+        ("", "7", Err(ErrorKind::Malformed)),
     ] {
         let message = TestMessage::new("k", message_type, body);
         let count = message.message().typed().map_err(|e| e.kind());
-        assert_eq!(count.map(|c| c.map(|Count(n)| n)), expected, "{body}");
+        assert_eq!(count.map(|Count(n)| n), expected, "{body}");
         assert_eq!(message.message().header("absent"), None);
     }
 }
@@ -162,34 +162,37 @@ fn variants_reach_ordinary_and_transactional_handlers() -> HandlerResult {
     assert_eq!(messages(&server, "changes"), pairs(&stored));
     publisher.publish("k", "Future", "not JSON")?;
 
-    let copier = streams.consumer("changes").name("copier");
+    let copier = streams.consumer("changes").name("copier").retries(0);
     let copier = copier.transactional_handler(|m, tx| {
-        if let Some(change) = m.variant::<Change>()? {
-            tx.send("copies", &Record::variant(&change)?.partition(0))?;
-        }
+        let change: Change = m.variant()?;
+        tx.send("copies", &Record::variant(&change)?.partition(0))?;
         Ok(())
     });
     copier.start()?.drain(WAIT_TIMEOUT)?;
-    assert!(read_dead_letters(&streams, "changes").is_empty());
+    let dead_letters = read_dead_letters(&streams, "changes");
+    assert_eq!(dead_letters.len(), 1);
+    for part in ["\"Future\"", "::Change;", "`filter`"] {
+        assert!(dead_letters[0].error.contains(part), "{dead_letters:?}");
+    }
 
     let (sender, received) = std::sync::mpsc::channel();
     let reader = streams.consumer("copies").name("reader");
     let reader = reader.handler(move |m| Ok(sender.send(m.variant::<Change>()?)?));
     reader.start()?.drain(WAIT_TIMEOUT)?;
     let received: Vec<_> = received.try_iter().collect();
-    assert_eq!(received, cases.map(|(change, ..)| Some(change)));
+    assert_eq!(received, cases.map(|(change, ..)| change));
     Ok(())
 }
 
 #[test]
-fn unknown_type_is_none_and_invalid_body_is_an_error() {
+fn unknown_type_and_invalid_body_are_errors() {
     let malformed = || Err(ErrorKind::Malformed);
     let cases: [(&[u8], _, _); 10] = [
-        (b"Emptied", r#"{"new":1}"#, Ok(Some(Change::ClearedAll))),
-        (b"ClearedAll", "{}", Ok(None)),
-        (b"Red", "{}", Ok(None)),
-        (b"", "not JSON", Ok(None)),
-        (b"\xff", "", Ok(None)),
+        (b"Emptied", r#"{"new":1}"#, Ok(Change::ClearedAll)),
+        (b"ClearedAll", "{}", malformed()),
+        (b"Red", "{}", malformed()),
+        (b"", "not JSON", malformed()),
+        (b"\xff", "", malformed()),
         (b"cleared_all", "secret", malformed()),
         (b"moved", "[1,2,3]", malformed()),
         (b"added", "{}", malformed()),

@@ -98,7 +98,7 @@ fn settings_apply_and_delays_are_recorded() {
 fn batch_fails_as_a_whole_without_progress_marks() {
     let configure = |c: ConsumerBuilder| {
         let c = c.batch_size(2).on_error(OnError::DeadLetter).retries(1);
-        c.batch_handler(|batch| batch.messages().try_for_each(|m| obey(&m)))
+        c.batch_handler(|batch| crate::support::mark_together(batch, obey))
     };
     let mut consumer = TestConsumer::new("t", configure).unwrap();
     let reports = consumer.deliver_all(&messages(&["ok", "fail", "ok"]));

@@ -515,6 +515,7 @@ fn entry_without_a_required_field_reaches_no_handler(Mode { delivery, .. }: Mode
                 let sizes = calls.clone();
                 let builder = builder.batch_handler(move |batch| {
                     sizes.push(batch.len());
+                    batch.done_all();
                     Ok(())
                 });
                 wait_until_blocked(&builder.start().unwrap());

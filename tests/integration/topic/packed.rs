@@ -145,6 +145,7 @@ fn every_publisher_stores_messages_with_their_own_ids_and_fields() {
     let consumer = fixture.consumer().batch_handler(move |batch| {
         assert!(batch.len() <= 100, "batch_size is exceeded");
         batch.messages().for_each(|m| record.push(m.to_owned()));
+        batch.done_all();
         Ok(())
     });
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();

@@ -276,7 +276,7 @@ fn batch_span_has_parent_for_one_trace_and_links_for_several() {
         let consumer = streams
             .consumer(topic)
             .name("c")
-            .batch_handler_factory(|_| |_: &Batch<'_>| HandlerResult::Ok(()));
+            .batch_handler_factory(|_| mark_all);
         consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
         let span = spans.only(&format!("streams.process {topic}"));
         let n = traces.len().to_string();

@@ -263,6 +263,7 @@ fn batch_handler_receives_malformed_entries_in_order() {
         for m in batch.messages().filter(|m| m.partition() == 0) {
             handler_seen.push((m.id(), m.malformed()));
         }
+        batch.done_all();
         Ok(())
     };
     let consumer = streams

@@ -23,6 +23,7 @@ use super::{CONSUMER, TOPIC, WAIT_TIMEOUT, settings};
 use crate::support::{
     event_logs::Logs,
     harness::{Event, Kind, Recorder, now_ns},
+    mark_each,
     process::Process,
 };
 
@@ -224,7 +225,7 @@ impl WorkerConfig {
         let consumer = if batches {
             consumer.batch_handler_factory(move |p| {
                 let handler = handler(p);
-                move |b: &Batch<'_>| b.each(|m| handler.handle(m))
+                move |b: &Batch<'_>| mark_each(b, |m| handler.handle(m))
             })
         } else {
             consumer.handler_factory(move |p| {

@@ -66,6 +66,7 @@ impl Peer for Streamlane {
                     for m in batch {
                         lane_meter.record(m.body());
                     }
+                    batch.done_all();
                     Ok(())
                 }
             }),

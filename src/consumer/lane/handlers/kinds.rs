@@ -39,30 +39,34 @@ pub(crate) fn unless_cancelled(result: HandlerResult, context: &MessageContext) 
     Ok(context.cancellation.require_none()?)
 }
 
-/// Calls a batch handler. If it has stopped early, `Ok` covers only the messages that are done.
+/// Calls a batch handler. `Ok` covers only the messages that are done.
 #[inline]
 pub(crate) fn handle_batch(handler: &mut dyn BatchHandler, batch: &Batch<'_>) -> HandlerResult {
     match handler.handle(batch) {
-        Ok(()) if batch.has_stopped_early() => end_early(batch),
+        Ok(()) if batch.progress() != Some(batch.len()) => end_early(batch),
         Err(_) if batch.end_at_timeout() => Ok(()),
         result => result,
     }
 }
 
-/// Leaves the messages that are not done to the next call. Fails if none is done, because that call could do the same.
+/// Leaves the messages that are not done to the next call.
+///
+/// Blocks if none is done, because that call could do the same. The error policy would dead-letter good messages while
+/// the application shuts down.
 #[cold]
 fn end_early(batch: &Batch<'_>) -> HandlerResult {
     let done = batch.progress().unwrap_or(0);
-    if done > 0 && !batch.context.is_interrupted() {
-        batch.truncate(done);
-        return Ok(());
+    if done == 0 || batch.context.is_interrupted() {
+        batch.context.cancellation.require_none()?;
+    }
+    if done == 0 {
+        let reason = "the batch handler returned Ok without marking a message as processed; \
+                      call `batch.done_all()` after its work";
+        return Err(Failure::new(Action::Block, reason));
     }
 
-    batch.context.cancellation.require_none()?;
-    Err(
-        "the handler returned Ok although `Batch::each` failed for this message; return that error"
-            .into(),
-    )
+    batch.truncate(done);
+    Ok(())
 }
 
 /// Blocks a message that has no handler. Each retry calls the factory again.

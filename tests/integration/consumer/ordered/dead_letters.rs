@@ -225,9 +225,9 @@ fn whole_batch_is_dead_lettered_unless_progress_is_reported() {
             let bodies: Vec<_> = b.messages().map(|m| body_text(&m)).collect();
             calls.push(bodies.join(""));
             if marks {
-                b.each(one)
+                mark_each(b, one)
             } else {
-                b.messages().try_for_each(|m| one(&m))
+                mark_together(b, one)
             }
         });
         consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();

@@ -301,6 +301,7 @@ fn only_the_suspects_of_a_read_are_delivered_alone() {
     let builder = streams.consumer(topic).name("c");
     let consumer = builder.batch_handler(move |batch: &Batch<'_>| {
         seen.push(batch.len());
+        batch.done_all();
         Ok(())
     });
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();

@@ -82,6 +82,7 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
         let consumer = if batches {
             builder.batch_handler(move |batch| {
                 record_position(batch.get(0).unwrap().id());
+                batch.done_all();
                 Ok(())
             })
         } else {

@@ -148,10 +148,7 @@ fn gated_handler(
         builder.batch_handler_factory(move |_| {
             let one = one.clone();
             let begun = begun.clone();
-            move |batch: &Batch<'_>| -> HandlerResult {
-                batch.done(0);
-                batch.each(|m| one(m, &begun))
-            }
+            move |batch: &Batch<'_>| mark_each(batch, |m| one(m, &begun))
         })
     } else {
         builder.handler_factory(move |_| {

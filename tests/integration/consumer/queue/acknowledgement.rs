@@ -140,6 +140,7 @@ fn large_batches_are_acknowledged_in_chunks() {
                 thread::sleep(3 * idle);
             }
             seen.push(batch.len());
+            batch.done_all();
             Ok(())
         }
     };

@@ -134,7 +134,7 @@ fn fast_handlers_keep_large_reads() {
         let builder = match kind {
             "lane" => builder.handler(|_| Ok(())),
             "pool" => builder.concurrency(4).handler(|_| Ok(())),
-            _ => builder.concurrency(4).batch_handler(|_| Ok(())),
+            _ => builder.concurrency(4).batch_handler(mark_all),
         };
         let consumer = builder.start().unwrap();
         consumer.drain(WAIT_TIMEOUT).unwrap();
