@@ -83,7 +83,7 @@ key_table! {
         "Checkpoints for existing streams (`stream_keys`) whose hash tag, `TAG`, \
          is not the topic name. Written by consumers.";
     Mark: "hw:{T}:C:p", "hash", Persistent, Consumer,
-        "A transactional handler's high-water mark. Written with each transaction.";
+        "A transactional handler's high-water mark, and the commands that Redis has rejected. Written with each transaction.";
     PriorityLock: "hl:{T}:C", "string", Expires, Consumer,
         "Held briefly by the partition of a transactional handler that has repeated conflicts.";
     StreamUsers: "u:{TAG}", "hash", Persistent, Prefix,
@@ -142,12 +142,16 @@ key_table! {
         "A value of the `KeyedState` named `STATE`, as JSON. `ID` is usually a message's key. \
          Written by transactional handlers. Expires if the state has a `ttl`.";
     State: "{T}:state:NAME", "any", Persistent, User,
-        "Outbox state, event store streams, and forwarder high-water marks (if `NAME` \
-         ends in `:high-water`) and source IDs (`forward:sources`).";
+        "Outbox state, event store streams, and the high-water marks of a RedisEvents forwarder \
+         with its own name (`<name>:high-water`).";
     View: "{T}:view:NAME", "hash", Persistent, User,
         "The views of a view store, by ID. `NAME` is `<owner>:<view name>`. With \
          `:fence:T:C:p` appended, a write token.";
-    ForwardMarker: "{T}:forwarded:ID", "string", Expires, User,
+    ForwardMarks: "{T}:state:forward:high-water", "hash", Persistent, Topic,
+        "The high-water mark of each source that is forwarded to the topic.";
+    ForwardSources: "{T}:state:forward:sources", "hash", Persistent, Topic,
+        "The first source ID of each consumer that forwards to the topic.";
+    ForwardMarker: "{T}:forwarded:ID", "string", Expires, Topic,
         "A forwarder's dedupe marker. `ID` names the source and its message.";
     Dedupe: "dedupe:{SCOPE}:ID", "string", Expires, User,
         "An `Idempotency` marker, or the dedupe marker of a forwarder that replaces one of RedisEvents.";
@@ -205,6 +209,13 @@ impl KeyRow {
                 name.topic = topic;
                 name.partition = Some(partition);
             }
+        }
+
+        // As in RedisEvents, the keys of forwarders are among the application's, but they have their own rows.
+        let is_of_forwarder =
+            matches!(rest, ":state:forward:high-water" | ":state:forward:sources");
+        if self.kind == KeyKind::State && is_of_forwarder {
+            return None;
         }
 
         if let Some(literal) = pattern.strip_suffix("ID").or(pattern.strip_suffix("NAME")) {

@@ -409,6 +409,7 @@ fn purpose(kind: KeyKind) -> &'static str {
         KeyKind::DeadLetters | KeyKind::DeadLettersMeta => "dead letters",
         KeyKind::Payload => "externally stored bodies",
         KeyKind::DedupeMarker | KeyKind::ForwardMarker => "dedupe IDs",
+        KeyKind::ForwardMarks | KeyKind::ForwardSources => "forwarder marks",
         KeyKind::Delays | KeyKind::DelayItems => "delayed messages",
         _ if KeyRow::for_kind(kind).owner == KeyOwner::User => "application state",
         _ => "leases, pauses and other coordination data",
