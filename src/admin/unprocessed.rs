@@ -116,9 +116,10 @@ pub(super) fn replay_allowance(
         return Ok(max_backlog - backlog);
     }
 
+    let least = if is_exact { "" } else { "at least " };
     let message = format!(
-        "replaying more could trim unread messages (topic={} partition={partition} consumer={} \
-         backlog={backlog} max_len={max_len}); let the consumer catch up or raise max_len, then \
+        "replaying more could trim unread messages, of which there are {least}{backlog} (topic={} \
+         partition={partition} consumer={} max_len={max_len}); let the consumer catch up or raise max_len, then \
          repeat the replay",
         client.topic,
         names.join(",")

@@ -325,7 +325,7 @@ fn add_progress(
     let state = ConsumerLoader::new(client, 0, streams)?.load(client, name)?;
     let mut unread = 0;
     let mut processed = 0;
-    let mut about = "";
+    let mut is_cut_short = false;
     let until = Deadline::after(client.timeout() / 2);
     for (stream, progress) in streams.iter().zip(state.partitions) {
         let info = client.stream_info(stream)?;
@@ -340,19 +340,24 @@ fn add_progress(
         } else {
             // Counting stopped early, so 0 does not prove that all messages were read.
             unread += n.max(1);
-            about = "about ";
+            is_cut_short = true;
         }
         processed += info
             .length()
             .saturating_sub(n + progress.pending.unwrap_or(0));
     }
 
+    let (least, most) = if is_cut_short {
+        ("at least ", "at most ")
+    } else {
+        ("", "")
+    };
     if unread > 0 {
-        let text = format!("{about}{unread} unread messages");
+        let text = format!("{least}{unread} unread messages");
         report.unprocessed.insert(0, text);
     }
     if processed > 0 {
-        let text = format!("{about}{processed} processed messages if the consumer starts again");
+        let text = format!("{most}{processed} processed messages if the consumer starts again");
         report.repeated.push(text);
     }
     Ok(())

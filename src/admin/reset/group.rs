@@ -1,5 +1,6 @@
 //! Resets a consumer group with `XGROUP SETID`, keeping or dropping its pending entries.
 
+use super::COUNT_LIMIT;
 use crate::{
     admin::client::TopicClient,
     base::Deadline,
@@ -26,9 +27,6 @@ pub(super) enum PendingPolicy {
 
 /// Entries acknowledged per script call.
 const ACK_CHUNK: u64 = Work::SCRIPT_READ.per_round_trip() as u64;
-
-/// Maximum entries to count when computing `ENTRIESREAD`.
-const COUNT_LIMIT: u64 = 10_000;
 
 /// Resets the group of one partition and stores its checkpoint.
 pub(super) fn reset_group(

@@ -42,6 +42,8 @@ scripts! {
 
 /// Default limit on the entries that a preview counts per partition.
 const DEFAULT_COUNT_LIMIT: u64 = 250_000;
+/// Maximum entries to count per partition for the ordinal of a target.
+const COUNT_LIMIT: u64 = 10_000;
 
 /// The target of a reset. A reset clamps it to each stream's last generated ID, and refuses one that is more
 /// than a minute in the future by the server's clock.
@@ -633,6 +635,7 @@ impl Reset {
 
     /// Writes the positions, and then their metadata.
     fn write(&self, client: &mut TopicClient<'_>, resets: &[PartitionReset]) -> Result<()> {
+        let mut meta = count_ordinals(client, resets)?;
         let now = clock::wall();
         self.write_positions(client, resets, now)?;
 
@@ -640,7 +643,6 @@ impl Reset {
         let meta_key = client
             .keys
             .positions_meta(client.topic, operation.consumer());
-        let mut meta = Vec::new();
         for PartitionReset { partition, .. } in resets {
             let updated = IsoTimestamp(now).to_string();
             let writer = InstanceId::ADMIN.to_string();
@@ -658,6 +660,44 @@ impl Reset {
 
         Ok(())
     }
+}
+
+/// Returns the metadata fields with the ordinals of the targets, so that a lag does not have to be counted each time it
+/// is read. Omits a target whose lag is known without one, or takes too long to count.
+fn count_ordinals(
+    client: &mut TopicClient<'_>,
+    resets: &[PartitionReset],
+) -> Result<Vec<(String, String)>> {
+    let until = Deadline::after(client.timeout() / 4);
+    let mut fields = Vec::new();
+    for reset in resets {
+        let stream = &reset.stream;
+        let id = reset.target;
+        let has_holes = stream.deleted.is_some_and(|deleted| deleted > id);
+        if has_holes || stream.entries_after(id, None).is_some() {
+            continue;
+        }
+
+        let counted = client.count(&reset.key, id, stream.last, stream, COUNT_LIMIT, until);
+        let Some((unread, true)) = commands::if_available(counted)? else {
+            continue;
+        };
+
+        // A trim during the count would make the ordinal too high, which hides a gap.
+        if client
+            .stream_info(&reset.key)?
+            .first
+            .is_some_and(|first| first <= id)
+        {
+            let ordinal = stream.added.saturating_sub(unread);
+            fields.push((
+                format!("{}:ordinal", reset.partition),
+                format!("{id} {ordinal}"),
+            ));
+        }
+    }
+
+    Ok(fields)
 }
 
 /// Clamps the target to the last generated ID. A higher position could skip future entries and

@@ -135,7 +135,7 @@ impl fmt::Display for PartitionPreview {
             None => write!(f, "(none, assuming {})", self.from)?,
         }
 
-        let at_least = if self.exact { "" } else { "≥" };
+        let at_least = if self.exact { "" } else { "at least " };
         let target = self.target;
         let entries = self.entries;
         let length = self.length;
@@ -216,7 +216,7 @@ mod tests {
         assert_eq!(
             preview.to_string(),
             "reset orders / billing  from 2026-01-31T08:00:00.000Z\n\
-             \x20 p0  current 90-0 -> 30-0  rewind ≥250000 of 400000  oldest 40-0  (target precedes \
+             \x20 p0  current 90-0 -> 30-0  rewind at least 250000 of 400000  oldest 40-0  (target precedes \
              the oldest entry; earlier entries were trimmed)\n\
              \x20 p1  current (none, assuming 0-0) -> 30-0  skip 2 of 400000  oldest 40-0\n\
              \x20 p2  current 30-0 -> 30-0  unchanged  oldest (empty)  pending 5\n\

@@ -64,16 +64,20 @@ pub struct AlterPreview {
     /// How many of those at least one consumer has not processed. All of them if no consumer
     /// stores progress.
     pub unprocessed: u64,
-    /// False if counting timed out. The counts are estimates then.
+    /// False if counting timed out. Then `deleted` is a lower bound, and `unprocessed` an upper bound.
     pub exact: bool,
 }
 
 impl fmt::Display for AlterPreview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let about = if self.exact { "" } else { "about " };
+        let (least, most) = if self.exact {
+            ("", "")
+        } else {
+            ("at least ", "at most ")
+        };
         write!(
             f,
-            "before: {}\nafter:  {}\ndeletes {about}{} messages, {} of them not processed by a consumer",
+            "before: {}\nafter:  {}\ndeletes {least}{} messages, {most}{} of them not processed by a consumer",
             self.before, self.after, self.deleted, self.unprocessed
         )
     }
@@ -343,14 +347,17 @@ impl AlterTopic {
                 excess = excess.min(processed);
             }
 
+            let mut certain = excess;
             if let Some(age) = age {
                 let expired = count_up_to(expiry_cutoff(now, age).before(), length)?;
+                certain = certain.max(expired.min(processed));
+
                 // A count that has timed out must not hide unprocessed messages.
                 let expired = if exact { expired } else { length };
                 excess = excess.max(deletable_by_age(&after, length, processed, expired));
             }
 
-            deleted += excess;
+            deleted += if exact { excess } else { certain };
             unprocessed += match plan.low_watermark {
                 Some(_) => excess.saturating_sub(processed),
                 None => excess,

@@ -231,7 +231,7 @@ fn preview_counts_entries_up_to_limit() {
     assert_eq!(count(ResetTo::End, 498), (skip, 498, false));
     let limited = admin.reset("counted", "c", ResetTo::End).count_limit(498);
     let text = limited.preview().unwrap().to_string();
-    assert!(text.contains("skip ≥498 of 2500"), "{text}");
+    assert!(text.contains("skip at least 498 of 2500"), "{text}");
 
     // A target past the end is clamped to the last entry.
     for to in [ResetTo::Id(id(5000)), ResetTo::Date(timestamp(1_000_000))] {

@@ -19,7 +19,7 @@ use crate::{
         stderr::print_err,
         table::Table,
     },
-    overview::{max_age, mode},
+    overview::{max_age, mode, total_lag},
 };
 
 /// List, copy and delete the consumers of a topic
@@ -148,7 +148,12 @@ impl List {
             .right("members", |c| c.members.len())
             .left("committed", format_committed)
             .right("behind", |c| behind(c).map_or("?".into(), format_duration))
-            .right("lag", |c| format_count(c.lag()))
+            .right("lag", |c| {
+                if c.partitions.iter().any(|p| p.lag_above.is_some()) {
+                    return total_lag(c);
+                }
+                format_count(c.lag())
+            })
             .right("pending", |c| with_commas(c.pending()))
             .right("dead letters", |c| with_commas(c.dead_letters))
             .left("last commit", |c| {

@@ -191,7 +191,7 @@ fn prompt(preview: &ResetPreview) -> String {
 
     format!(
         "This resets {} on topic {} in {} partition(s): {least}{} entries will be \
-         reprocessed and {} skipped.",
+         reprocessed and {least}{} skipped.",
         preview.consumer,
         preview.topic,
         preview.partitions.len(),

@@ -357,7 +357,7 @@ mod tests {
         let mut progress = ConsumerProgress::default();
         for (known, above, text) in [
             (Some(1_234), None, "1,234"),
-            (None, Some(10_000), ">10,000"),
+            (None, Some(10_000), "at least 10,000"),
             (None, None, "?"),
         ] {
             let mut p = PartitionProgress::default();

@@ -259,7 +259,7 @@ pub(crate) fn total_lag(progress: &ConsumerProgress) -> String {
 /// Formats the lag as an exact value, a lower bound or `?`.
 pub(crate) fn lag(p: &PartitionProgress) -> String {
     match (p.lag, p.lag_above) {
-        (None, Some(n)) => format!(">{}", with_commas(n)),
+        (None, Some(n)) => format!("at least {}", with_commas(n)),
         (lag, _) => format_count(lag),
     }
 }

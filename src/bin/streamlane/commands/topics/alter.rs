@@ -107,8 +107,9 @@ impl Alter {
             alter.check(&preview)?;
         }
 
+        let least = if preview.exact { "" } else { "at least " };
         let action = format!(
-            "This changes the retention of topic {} and deletes {} messages.",
+            "This changes the retention of topic {} and deletes {least}{} messages.",
             self.topic,
             with_commas(preview.deleted)
         );
