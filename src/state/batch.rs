@@ -8,6 +8,7 @@ use super::{
     exec_reply::protocol_error,
     keyed_state::StateKey,
     load_plan::ValueSize,
+    rejection::Rejection,
     state_cache::{StateCache, StateValue},
     transaction::{begin, discard},
 };
@@ -80,15 +81,15 @@ struct Effects {
     args: Vec<u64>,
     timers: Vec<DelayChange>,
     timer_bytes: usize,
-    /// The first consumed message with a timer.
-    first_with_timer: Option<StreamId>,
+    /// The consumed messages that have timers.
+    with_timers: Vec<StreamId>,
     /// The commands that the commit has encoded for `timers`.
     updates: Vec<QueueUpdate>,
 }
 
 #[derive(Clone, Copy, Default)]
 struct Origin {
-    /// The consumed message.
+    /// The consumed message, unless `update` is set.
     message: StreamId,
     /// Set if the command publishes a message.
     output: Option<Output>,
@@ -114,7 +115,7 @@ impl Effects {
         self.args.clear();
         self.timers.clear();
         self.timer_bytes = 0;
-        self.first_with_timer = None;
+        self.with_timers.clear();
         self.updates.clear();
     }
 
@@ -125,18 +126,48 @@ impl Effects {
 
     /// Turns the timers into commands.
     fn encode_timers(&mut self) {
-        let Some(message) = self.first_with_timer else {
+        if self.with_timers.is_empty() {
             return;
-        };
+        }
 
-        // One command has the timers of several messages, so its failure is attributed to the first of them.
         self.updates = QueueUpdate::encode_all(&self.timers, &mut self.encoded);
         self.timer_bytes = 0; // They now count as part of `encoded`.
         self.origins.extend((0..self.updates.len()).map(|i| Origin {
-            message,
             update: Some(i),
             ..Origin::default()
         }));
+    }
+
+    /// Describes the commands with these indexes, which must be ascending.
+    #[cold]
+    fn rejections(&self, failed: &[usize]) -> Vec<Rejection> {
+        let mut cursor = Cursor::new(&self.encoded, 0);
+        let mut rejections = Vec::new();
+        let mut has_failed_timers = false;
+        for (nth, origin) in self.origins.iter().enumerate() {
+            let start = cursor.at();
+            let encoded = cursor.skip().map(|()| &self.encoded[start..cursor.at()]);
+            if failed.binary_search(&nth).is_err() {
+                continue;
+            }
+
+            match origin.update {
+                Some(_) => has_failed_timers = true,
+                None => {
+                    rejections.push(Rejection::new(origin.message, encoded.unwrap_or_default()))
+                }
+            }
+        }
+
+        // One command has the timers of several messages.
+        if has_failed_timers {
+            let unknown = |&message| Rejection {
+                message,
+                command: None,
+            };
+            rejections.extend(self.with_timers.iter().map(unknown));
+        }
+        rejections
     }
 }
 
@@ -144,8 +175,9 @@ impl Effects {
 pub(crate) enum BatchResult {
     /// The transaction ran. Contains the replies to the commands after those of the messages.
     Committed(Vec<Reply>),
-    /// The transaction ran, but a command of this message failed.
-    PartlyFailed(StreamId, Error),
+    /// The transaction ran, but commands of the messages failed. Contains the replies as above, those commands, and the
+    /// first error.
+    PartlyFailed(Vec<Reply>, Vec<Rejection>, Error),
     /// A condition failed, so nothing ran.
     Conflict,
 }
@@ -470,8 +502,10 @@ impl BatchTransaction {
             let origins = current.origins.iter().map(|o| Origin { message, ..*o });
             completed.origins.extend(origins);
 
+            if !current.timers.is_empty() {
+                completed.with_timers.push(message);
+            }
             for change in current.timers.drain(..) {
-                completed.first_with_timer.get_or_insert(message);
                 completed.add_timer(change);
             }
         }
@@ -603,11 +637,12 @@ impl BatchTransaction {
         }
     }
 
-    /// Counts the stored outputs and finds the first failure. The messages' commands start at index `first`.
+    /// Counts the stored outputs and finds the failures. The messages' commands start at index `first`.
     fn parse_exec(&self, bytes: &[u8], first: usize, len: usize) -> Result<BatchResult> {
         let effects = &self.completed;
         let mut cursor = Cursor::new(bytes, 0);
-        let mut failure = None;
+        let mut first_error = None;
+        let mut failed = Vec::new();
         let mut replies = Vec::new();
         cursor.head().map_err(|_| mismatched_reply())?;
 
@@ -625,10 +660,12 @@ impl BatchTransaction {
             };
 
             match (Cursor::new(reply, 0).head(), origin.output) {
-                (Ok(Head::Error(text)), _) if failure.is_none() => {
-                    let e = Error::server(OPERATION, text.of(reply));
-                    let e = add_encoded_context(e, &effects.encoded, nth);
-                    failure = Some(BatchResult::PartlyFailed(origin.message, e));
+                (Ok(Head::Error(text)), _) => {
+                    failed.push(nth);
+                    first_error.get_or_insert_with(|| {
+                        let e = Error::server(OPERATION, text.of(reply));
+                        add_encoded_context(e, &effects.encoded, nth)
+                    });
                 }
                 (Ok(Head::Text(text)), Some(output)) => {
                     StreamId::parse(text.of(reply)).ok_or_else(mismatched_reply)?;
@@ -641,7 +678,10 @@ impl BatchTransaction {
             }
         }
 
-        Ok(failure.unwrap_or(BatchResult::Committed(replies)))
+        Ok(match first_error {
+            Some(e) => BatchResult::PartlyFailed(replies, effects.rejections(&failed), e),
+            None => BatchResult::Committed(replies),
+        })
     }
 
     /// Waits until the last commit is as durable as every output topic requires.

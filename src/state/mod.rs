@@ -28,6 +28,7 @@ mod keyed_state;
 mod load_plan;
 mod outbox;
 mod prefix_client;
+mod rejection;
 mod state_cache;
 mod transaction;
 
@@ -37,6 +38,7 @@ pub(crate) use self::{
     keyed_state::StateKey,
     outbox::conflict_backoff,
     prefix_client::PrefixClient,
+    rejection::Rejection,
     state_cache::StateValue,
 };
 pub use self::{

@@ -15,6 +15,7 @@ mod errors;
 mod help;
 mod incidents;
 mod publishing;
+mod repairs;
 mod runbooks;
 mod safeguards;
 mod scheduled;

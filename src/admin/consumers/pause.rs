@@ -3,9 +3,10 @@
 use crate::{
     admin::{Admin, client::TopicClient, operation::Operation},
     base::log,
+    consumer::PartialCommit,
     error::{Error, ErrorKind, Result},
     net::{commands, scripts::write_despite_oom},
-    topic::Pauses,
+    topic::{Pauses, Ranges},
 };
 
 impl Admin {
@@ -53,6 +54,8 @@ impl Admin {
     /// # Errors
     ///
     /// Same as [`pause`](Self::pause). Returns [`ErrorKind::Argument`] for a partition while the whole consumer is paused.
+    /// Also returns it, after ending the pauses, if a partition stays stopped because Redis has
+    /// [rejected effects](crate::guide::exactly_once#rejected-commands) of a transactional handler.
     pub fn resume(
         &self,
         topic: impl AsRef<str>,
@@ -83,9 +86,43 @@ impl Admin {
             if partition.is_none() {
                 fields.extend(pauses.fields());
             }
-            client.run(&commands::hdel(key, fields))
+            client.run(&commands::hdel(key, fields))?;
+            require_no_partial_commit(client, &operation, partition)
         })
     }
+}
+
+/// Fails if a selected partition stays stopped because effects are missing.
+fn require_no_partial_commit(
+    client: &mut TopicClient<'_>,
+    operation: &Operation,
+    partition: Option<u32>,
+) -> Result<()> {
+    let keys = client.keys;
+    let topic = client.topic;
+    let consumer = operation.consumer();
+    let count = client.layout()?.partitions;
+    let partitions: Vec<_> = client.select(count, partition)?.collect();
+    let read = |p: &u32| PartialCommit::read(&keys.mark(topic, consumer, *p));
+    let commits = client.run_each(&partitions, read)?;
+
+    let is_stopped = |(p, commit)| matches!(commit, Ok(Some(_))).then_some(p);
+    let stopped: Vec<_> = partitions
+        .into_iter()
+        .zip(commits)
+        .filter_map(is_stopped)
+        .collect();
+    if stopped.is_empty() {
+        return Ok(());
+    }
+
+    let status = keys.commands.build("status {T} {C}", topic, consumer);
+    let message = format!(
+        "pauses have ended, but partitions {} stay stopped until a reset and a restart, because Redis has \
+         rejected some of their effects ({operation}); run `{status}` for the repair",
+        Ranges(&stopped)
+    );
+    Err(Error::new(ErrorKind::Argument, "resume", message))
 }
 
 /// Checks that the consumer and partition exist, and returns the key of the consumer's pauses.

@@ -18,6 +18,7 @@ use crate::{
         Deadline,
         clock::{self, parse_timestamp},
     },
+    consumer::PartialCommit,
     error::Result,
     health::{
         Cause, RetryAges, Thresholds,
@@ -200,6 +201,9 @@ pub struct PartitionProgress {
     pub lanes: Vec<LaneReport>,
     /// When an operator [paused](Admin::pause) the partition or its consumer.
     pub paused: Option<SystemTime>,
+    /// The commit that has stopped the partition, if Redis has rejected a part of it.
+    #[doc(hidden)]
+    pub partial_commit: Option<PartialCommit>,
 }
 
 impl PartitionProgress {
@@ -293,25 +297,17 @@ pub(in crate::admin) fn load_progress(
     let members: Vec<_> = leases.members.iter().map(Member::from).collect();
 
     let infos = client.stream_infos(streams)?;
-    let until = Deadline::after(COUNT_TIMEOUT);
     let mut partitions = Vec::with_capacity(streams.len());
-    for (((p, stream), stored), info) in (0..).zip(streams).zip(stored).zip(infos) {
+    for ((p, stored), info) in (0..).zip(stored).zip(&infos) {
         let owner = leases.owners.get(&p).map(Member::from);
         let is_assigned = if !is_group || !leases.owners.is_empty() {
             owner.as_ref().is_some_and(|o| !o.is_gone(&members))
         } else {
             !members.is_empty() || !state.is_registered
         };
-        let mut progress = progress_of(p, owner, stored, info.as_ref(), is_assigned);
-        if let (None, Some(after), Some(info)) = (progress.lag, stored.position, info) {
-            let upto = info.newest.unwrap_or(after);
-            match client.count(stream, after, upto, &info, COUNT_LIMIT, until)? {
-                (n, true) => progress.lag = Some(n),
-                (n, false) => progress.lag_above = (n > 0).then_some(n),
-            }
-        }
-        partitions.push(progress);
+        partitions.push(progress_of(p, owner, stored, info.as_ref(), is_assigned));
     }
+    count_lags(client, &mut partitions, streams, &infos)?;
     find_oldest(client, consumer, &mut partitions, streams)?;
     let since = |due: &Option<u64>| Some(Duration::from_millis(now.checked_sub((*due)?)?));
     let delayed: Vec<_> = first_due.iter().map(since).collect();
@@ -352,7 +348,38 @@ pub(in crate::admin) fn load_progress(
         ..ConsumerProgress::default()
     };
     add_reports(client, &mut progress)?;
+    add_partial_commits(client, &mut progress)?;
     Ok(progress)
+}
+
+/// Counts the lags that the stored counters do not give. Each partition gets an equal share of the remaining time.
+fn count_lags(
+    client: &mut TopicClient<'_>,
+    partitions: &mut [PartitionProgress],
+    streams: &[String],
+    infos: &[Option<StreamInfo>],
+) -> Result<()> {
+    let unknown: Vec<_> = partitions
+        .iter_mut()
+        .zip(infos)
+        .filter(|(p, _)| p.lag.is_none())
+        .filter_map(|(p, info)| Some((p.position?, info.as_ref()?, p)))
+        .collect();
+
+    let end = Deadline::after(COUNT_TIMEOUT);
+    let shares = (1..=unknown.len() as u32).rev();
+    for ((after, info, p), shares) in unknown.into_iter().zip(shares) {
+        let stream = &streams[p.partition as usize];
+        let upto = info.newest.unwrap_or(after);
+        let until = Deadline::after(end.remaining() / shares);
+        match client.count(stream, after, upto, info, COUNT_LIMIT, until)? {
+            (n, true) => p.lag = Some(n),
+            // The newest entry is unread, or the lag would be known.
+            (n, false) => p.lag_above = Some(n.max(1)),
+        }
+    }
+
+    Ok(())
 }
 
 /// Returns whether all `count` dead letters have a replay record. Avoids reading their bodies, which can be large.
@@ -447,6 +474,22 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
     progress.silent.sort_by_key(|(_, at)| Reverse(*at));
 
     complete_causes(progress, &pauses, &reporters);
+    Ok(())
+}
+
+fn add_partial_commits(
+    client: &mut TopicClient<'_>,
+    progress: &mut ConsumerProgress,
+) -> Result<()> {
+    let is_stopped = |p: &&mut PartitionProgress| p.causes.contains(&Cause::Stopped);
+    for p in progress.partitions.iter_mut().filter(is_stopped) {
+        let key = client
+            .keys
+            .mark(client.topic, &progress.consumer, p.partition);
+        p.partial_commit =
+            commands::if_available(client.run(&PartialCommit::read(&key)))?.flatten();
+    }
+
     Ok(())
 }
 

@@ -7,7 +7,7 @@
 //!
 //! The mark is in the cluster slot of the source and of all effects, so a failover rolls them back together.
 
-use std::{fmt, sync::Arc};
+use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use super::{committer::Committer, gap_check::ReadPosition, store::MarkChange};
 use crate::{
@@ -16,7 +16,9 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{commands::history_id, scripts::scripts},
     publisher::Encoder,
-    state::{BatchResult, BatchTransaction, Command, Condition, Reply, TransactionScope},
+    state::{
+        BatchResult, BatchTransaction, Command, Condition, Rejection, Reply, TransactionScope,
+    },
     wire::{StreamId, decimal, hash_of},
 };
 
@@ -28,7 +30,8 @@ scripts! {
 /// Each check costs a request per lane, and a longer interval delays the repeat of lost commits.
 const CHECK_INTERVAL_MS: u64 = 1000;
 
-/// The field `mark` of the mark's hash. The field `error` is set if the partition must not continue.
+/// The field `mark` of the mark's hash. The field `error` is set if the partition must not continue. Then `first` is the
+/// first message of the last commit, and `rejected` has a line for each [`Rejection`].
 ///
 /// Stored as `<id> <replay> <reset> <owner> [<ordinal>]`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -206,10 +209,14 @@ impl MarkStore {
 
         let Some(mut mark) = self.choose_start(stored, control, committer)? else {
             let key = &self.key;
-            self.stop(
-                control,
-                format!("the high-water mark {key} is missing or corrupt"),
+            let target = match self.mark.id {
+                StreamId::MIN => "its last applied message".into(),
+                id => format!("message {id}"),
+            };
+            let reason = format!(
+                "the high-water mark {key} is missing or corrupt; reset the partition to {target}, and restart"
             );
+            self.stop(control, reason);
             return Ok(());
         };
 
@@ -218,13 +225,12 @@ impl MarkStore {
         {
             committer.resume_at(fetcher, control, mark.position())?;
             self.mark = mark;
-            self.stop(control, error);
+            self.stop_for_repair(control, &error);
             return Ok(());
         }
 
         mark.owner = u64::from_ne_bytes(random::bytes());
-        let clear = Command::new("HDEL").key(&self.key).arg("error");
-        self.write(mark, &[clear])?;
+        self.write(mark, &[self.clear_command()])?;
         if !committer.has_mark() {
             committer.store_has_mark(&mut fetcher.io, control, true)?;
         }
@@ -393,17 +399,12 @@ impl MarkStore {
         let unnamed = format!("Redis rejected a command of a message from {first} to {last}");
         let after = letters
             .into_iter()
-            .chain([self.detect_errors(Some(&unnamed))]);
+            .chain([self.detect_errors(Some((&unnamed, first)))]);
         let confirmed = match self.execute(mark, conditions, &[detect], after.collect()) {
             // The replies are those of the dead letters, if there are any, of `detect`, and of the write of the mark.
             Ok(BatchResult::Committed(replies)) => match &replies[..] {
                 [Reply::Failed(reply), _, _] => {
-                    let what = format!("the dead letters of the messages from {first} to {last}");
-                    let reason = format!(
-                        "Redis rejected {what}: {reply}; first copy these messages with `streamlane tail`, \
-                         because the failed ones are not delivered again"
-                    );
-                    self.store_error(control, reason);
+                    self.store_error(control, &describe_letters(reply, (first, last)), &[]);
                     Ok(Some(Reply::Nil))
                 }
                 [letters, detected, _] => self.finish(detected).map(|()| Some(letters.clone())),
@@ -411,14 +412,12 @@ impl MarkStore {
             },
             // A changed mark is also a conflict, but then the lane must claim it again instead of retrying.
             Ok(BatchResult::Conflict) => self.check().map(|()| None),
-            Ok(BatchResult::PartlyFailed(id, e)) => {
-                let reply = e.server_reply().unwrap_or_default();
-                let name = e.operation();
-                let key = e.key().unwrap_or_default();
-                self.store_error(
-                    control,
-                    format!("Redis rejected {name} {key} of message {id}: {reply}"),
-                );
+            Ok(BatchResult::PartlyFailed(replies, rejections, e)) => {
+                let mut reason = describe_rejections(&rejections, &e);
+                if let [Reply::Failed(reply), _, _] = &replies[..] {
+                    reason = format!("{reason}; {}", describe_letters(reply, (first, last)));
+                }
+                self.store_error(control, &reason, &rejections);
                 Ok(Some(Reply::Nil))
             }
             Err(e) if !e.is_retryable() && !BatchTransaction::is_broken_by(&e) => return Err(e),
@@ -428,13 +427,13 @@ impl MarkStore {
         confirmed.inspect_err(|e| self.fail_transaction(control, e))
     }
 
-    /// Builds the call that precedes a handler's commands, or with a `description` of a failure, the one that follows
-    /// them. [`Self::finish`] takes the reply to the second.
-    fn detect_errors(&self, description: Option<&str>) -> Command {
+    /// Builds the call that precedes a handler's commands, or the one that follows them, which takes the description
+    /// of a failure and the first message. [`Self::finish`] takes the reply to the second.
+    fn detect_errors(&self, failure: Option<(&str, StreamId)>) -> Command {
         let eval = Command::new("EVAL").arg(DETECT_ERRORS.text).arg(1);
         let call = eval.key(&self.key);
-        match description {
-            Some(description) => call.arg(description),
+        match failure {
+            Some((description, first)) => call.arg(description).arg(first),
             None => call,
         }
     }
@@ -442,7 +441,7 @@ impl MarkStore {
     fn finish(&mut self, detected: &Reply) -> Result<()> {
         if *detected == Reply::Int(1) {
             // The error was inside a script, which has handled it.
-            let clear = Command::new("HDEL").key(&self.key).arg("error");
+            let clear = self.clear_command();
             self.transaction()?.call(&clear)?;
         }
         self.transaction()?.wait_until_durable()
@@ -477,27 +476,59 @@ impl MarkStore {
 
     /// Stops the partition, also under its next owners.
     #[cold]
-    fn store_error(&mut self, control: &Control, reason: String) {
-        let set = Command::new("HSET").key(&self.key).arg("error");
-        if let Err(e) = self.transaction().and_then(|t| t.call(&set.arg(&reason))) {
+    fn store_error(&mut self, control: &Control, reason: &str, rejections: &[Rejection]) {
+        let lines: Vec<_> = rejections.iter().map(Rejection::to_string).collect();
+        let set = Command::new("HSET").key(&self.key).arg("error").arg(reason);
+        let set = set.arg("rejected").arg(lines.join("\n"));
+        if let Err(e) = self.transaction().and_then(|t| t.call(&set)) {
             log::debug!("cannot store why the partition stops: {e}");
         }
-        self.stop(control, Escaped(reason).to_string());
+        self.stop_for_repair(control, &Escaped(reason).to_string());
+    }
+
+    fn stop_for_repair(&mut self, control: &Control, reason: &str) {
+        let env = control.env();
+        let commands = &env.key_names.commands;
+        let status = commands.build("status {T} {C}", &env.topic, &env.name);
+        let id = self.mark.id;
+        let remedy = format!(
+            "the messages up to {id} are not delivered again; run `{status}` for the missing effects and their repair"
+        );
+        self.stop(control, format!("{reason}; {remedy}"));
     }
 
     fn stop(&mut self, control: &Control, reason: String) {
         self.release();
-        let reason = match self.mark.id {
-            StreamId::MIN => {
-                reason + "; reset the partition to its last applied message, and restart"
-            }
-            id => format!(
-                "{reason}; everything else up to message {id} is applied: repair the state, \
-                 reset the partition to that ID, and restart"
-            ),
-        };
         control.interrupt(Interruption::Exit(LaneExit::ByPolicy(reason)));
     }
+
+    /// Builds the command that deletes the record of a partial commit.
+    fn clear_command(&self) -> Command {
+        let clear = Command::new("HDEL").key(&self.key);
+        clear.arg("error").arg("first").arg("rejected")
+    }
+}
+
+/// Names the first rejected command, whose error is `e`, and counts the affected messages.
+#[cold]
+fn describe_rejections(rejections: &[Rejection], e: &Error) -> String {
+    let reply = e.server_reply().unwrap_or_default();
+    let name = e.operation();
+    let key = e.key().unwrap_or_default();
+    let id = rejections.first().map(|r| r.message).unwrap_or_default();
+    let messages: BTreeSet<_> = rejections.iter().map(|r| r.message).collect();
+    format!(
+        "{} message(s) lack effects: Redis rejected {name} {key} of message {id}: {reply}",
+        messages.len()
+    )
+}
+
+#[cold]
+fn describe_letters(reply: &impl fmt::Display, (first, last): (StreamId, StreamId)) -> String {
+    format!(
+        "Redis rejected the dead letters of the messages from {first} to {last}: {reply}; first copy these \
+         messages with `streamlane tail`, because the failed ones are not delivered again"
+    )
 }
 
 #[cold]

@@ -27,6 +27,8 @@ mod gap_detector;
 mod joined_letters;
 mod look_ahead;
 mod mark;
+#[cfg(feature = "admin")]
+mod partial_commit;
 mod processed;
 mod replays;
 mod resets;
@@ -47,5 +49,6 @@ pub(crate) use self::{
 };
 #[cfg(feature = "admin")]
 pub(crate) use self::{
-    joined_letters::ADD_DEAD_LETTERS, mark::DETECT_ERRORS, processed::ProcessedRanges,
+    joined_letters::ADD_DEAD_LETTERS, mark::DETECT_ERRORS, partial_commit::PartialCommit,
+    processed::ProcessedRanges,
 };

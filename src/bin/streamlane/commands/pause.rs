@@ -1,6 +1,7 @@
 //! `streamlane pause` and `streamlane resume`.
 
 use serde_json::json;
+use streamlane::{admin::Admin, health::Cause};
 
 use crate::{
     args::GlobalArgs,
@@ -70,6 +71,26 @@ impl Target {
             "paused": paused,
         });
         out.show(&object, if paused { "paused" } else { "resumed" })?;
+        if !paused {
+            self.report_stopped(&admin, out)?;
+        }
         Ok(Exit::Success)
+    }
+
+    /// Names the partitions that need more than a resume. A failure to find them does not fail the command.
+    fn report_stopped(&self, admin: &Admin, out: &mut Output) -> Result<()> {
+        let Ok(progress) = admin.progress(&self.topic, &self.consumer) else {
+            return Ok(());
+        };
+
+        for p in &progress.partitions {
+            let number = p.partition;
+            if p.causes.contains(&Cause::Stopped) && self.partition.is_none_or(|n| n == number) {
+                out.line(format_args!(
+                    "partition {number} stays stopped; `status` shows the cause and the remedy"
+                ))?;
+            }
+        }
+        Ok(())
     }
 }

@@ -472,7 +472,13 @@ fn consumer_problems(topic: &TopicStatus, progress: &ConsumerProgress) -> Vec<Pr
     for p in &progress.partitions {
         // Any earlier cause explains the lag.
         let is_shown = |cause: &&Cause| **cause != Cause::Lagging || p.cause() == Cause::Lagging;
-        for cause in p.causes.iter().filter(is_shown) {
+        let has_own_problem = |cause| cause == Cause::Stopped && p.partial_commit.is_some();
+        for cause in p
+            .causes
+            .iter()
+            .filter(is_shown)
+            .filter(|c| !has_own_problem(**c))
+        {
             by_cause.entry(*cause).or_default().push(p);
         }
     }
@@ -494,6 +500,12 @@ fn consumer_problems(topic: &TopicStatus, progress: &ConsumerProgress) -> Vec<Pr
         }
     };
     let mut problems: Vec<_> = by_cause.iter().map(explain).collect();
+    problems.extend(
+        progress
+            .partitions
+            .iter()
+            .filter_map(|p| partial_commit(progress, p)),
+    );
     let lacks = |cause| !by_cause.contains_key(&cause);
 
     for (lane, found) in reported(&progress.retry_lanes) {
@@ -534,6 +546,49 @@ fn consumer_problems(topic: &TopicStatus, progress: &ConsumerProgress) -> Vec<Pr
     }
 
     problems
+}
+
+/// Lists the missing effects of a commit that Redis has applied only in part.
+fn partial_commit(progress: &ConsumerProgress, p: &PartitionProgress) -> Option<Problem> {
+    let commit = p.partial_commit.as_ref()?;
+    let partition = p.partition;
+    let stopped = |summary: String| Problem {
+        partitions: vec![partition],
+        ..Problem::of(progress, Cause::Stopped, summary)
+    };
+
+    let tail = |option| format!("tail {{T}} --partition {partition} {option}");
+    let (repair, show) = match (commit.rejections.first(), commit.first) {
+        (Some(first), _) => (
+            "enter each listed command once in redis-cli",
+            tail(format!("--id {}", first.message)),
+        ),
+        (None, first) => (
+            "check the effects of each of these messages and add the missing ones",
+            tail(format!("--from {}", first.unwrap_or_default().before())),
+        ),
+    };
+    let summary = format!(
+        "{}; stop the consumer, fix the cause, {repair}, apply the reset, and start the consumer",
+        commit.reason
+    );
+    let reset = format!(
+        "reset {{T}} {{C}} --partition {partition} --to {}",
+        commit.position
+    );
+    let mut problem = stopped(summary).suggest(&show).preview(&reset);
+
+    for rejection in &commit.rejections {
+        let id = rejection.message;
+        problem.add_effect(match &rejection.command {
+            Some(command) => stopped(format!("message {id} lacks: {command}")),
+            None => stopped(format!(
+                "message {id} lacks a timer or a long command; add it by hand"
+            ))
+            .suggest(&tail(format!("--id {id}"))),
+        });
+    }
+    Some(problem)
 }
 
 fn with_dead_letter_commands(problem: Problem) -> Problem {
