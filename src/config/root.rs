@@ -246,7 +246,7 @@ impl Settings {
         if !names.is_empty() {
             log::warn!(
                 "the entries for this topic are named {names:?} and do not apply to consumer {name:?} \
-                 (event=consumer_entry_ignored topic={topic}); correct the spelling, or give {name:?} an entry of its own"
+                 (event=consumer_entry_ignored topic={topic} consumer={name}); correct the spelling, or give {name:?} an entry of its own"
             );
         }
         Ok(ConsumerSettings::new(topic).name(name))

@@ -1,5 +1,7 @@
 //! A mistake in a consumer's setup is refused or reported.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
 use streamlane::{
     config::ConsumerSettings,
     consumer::ConsumerBuilder,
@@ -143,9 +145,9 @@ fn warnings_about_a_weak_dependency_name_the_rate_limit(mode: Mode) {
     case.publish(0, &["refused", "slow"]);
 
     let builder = mode.configure(case.streams.consumer(&case.topic));
-    let has_refused = std::sync::atomic::AtomicBool::new(false);
+    let has_refused = AtomicBool::new(false);
     let builder = builder.handler_timeout(SHORT).handler(move |m| {
-        if !has_refused.swap(true, std::sync::atomic::Ordering::Relaxed) {
+        if !has_refused.swap(true, Relaxed) {
             return Err("HTTP 429").or_retry_after(SOON);
         }
         wait_until("the timeout", || m.check_cancelled().is_err());
@@ -160,31 +162,6 @@ fn warnings_about_a_weak_dependency_name_the_rate_limit(mode: Mode) {
     }
 }
 in_modes!(warnings_about_a_weak_dependency_name_the_rate_limit: ordered, pool);
-
-#[test] //TMP
-fn tmp_enqueue() {
-    let server = server();
-    let mut set = rustix::thread::CpuSet::new();
-    set.set(0);
-    rustix::thread::sched_setaffinity(None, &set).unwrap();
-    let streams = Streams::connect(&server.url()).unwrap();
-    let p = streams.buffered("t").unwrap();
-    let stop = std::sync::atomic::AtomicBool::new(false);
-    std::thread::scope(|s| {
-        s.spawn(|| while !stop.load(std::sync::atomic::Ordering::Relaxed) {});
-        let mut v: Vec<_> = (0..4000)
-            .map(|_| {
-                std::thread::sleep(ms(1));
-                let t = std::time::Instant::now();
-                p.enqueue(&Record::new("T", "x")).unwrap();
-                t.elapsed()
-            })
-            .collect();
-        stop.store(true, std::sync::atomic::Ordering::Relaxed);
-        v.sort();
-        eprintln!("enqueue {:?} {:?} {:?}", v[2000], v[3960], v[3996]);
-    });
-} //TMP
 
 fn polling_without_a_commit_is_logged(mode: Mode) {
     let case = Case::new(mode, 1);

@@ -176,18 +176,7 @@ fn calls_per_transfer(transfers: u32, accounts: u32, work: Duration) -> f64 {
         thread::sleep(work);
         Ok(())
     });
-    let t0 = std::time::Instant::now(); //TMP
     builder.start().unwrap().drain(4 * WAIT_TIMEOUT).unwrap();
-    eprintln!(
-        "{transfers} {accounts} {work:?}: {:?} calls {} {}",
-        t0.elapsed(),
-        calls.load(Relaxed),
-        run_command(&server, &["INFO", "stats"])
-            .text()
-            .lines()
-            .nth(2)
-            .unwrap()
-    ); //TMP
 
     f64::from(calls.load(Relaxed)) / f64::from(transfers)
 }
@@ -197,9 +186,9 @@ fn calls_per_transfer(transfers: u32, accounts: u32, work: Duration) -> f64 {
 fn backlog_of_transfers_is_not_repeated_by_conflicts() {
     for (accounts, work) in [(1000, ms(5)), (500, ms(2)), (2000, ms(5))] {
         let calls = calls_per_transfer(2400, accounts, work);
-        eprintln!("{calls}"); //TMP
-        // assert!(calls < 2.5, "{accounts} accounts: {calls} calls per transfer");
+        assert!(
+            calls < 2.5,
+            "{accounts} accounts: {calls} calls per transfer"
+        );
     }
-    calls_per_transfer(4800, 2, ms(0)); //TMP
-    calls_per_transfer(9600, 2_000_000, ms(0)); //TMP
 }
