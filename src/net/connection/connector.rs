@@ -1,4 +1,4 @@
-//! Opens a connection to one server: circuit breaker, transport, then handshake.
+//! Opens a connection to one server: circuit breaker, a turn for TLS, transport, then handshake.
 
 use std::{
     sync::{Arc, atomic::AtomicBool},
@@ -21,7 +21,7 @@ use crate::{
     wire::resp::ReplyReader,
 };
 
-/// The timeout divided by this is reserved for connecting after waiting at the circuit breaker.
+/// The timeout divided by this is reserved for connecting after waiting at the circuit breaker and for a turn.
 const DIAL_RESERVE_DIVISOR: u32 = 4;
 
 /// The parameters of a connection attempt that are the same for every server.
@@ -57,7 +57,22 @@ impl Connector<'_> {
 
         let reserve = (timeout / DIAL_RESERVE_DIVISOR).min(Duration::from_secs(1));
         let interrupt = self.interrupt;
-        let permit = breaker.acquire(interrupt, clock::after(timeout.saturating_sub(reserve)))?;
+        let start_by = clock::after(timeout.saturating_sub(reserve));
+        let mut permit = breaker.acquire(interrupt, start_by)?;
+
+        let needs_turn = self.options.tls.is_some();
+        let turn = needs_turn.then(|| permit.wait_for_turn(interrupt, start_by));
+        if matches!(turn, Some(None)) {
+            permit.abandoned();
+            if interrupt.is_aborted() {
+                return Err(circuit_breaker::stopped(breaker.endpoint()));
+            }
+
+            let description = "timed out behind other TLS handshakes of this process; retry";
+            let e = Error::new(ErrorKind::Connect, "connect", description);
+            return Err(e.with_endpoint(breaker.endpoint()));
+        }
+
         if clock::now() >= deadline {
             // No attempt was made, so do not count a failure.
             permit.abandoned();

@@ -1,6 +1,7 @@
 //! Detects the kind of deployment and routes new connections.
 
 use std::{
+    collections::HashMap,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -25,7 +26,7 @@ use crate::{
     net::{
         connection::{Connection, Connector},
         handshake::{CredentialsCache, RequiredRole},
-        transport::{CircuitBreaker, Interrupt, resolver},
+        transport::{CircuitBreaker, DialQueue, Interrupt, resolver},
     },
 };
 
@@ -42,6 +43,8 @@ pub(super) struct Router {
     monitor: OnceLock<Monitor>,
     cluster: Arc<Cluster>,
     cluster_monitor: OnceLock<Worker>,
+    /// By cluster node. Outside a cluster there is one queue, because the next primary is not known during a failover.
+    lane_queues: Mutex<HashMap<Option<Address>, Arc<DialQueue>>>,
 }
 
 impl Router {
@@ -54,6 +57,7 @@ impl Router {
             monitor: OnceLock::new(),
             cluster: Arc::default(),
             cluster_monitor: OnceLock::new(),
+            lane_queues: Mutex::default(),
         }
     }
 
@@ -79,6 +83,14 @@ impl Router {
 
     pub(super) fn problem(&self) -> Option<TopologyProblem> {
         self.monitor.get()?.problem()
+    }
+
+    /// Returns the queue of the lanes that connect to the server for `slot`.
+    pub(super) fn lane_queue(&self, slot: u16) -> Arc<DialQueue> {
+        let node = self.cluster.owner(slot);
+        let mut queues = self.lane_queues.lock();
+        queues.retain(|_, queue| Arc::strong_count(queue) > 1);
+        Arc::clone(queues.entry(node).or_insert_with(DialQueue::for_lanes))
     }
 
     /// Connects to the primary that serves `slot`.

@@ -9,12 +9,12 @@ use super::{
     router::Router,
 };
 use crate::{
-    base::{Deadline, fork::Process},
+    base::{Deadline, clock, fork::Process},
     config::{AclRole, AclRules, Address, ConnectOptions},
     error::{Error, Result},
     net::{
         connection::{Connection, ErrorListener},
-        transport::Interrupt,
+        transport::{DialTicket, Interrupt, circuit_breaker},
     },
     wire::slot_of,
 };
@@ -211,6 +211,35 @@ impl Target {
             return None;
         }
         self.router.outage_error(self.slot)
+    }
+
+    /// Waits until a lane may [connect](Self::connect). Keep the ticket until then. Without TLS, lanes need no turn.
+    ///
+    /// The wait has no timeout of its own, because each turn before this one lasts at most a second.
+    ///
+    /// # Errors
+    ///
+    /// Fails if interrupted, or if the server is down at one of the checks that `check_interval` separates.
+    pub(crate) fn wait_for_lane_turn(
+        &self,
+        interrupt: &Arc<Interrupt>,
+        check_interval: Duration,
+    ) -> Result<Option<DialTicket>> {
+        if self.options().tls.is_none() {
+            return Ok(None);
+        }
+
+        self.process.check()?;
+        let ticket = self.router.lane_queue(self.slot).join(interrupt);
+        while !ticket.wait(clock::after(check_interval)) {
+            if interrupt.is_aborted() {
+                return Err(circuit_breaker::stopped(self.endpoint()));
+            }
+            if let Some(e) = self.router.outage_error(self.slot) {
+                return Err(e);
+            }
+        }
+        Ok(Some(ticket))
     }
 
     /// Opens a connection. In a cluster, it routes each command by its key.

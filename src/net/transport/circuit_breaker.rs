@@ -2,7 +2,8 @@
 //!
 //! While a server is down, all threads together make one attempt at a time. The delay after a failure is a tenth
 //! of the outage so far, from 10 ms to 1 s. The first success releases all waiters, and attempts are then
-//! unrestricted until the next failure. Recovery is therefore fast, without flooding the server.
+//! unrestricted until the next failure, except that those with TLS take turns in a [`DialQueue`]. Recovery is therefore
+//! fast, without flooding the server.
 //!
 //! Attempts also fail at `maxclients` or the open file limit, while the open connections still get replies. Such a
 //! *refusal* limits the attempts in the same way, but is not an outage.
@@ -19,7 +20,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{interrupt::Interrupt, upload::UploadAllowance};
+use super::{
+    dial_queue::{DialQueue, DialTicket},
+    interrupt::Interrupt,
+    upload::UploadAllowance,
+};
 use crate::{
     base::{OutageLog, Suppressed, clock, fork::PerProcess, jittered, log, sync::Mutex},
     config::{Address, ConnectOptions},
@@ -165,6 +170,7 @@ pub(in crate::net) struct CircuitBreaker {
     may_be_down: AtomicBool,
     /// Each open connection holds a clone.
     connections: Arc<()>,
+    handshakes: Arc<DialQueue>,
 }
 
 #[derive(Debug)]
@@ -236,6 +242,7 @@ impl CircuitBreaker {
             awaits_reply: AtomicBool::new(false),
             may_be_down: AtomicBool::new(false),
             connections: Arc::default(),
+            handshakes: DialQueue::for_server(),
         }
     }
 
@@ -477,6 +484,20 @@ pub(in crate::net) struct DialPermit<'a> {
 }
 
 impl DialPermit<'_> {
+    /// Waits for a turn to make a TLS handshake. Returns `None` at `deadline` or if interrupted.
+    pub(in crate::net) fn wait_for_turn(
+        &mut self,
+        interrupt: &Arc<Interrupt>,
+        deadline: Instant,
+    ) -> Option<DialTicket> {
+        let ticket = self.breaker.handshakes.join(interrupt);
+        let has_turn = ticket.wait(deadline);
+
+        // A failure must count although the attempts before this one have succeeded.
+        self.started_at = clock::now();
+        has_turn.then_some(ticket)
+    }
+
     /// Records a success and releases all waiters.
     pub(in crate::net) fn succeeded(mut self) {
         self.reported = true;

@@ -1,12 +1,15 @@
 //! Tests of the `net` module.
 //!
-//! `credentials`, `distance`, `max_clients` and `tls` test connection setup, `error_replies` and `reply_formats` unusual
-//! replies, and `outages` and `sockets` failed servers and connections. `work` tests the size of background requests.
+//! `credentials`, `distance`, `handshakes`, `max_clients` and `tls` test connection setup, `error_replies` and
+//! `reply_formats` unusual replies, and `outages` and `sockets` failed servers and connections.
+//! `work` tests the size of background requests.
 
 mod credentials;
 mod distance;
 mod error_replies;
 mod failovers;
+#[cfg(feature = "tls")]
+mod handshakes;
 mod max_clients;
 mod outages;
 mod reply_formats;

@@ -9,7 +9,7 @@ use crate::{
     consumer::lane::signals::{PAUSE, WAKE},
     error::{Error, ErrorKind, Result},
     message::Arena,
-    net::{Connection, Interrupt, Target},
+    net::{Connection, DialTicket, Interrupt, Target},
     services::ConsumerEnv,
 };
 
@@ -106,6 +106,12 @@ impl LaneIo {
     pub(crate) fn connection(&mut self, operation: &'static str) -> Result<&mut Connection> {
         let not_connected = || Error::new(ErrorKind::Io, operation, "not connected");
         self.connection.as_mut().ok_or_else(not_connected)
+    }
+
+    /// See [`Target::wait_for_lane_turn`].
+    pub(crate) fn wait_for_turn(&self) -> Result<Option<DialTicket>> {
+        self.target
+            .wait_for_lane_turn(&self.interrupt, self.env.timeout)
     }
 
     pub(crate) fn connect(&mut self) -> Result<()> {

@@ -1,0 +1,183 @@
+//! The number and order of TLS handshakes.
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::{
+    Consumer, Settings, Streams,
+    config::Delivery,
+    testing::{Direction, Fault, PrivateServer, Relay},
+};
+
+use crate::support::{tls::Pki, *};
+
+const PARTITIONS: u32 = 40;
+const LANE: &str = "streams-rd";
+/// Above the limit, because a handshake that takes a second on a busy machine no longer counts towards it.
+const FEW: usize = 12;
+
+/// A TLS server behind a relay, which counts the handshakes.
+struct Link {
+    pki: Pki,
+    server: PrivateServer,
+    relay: Relay,
+    topic: String,
+}
+
+impl Link {
+    fn new() -> Self {
+        let pki = Pki::new();
+        let server = pki.server().start().unwrap();
+        let relay = Relay::to(&server).unwrap();
+        Self {
+            pki,
+            server,
+            relay,
+            topic: unique_topic(),
+        }
+    }
+
+    fn settings(&self) -> Settings {
+        let settings = settings(&self.relay.url(), &self.topic, PARTITIONS);
+        self.pki.trust(settings)
+    }
+
+    fn consume(&self, streams: &Streams, delivery: Delivery) -> Consumer {
+        let builder = streams.consumer(&*self.topic).name("c").delivery(delivery);
+        recording(builder, &Seen::default()).start().unwrap()
+    }
+
+    fn delay_new_connections(&self, delay: Duration) {
+        self.relay
+            .fault_new(Direction::Replies, Fault::Delay(delay));
+    }
+
+    fn count(&self, name: &str) -> usize {
+        connections(&self.server, name).len()
+    }
+
+    /// Waits until `count` lanes are connected. Returns the most handshakes that were seen in progress.
+    fn wait_for_lanes(&self, count: usize) -> usize {
+        let mut peak = 0;
+        wait_up_to(TOO_LONG, "the lanes", || {
+            // A connection that opens or closes during the query must not count as a handshake.
+            let open = self.relay.open();
+            let named = self.count("streams-");
+            peak = peak.max(open.min(self.relay.open()).saturating_sub(named));
+            self.count(LANE) >= count
+        });
+        peak
+    }
+}
+
+fn recovery_makes_few_handshakes_at_a_time_and_one_per_connection(Mode { delivery, .. }: Mode) {
+    let link = Link::new();
+    let streams = Streams::open(link.settings()).unwrap();
+    let _consumer = link.consume(&streams, delivery);
+    let lanes = total_lanes(delivery, PARTITIONS as usize);
+    link.wait_for_lanes(lanes);
+
+    link.relay.refuse_new(true).unwrap();
+    link.relay.close();
+    wait_until("the disconnect", || link.count(LANE) == 0);
+    let before = link.relay.accepted();
+    link.delay_new_connections(ms(100));
+    link.relay.refuse_new(false).unwrap();
+
+    let peak = link.wait_for_lanes(lanes);
+    let handshakes = (link.relay.accepted() - before) as usize;
+    assert!(peak <= FEW, "{peak} handshakes at a time");
+    assert!(handshakes <= link.relay.open() + FEW, "{handshakes}");
+}
+in_modes!(recovery_makes_few_handshakes_at_a_time_and_one_per_connection: ordered, work_queue, leased_queue);
+
+#[test]
+fn clients_of_a_process_share_the_limit() {
+    const CLIENTS: u64 = 16;
+    const LIMIT: u64 = 4;
+
+    let link = Link::new();
+    let open = || Streams::open(link.settings().connect_timeout(TOO_LONG)).unwrap();
+    let _first = open();
+
+    let before = link.relay.accepted();
+    let handshakes = || link.relay.accepted() - before;
+    link.relay.fault_new(Direction::Replies, Fault::BlackHole);
+    let start = Instant::now();
+    thread::scope(|scope| {
+        for _ in 0..CLIENTS {
+            scope.spawn(open);
+        }
+        wait_until("the handshakes", || handshakes() >= LIMIT);
+        thread::sleep(SCHEDULING_SLACK);
+
+        // Handshakes that hang stop counting after a second.
+        let started = handshakes();
+        let allowed = LIMIT * (1 + start.elapsed().as_secs());
+        link.relay.heal();
+        assert!(started <= allowed, "{started} handshakes at a time");
+    });
+}
+
+#[test]
+fn lanes_wait_for_longer_than_the_connect_timeout_without_failing() {
+    let link = Link::new();
+    link.delay_new_connections(ms(100));
+    let streams = Streams::open(link.settings().connect_timeout(3 * SECOND)).unwrap();
+    let _consumer = link.consume(&streams, Delivery::Ordered);
+
+    let peak = link.wait_for_lanes(PARTITIONS as usize);
+    assert!(peak <= FEW, "{peak} handshakes at a time");
+    assert_eq!(warned(&link.topic), [""; 0]);
+}
+
+#[test]
+fn publisher_and_stop_do_not_wait_for_the_lanes() {
+    let link = Link::new();
+    let settings = link.settings().connect_timeout(TOO_LONG);
+    let streams = Streams::open(settings.publish_timeout(TOO_LONG)).unwrap();
+    let consumer = link.consume(&streams, Delivery::Ordered);
+    link.wait_for_lanes(PARTITIONS as usize);
+
+    link.delay_new_connections(ms(400));
+    for id in connections(&link.server, LANE) {
+        run_command(&link.server, &["CLIENT", "KILL", "ID", &id.to_string()]);
+    }
+    link.wait_for_lanes(2);
+
+    let before = link.relay.accepted();
+    let publisher = streams.publisher(&*link.topic).unwrap();
+    publisher.publish("k", "T", "x").unwrap();
+    let lanes = link.count(LANE);
+    assert!(lanes < PARTITIONS as usize - 8, "{lanes} lanes came first");
+
+    let _ = assert_prompt("the stop", || consumer.stop());
+    let handshakes = link.relay.accepted() - before;
+    assert!(handshakes < u64::from(PARTITIONS) - 2, "{handshakes}");
+}
+
+#[test]
+fn hanging_handshakes_do_not_hold_up_the_others() {
+    const HANGING: u64 = 6;
+
+    let link = Link::new();
+    let open = || Streams::open(link.settings().connect_timeout(TOO_LONG)).unwrap();
+    let _first = open();
+
+    let before = link.relay.accepted();
+    link.relay.fault_new(Direction::Replies, Fault::BlackHole);
+    thread::scope(|scope| {
+        let hanging: Vec<_> = (0..HANGING).map(|_| scope.spawn(open)).collect();
+        wait_until("the handshakes", || {
+            link.relay.accepted() >= before + HANGING
+        });
+
+        link.relay.fault_new(Direction::Replies, Fault::Pass);
+        let _other = open();
+        let is_hanging = hanging.iter().any(|thread| !thread.is_finished());
+        link.relay.heal();
+        assert!(is_hanging);
+    });
+}
