@@ -46,6 +46,7 @@ pub(crate) struct Options {
     pub(crate) save: bool,
     pub(crate) unix: bool,
     pub(crate) tls: bool,
+    pub(crate) is_smoke: bool,
     pub(crate) cores: Cores,
     pub(crate) rounds: usize,
     pub(crate) bodies: Vec<usize>,
@@ -77,6 +78,7 @@ impl Default for Options {
             save: false,
             unix: false,
             tls: false,
+            is_smoke: false,
             cores: Cores::default(),
             rounds: 5,
             bodies: vec![100, 1024],
@@ -107,6 +109,7 @@ impl Options {
             window: Duration::from_millis(5),
             delayed_calls: 2,
             fleets: vec![2],
+            is_smoke: true,
             idle_consumers: 3,
             idle_window: Duration::from_millis(50),
             ..Self::default()

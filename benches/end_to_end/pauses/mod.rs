@@ -2,7 +2,7 @@
 //!
 //! Three instances run one consumer of each delivery mode, with default settings. A message's wait starts when it is due
 //! to be published, and ends with its first handler call. Redis's own pause is the longest time for which no server
-//! accepted a write from a bare client.
+//! accepted a write from a bare client. With `--tls`, the instances, replication and the cluster bus use TLS.
 
 mod events;
 mod servers;
@@ -23,7 +23,9 @@ use self::{
 };
 use crate::{
     Bench, BenchResult,
+    options::Options,
     report::{self, Samples},
+    tls::Pki,
 };
 
 const TITLE: &str = "pauses";
@@ -36,7 +38,7 @@ const MESSAGES_PER_STEP: usize = 20;
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let options = &bench.options;
-    let is_wanted = |event: &&Event| !options.tls && options.wants(TITLE, event.label);
+    let is_wanted = |event: &&Event| options.wants(TITLE, event.label);
     let events: Vec<_> = EVENTS.iter().filter(is_wanted).collect();
     if events.is_empty() {
         return Ok(());
@@ -45,21 +47,34 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     log::set_logger(&LOGGED_ERRORS).map_err(|e| e.to_string())?;
     log::set_max_level(log::LevelFilter::Error);
 
-    println!("\n**{TITLE}: longest wait of any message, ms**\n");
+    let pki = options.tls.then(Pki::new);
+    print_table(&events, options, pki.as_ref())?;
+
+    // Without this, a smoke test would cover only one transport.
+    if cfg!(feature = "tls") && options.is_smoke && !options.tls {
+        print_table(&events, options, Some(&Pki::new()))?;
+    }
+
+    log::set_max_level(log::LevelFilter::Off);
+    Ok(())
+}
+
+fn print_table(events: &[&Event], options: &Options, pki: Option<&Pki>) -> BenchResult<()> {
+    let transport = if pki.is_some() { ", with TLS" } else { "" };
+    println!("\n**{TITLE}: longest wait of any message, ms{transport}**\n");
     println!(
         "| | Redis's pause | ordered | leased queue | work queue | undelivered | errors logged |"
     );
     println!("|---|---|---|---|---|---|---|");
     let mut timelines = Vec::new();
-    for event in events {
+    for &event in events {
         let mut rounds =
-            report::with_progress(options.rounds, |_| run(event, options.event_second))?;
+            report::with_progress(options.rounds, |_| run(event, pki, options.event_second))?;
         print_row(event, &rounds);
 
         rounds.sort_by(|a, b| longest(&a.waits[0]).total_cmp(&longest(&b.waits[0])));
         timelines.push((event, rounds.swap_remove(rounds.len() / 2)));
     }
-    log::set_max_level(log::LevelFilter::Off);
 
     print_timelines(&timelines);
     Ok(())
@@ -74,12 +89,13 @@ struct Round {
     errors: u64,
 }
 
-fn run(event: &Event, second: Duration) -> BenchResult<Round> {
+fn run(event: &Event, pki: Option<&Pki>, second: Duration) -> BenchResult<Round> {
     let lead = second * LEAD_SECONDS;
     let duration = lead + second * event.seconds;
     let deliveries = Deliveries::new(duration);
-    let servers = Servers::start(event.topology)?;
-    let mut service = Service::start(&servers, &deliveries, event.has_relay)?;
+    let builder = pki.map(Pki::server).unwrap_or_default().tcp();
+    let servers = Servers::start(event.topology, &builder)?;
+    let mut service = Service::start(&servers, pki, &deliveries, event.has_relay)?;
     let publisher = service.publisher()?;
 
     // A random delay keeps the event from always falling on the same point between two lease renewals.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use streamlane::testing::{Direction, Fault, PrivateServer, Relay, eventually};
+use streamlane::testing::{Direction, Fault, PrivateServer, Relay, ServerBuilder, eventually};
 
 use crate::{BenchResult, harness::PrivateCluster};
 
@@ -32,16 +32,18 @@ pub(super) enum Servers {
 }
 
 impl Servers {
-    pub(super) fn start(topology: Topology) -> BenchResult<Self> {
+    pub(super) fn start(topology: Topology, builder: &ServerBuilder) -> BenchResult<Self> {
         Ok(match topology {
-            Topology::Single => Self::Single([PrivateServer::builder().tcp().start()?]),
-            Topology::Pair => Self::Pair(start_pair()?),
+            Topology::Single => Self::Single([builder.clone().start()?]),
+            Topology::Pair => Self::Pair(start_pair(builder)?),
             Topology::OneAddress => {
-                let pair = start_pair()?;
+                let pair = start_pair(builder)?;
                 let relay = Relay::to(&pair[0])?;
                 Self::OneAddress(pair, relay)
             }
-            Topology::Cluster => Self::Cluster(PrivateCluster::start(CLUSTER_PRIMARIES, 1)?),
+            Topology::Cluster => {
+                Self::Cluster(PrivateCluster::start_with(builder, CLUSTER_PRIMARIES, 1)?)
+            }
         })
     }
 
@@ -56,7 +58,7 @@ impl Servers {
     pub(super) fn url(&self) -> String {
         match self {
             Self::Single([server]) => server.tcp_url(),
-            Self::Pair([a, b]) => format!("redis://127.0.0.1:{},127.0.0.1:{}", a.port(), b.port()),
+            Self::Pair([a, b]) => format!("{},127.0.0.1:{}", a.tcp_url(), b.port()),
             Self::OneAddress(_, relay) => relay.url(),
             Self::Cluster(cluster) => cluster.url(),
         }
@@ -64,10 +66,8 @@ impl Servers {
 }
 
 /// Starts a primary and its replica.
-fn start_pair() -> BenchResult<[PrivateServer; 2]> {
-    let builder = PrivateServer::builder()
-        .tcp()
-        .config("repl-diskless-sync no");
+fn start_pair(builder: &ServerBuilder) -> BenchResult<[PrivateServer; 2]> {
+    let builder = builder.clone().config("repl-diskless-sync no");
     let primary = builder.clone().start()?;
     let replica = builder.start()?;
     replica.command(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()])?;

@@ -12,7 +12,7 @@ use super::{
     servers::{Servers, TOPIC},
     traffic::{Deliveries, MODES, PARTITIONS},
 };
-use crate::BenchResult;
+use crate::{BenchResult, tls::Pki};
 
 pub(super) const INSTANCES: usize = 3;
 
@@ -29,6 +29,8 @@ pub(super) struct Service {
     /// The network of the first instance.
     relay: Option<Relay>,
     url: String,
+    /// The certificate authority of the servers, if they use TLS.
+    ca: Option<String>,
     deliveries: Deliveries,
 }
 
@@ -36,6 +38,7 @@ impl Service {
     /// Starts the instances. With `has_relay`, the first one connects through a relay.
     pub(super) fn start(
         servers: &Servers,
+        pki: Option<&Pki>,
         deliveries: &Deliveries,
         has_relay: bool,
     ) -> BenchResult<Self> {
@@ -45,6 +48,7 @@ impl Service {
             started: 0,
             relay: relay.transpose()?,
             url: servers.url(),
+            ca: pki.map(Pki::ca),
             deliveries: deliveries.clone(),
         };
 
@@ -54,8 +58,17 @@ impl Service {
         Ok(service)
     }
 
+    fn settings(&self, url: &str) -> Settings {
+        let topic = TopicSettings::default().partitions(PARTITIONS);
+        let settings = Settings::default().url(url).with_topic(TOPIC, topic);
+        match &self.ca {
+            Some(ca) => settings.tls_ca(ca.clone()),
+            None => settings,
+        }
+    }
+
     pub(super) fn publisher(&self) -> BenchResult<Publisher> {
-        Ok(Streams::open(settings(&self.url))?.publisher(TOPIC)?)
+        Ok(Streams::open(self.settings(&self.url))?.publisher(TOPIC)?)
     }
 
     pub(super) fn add_instance(&mut self) -> BenchResult<()> {
@@ -65,7 +78,7 @@ impl Service {
         };
         self.started += 1;
         let name = format!("pod-{}", self.started);
-        let streams = Streams::open(settings(&url).instance_name(name))?;
+        let streams = Streams::open(self.settings(&url).instance_name(name))?;
 
         let mut consumers = Vec::new();
         for (mode, delivery) in MODES.into_iter().enumerate() {
@@ -109,9 +122,4 @@ impl Drop for Service {
             relay.heal();
         }
     }
-}
-
-fn settings(url: &str) -> Settings {
-    let topic = TopicSettings::default().partitions(PARTITIONS);
-    Settings::default().url(url).with_topic(TOPIC, topic)
 }
