@@ -6,8 +6,19 @@
 //!
 //! A lane with repeated conflicts takes the consumer's *priority lock*, which blocks the commits of all other partitions.
 //! It also reserves the keys that it reads, which delays their writers in the client's other consumers.
+//!
+//! A lane whose commit is refused by that lock waits for its release, and does not count the conflict. Otherwise all lanes
+//! would soon need the lock, and keep each other needing it.
 
-use std::{ops::Range, slice, sync::Arc, time::Duration};
+use std::{
+    ops::Range,
+    slice,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use super::{
     crash_counts::CrashCounts,
@@ -23,7 +34,7 @@ use crate::{
     },
     error::{Error, ErrorKind, Result},
     handler::{Action, Failure, HandlerResult},
-    net::commands::lock::Lock,
+    net::commands::{self, lock::Lock},
     publisher::{DeliveryTime, MIN_SERVER_LIMIT, Record},
     services::{Reservation, Reservations},
     state::{
@@ -36,6 +47,9 @@ use crate::{
 /// A transaction is committed early once it has this age or size.
 /// A longer one delays its effects and repeats more work after a conflict.
 const MAX_OPEN_MS: u64 = 100;
+/// Replaces that age and the adaptive size in the first attempt with the priority lock. Partitions that share a key must
+/// take turns, and turns of one message would be slow. Longer turns would hold up partitions that share none.
+const LOCKED_OPEN_MS: u64 = 25;
 const MAX_BYTES: usize = 512 * 1024;
 /// The time that Redis needs for `WATCH` grows with the square of the number of keys.
 const MAX_MESSAGES: usize = 1000;
@@ -63,6 +77,8 @@ pub(super) struct Transactions {
     limit: usize,
     /// Consecutive attempts that ended in a conflict.
     conflicts: u32,
+    /// Whether the last commit found the priority lock held by another lane. Set by the commit's condition.
+    is_locked_out: Arc<AtomicBool>,
     last_attempt: Duration,
 }
 
@@ -91,6 +107,7 @@ impl Transactions {
             reservation: None,
             limit: MAX_MESSAGES,
             conflicts: 0,
+            is_locked_out: Arc::default(),
             last_attempt: Duration::ZERO,
         }
     }
@@ -105,8 +122,11 @@ impl Transactions {
         call: &mut TransactionCall<'_>,
     ) -> (Transacted, HandlerResult) {
         let needs_lock = self.conflicts >= CONFLICTS_BEFORE_LOCK;
+        let was_locked_out = self.is_locked_out.swap(false, Relaxed);
         let ready = if needs_lock {
             self.wait_for_lock(control)
+        } else if was_locked_out {
+            self.wait_for_release(control)
         } else {
             self.marks.transaction().map(|_| true)
         };
@@ -125,11 +145,15 @@ impl Transactions {
             self.reservation.get_or_insert_with(open).renew(ttl);
         }
 
+        let (limit, open_ms) = match self.conflicts {
+            CONFLICTS_BEFORE_LOCK => (MAX_MESSAGES, LOCKED_OPEN_MS),
+            _ => (self.limit, MAX_OPEN_MS),
+        };
         let started_ms = clock::coarse_ms();
         let mut attempt = Attempt {
             next: self.marks.mark(),
             batch,
-            remaining: range.start..range.end.min(range.start + self.limit),
+            remaining: range.start..range.end.min(range.start + limit),
             lane: self,
             control,
             source,
@@ -141,14 +165,18 @@ impl Transactions {
             last_pending: StreamId::MIN,
             end: None,
         };
-        let result = attempt.run(call);
+        let result = attempt.run(call, started_ms + open_ms);
         let committed = attempt.committed;
         let pending = attempt.pending;
         let mut end = attempt.end;
         self.last_attempt = Duration::from_millis(clock::coarse_ms() - started_ms);
 
         let is_stuck = committed.messages == 0 && matches!(end, Some(End::Conflict));
-        self.conflicts = if is_stuck { self.conflicts + 1 } else { 0 };
+        if !is_stuck {
+            self.conflicts = 0;
+        } else if needs_lock || !self.is_locked_out.load(Relaxed) {
+            self.conflicts += 1;
+        }
         if self.conflicts == MAX_CONFLICTS {
             let e = conflict(KEEPS_CHANGING);
             self.conflicts = 0;
@@ -238,6 +266,20 @@ impl Transactions {
         }
         Ok(false)
     }
+
+    /// Waits until no lane holds the priority lock. Returns `false` if the lane is interrupted first.
+    #[cold]
+    fn wait_for_release(&mut self, control: &Control) -> Result<bool> {
+        let holder = commands::get(&self.lock_key);
+        while control.may_deliver() {
+            let (c, deadline) = self.marks.transaction()?.connection();
+            if holder.run(c, deadline)?.is_none() {
+                return Ok(true);
+            }
+            control.sleep(conflict_backoff(CONFLICTS_BEFORE_LOCK));
+        }
+        Ok(false)
+    }
 }
 
 /// Why an attempt ends regardless of the handler's result.
@@ -274,8 +316,7 @@ struct Attempt<'a> {
 
 impl Attempt<'_> {
     /// Returns the failure of the handler, which applies only if `end` stays `None`.
-    fn run(&mut self, call: &mut TransactionCall<'_>) -> HandlerResult {
-        let until_ms = clock::coarse_ms() + MAX_OPEN_MS;
+    fn run(&mut self, call: &mut TransactionCall<'_>, until_ms: u64) -> HandlerResult {
         let mut result = Ok(());
         for index in self.remaining.clone() {
             self.remaining.start = index;
@@ -382,8 +423,13 @@ impl Attempt<'_> {
         }
 
         let token = lane.lock_token.clone();
+        let is_locked_out = Arc::clone(&lane.is_locked_out);
         let is_unlocked = Condition::check(Command::new("GET").key(&lane.lock_key), move |reply| {
-            reply.text().is_none_or(|holder| holder == token.as_bytes())
+            let is_held = reply
+                .text()
+                .is_some_and(|holder| holder != token.as_bytes());
+            is_locked_out.store(is_held, Relaxed);
+            !is_held
         });
         let (has_room, letters) = self.letters.take_commit(self.control).unzip();
         let conditions = has_room.into_iter().chain([is_unlocked]).collect();

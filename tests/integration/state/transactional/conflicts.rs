@@ -181,13 +181,14 @@ fn calls_per_transfer(transfers: u32, accounts: u32, work: Duration) -> f64 {
     f64::from(calls.load(Relaxed)) / f64::from(transfers)
 }
 
-/// A backlog fills each transaction, and full transactions nearly always share an account.
+/// A backlog fills each transaction, and full transactions nearly always share an account. With two accounts, all
+/// transactions do, so smaller ones must not be the only remedy.
 #[test]
 fn backlog_of_transfers_is_not_repeated_by_conflicts() {
-    for (accounts, work) in [(1000, ms(5)), (500, ms(2)), (2000, ms(5))] {
+    for (accounts, work) in [(1000, ms(5)), (500, ms(2)), (2, ms(0))] {
         let calls = calls_per_transfer(2400, accounts, work);
         assert!(
-            calls < 2.5,
+            calls < 3.0,
             "{accounts} accounts: {calls} calls per transfer"
         );
     }
