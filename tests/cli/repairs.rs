@@ -82,7 +82,7 @@ fn printed_commands_repair_the_rejected_effects_of_a_transaction() {
         (2, &["odd"], b"it's \"b\\ob\"\n\xff"),
         (1, &["odd", "all"], b""),
     ] {
-        let server = server();
+        let server = PrivateServer::builder().tcp().start().unwrap();
         fill(&server, partitions, 32);
         for board in broken {
             query(&server, &format!("SET {board} text"));
