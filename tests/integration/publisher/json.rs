@@ -162,7 +162,7 @@ fn variants_reach_ordinary_and_transactional_handlers() -> HandlerResult {
     assert_eq!(messages(&server, "changes"), pairs(&stored));
     publisher.publish("k", "Future", "not JSON")?;
 
-    let copier = streams.consumer("changes").name("copier").retries(0);
+    let copier = streams.consumer("changes").name("c").retries(0);
     let copier = copier.transactional_handler(|m, tx| {
         let change: Change = m.variant()?;
         tx.send("copies", &Record::variant(&change)?.partition(0))?;
