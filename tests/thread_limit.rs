@@ -2,20 +2,20 @@
 //!
 //! This binary replaces `pthread_create`, because the real limit does not apply to root.
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
-#![allow(unsafe_code, clippy::unwrap_used)]
+#![allow(unsafe_code, clippy::unwrap_used, clippy::disallowed_methods)]
 
 use std::{
     collections::BTreeSet,
     ffi::{c_int, c_void},
-    sync::Mutex,
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
+use parking_lot::Mutex;
 use streamlane::{
     config::{Delivery, TopicSettings},
     health::Status,
-    testing::PrivateServer,
+    testing::{PrivateServer, eventually},
     *,
 };
 
@@ -37,7 +37,7 @@ unsafe extern "C" fn pthread_create(
     start: Pointer,
     argument: Pointer,
 ) -> c_int {
-    if AT_LIMIT.lock().unwrap().contains(&thread_name()) {
+    if AT_LIMIT.lock().contains(&thread_name()) {
         return libc::EAGAIN;
     }
 
@@ -58,15 +58,6 @@ fn open(server: &PrivateServer) -> Streams {
     Streams::open(settings.with_topic("t", TopicSettings::default().partitions(8))).unwrap()
 }
 
-#[track_caller]
-fn wait_until(condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out");
-        thread::sleep(Duration::from_millis(5));
-    }
-}
-
 #[test]
 fn partitions_without_a_thread_are_reported_until_they_are_read() {
     for delivery in [Delivery::Ordered, Delivery::LeasedQueue] {
@@ -75,7 +66,7 @@ fn partitions_without_a_thread_are_reported_until_they_are_read() {
         let is_healthy = || streams.health().status == Status::Healthy;
 
         // The thread that acquires a lease starts its lane.
-        AT_LIMIT.lock().unwrap().insert("leases".into());
+        AT_LIMIT.lock().insert("leases".into());
         let builder = streams.consumer("t").name("c").delivery(delivery);
         let builder = builder.lease_renew(RENEW).handler(|_| Ok(()));
         let consumer = builder.start().unwrap();
@@ -88,8 +79,8 @@ fn partitions_without_a_thread_are_reported_until_they_are_read() {
             thread::sleep(RENEW / 20);
         }
 
-        AT_LIMIT.lock().unwrap().remove("leases");
-        wait_until(is_healthy);
+        AT_LIMIT.lock().remove("leases");
+        assert!(eventually(TIMEOUT, is_healthy));
         assert_eq!(consumer.ownership().owned.len(), 8);
     }
 }
@@ -101,12 +92,12 @@ fn handle_without_a_thread_returns_the_cause() {
     let _publisher = streams.publisher("t").unwrap();
     let queue = streams.consumer("t").delivery(Delivery::WorkQueue);
 
-    AT_LIMIT.lock().unwrap().insert(thread_name());
+    AT_LIMIT.lock().insert(thread_name());
     let errors = [
         streams.buffered("t").unwrap_err(),
         queue.name("c").handler(|_| Ok(())).start().unwrap_err(),
     ];
-    AT_LIMIT.lock().unwrap().remove(&thread_name());
+    AT_LIMIT.lock().remove(&thread_name());
 
     for e in errors {
         assert_eq!(e.kind(), ErrorKind::Io, "{e}");

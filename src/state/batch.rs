@@ -154,7 +154,7 @@ impl Effects {
             match origin.update {
                 Some(_) => has_failed_timers = true,
                 None => {
-                    rejections.push(Rejection::new(origin.message, encoded.unwrap_or_default()))
+                    rejections.push(Rejection::new(origin.message, encoded.unwrap_or_default()));
                 }
             }
         }

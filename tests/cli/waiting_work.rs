@@ -262,7 +262,7 @@ fn wait_until_shown(scene: &Scene, name: &str, is_late: bool) {
 #[test]
 fn late_messages_in_a_partition_are_shown() {
     for_each_scene(PARTITIONS, |scene, name| {
-        wait_until_shown(scene, name, true)
+        wait_until_shown(scene, name, true);
     });
 }
 
@@ -274,7 +274,7 @@ fn late_retries_are_shown() {
 #[test]
 fn late_replays_and_timers_are_shown() {
     for_each_scene(REPLAYS_AND_TIMERS, |scene, name| {
-        wait_until_shown(scene, name, true)
+        wait_until_shown(scene, name, true);
     });
 }
 

@@ -111,7 +111,8 @@ fn uploads_outputs(start: impl FnOnce(&SlowLink, Seen<()>) -> ConsumerBuilder) {
     let consumer = start(&link, calls.clone()).start().unwrap();
 
     // The server caches the scripts, whose source is larger than an output.
-    let outputs = || command_int(&link.server, &["XLEN", &stream_key("out", 0)]) as usize;
+    let outputs =
+        || usize::try_from(command_int(&link.server, &["XLEN", &stream_key("out", 0)])).unwrap();
     publish_to(&link.direct, TOPIC, 0, &["x"]);
     wait_until("the first output", || outputs() == 1);
     let earlier_calls = calls.len();
