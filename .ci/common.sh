@@ -5,10 +5,6 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 target=${CARGO_TARGET_DIR:-$PWD/target}
 tools=${STREAMLANE_TOOLS:-$target/tools}
 
-# Parallel tests need more file descriptors than the usual soft limit.
-[ "$(ulimit -n)" = unlimited ] || [ "$(ulimit -n)" -ge 8192 ] ||
-    ulimit -Sn 8192 2>/dev/null || ulimit -Sn hard
-
 has() { command -v "$1" >/dev/null; }
 
 # phase NAME COMMAND...: runs the command and prints its duration.

@@ -104,7 +104,14 @@ const CASES: &[Case] = &[
 fn main() -> ExitCode {
     grow_parking_table();
     let args: Vec<String> = env::args().skip(1).collect();
-    if args.iter().any(|a| a == "--list") {
+    let has_flag = |flag: &str| args.iter().any(|a| a == flag);
+
+    // No case is ignored. nextest asks, and would skip those that are listed.
+    if has_flag("--ignored") {
+        return ExitCode::SUCCESS;
+    }
+
+    if has_flag("--list") {
         for (name, _) in CASES {
             println!("{name}: test");
         }
@@ -122,8 +129,10 @@ fn main() -> ExitCode {
         }
     }
 
+    let is_exact = has_flag("--exact");
     let wanted = |name: &str| {
-        let matches = |words: &[&String]| words.iter().any(|word| name.contains(*word));
+        let is_match = |word: &&String| name == *word || (!is_exact && name.contains(*word));
+        let matches = |words: &[&String]| words.iter().any(is_match);
         (filters.is_empty() || matches(&filters)) && !matches(&skipped)
     };
 

@@ -2,8 +2,6 @@ use std::{
     io::{Read, Write},
     net::{TcpListener, TcpStream},
     os::unix::net::UnixStream,
-    path::PathBuf,
-    process::{Child, Command, Stdio},
     sync::atomic::{AtomicU32, Ordering},
     thread,
 };
@@ -19,6 +17,7 @@ use crate::{
         Target,
         transport::{CircuitBreaker, Interrupt, STOP},
     },
+    testing::{PrivateServer, ServerBuilder},
 };
 
 const LONG: Duration = Duration::from_secs(20);
@@ -43,89 +42,15 @@ fn sleep_briefly() {
     Interrupt::default().sleep(Duration::from_millis(1), 0);
 }
 
-/// A private Redis server on a Unix socket.
-struct TestServer {
-    child: Child,
-    dir: PathBuf,
-    args: Vec<&'static str>,
+fn start_server(args: &[&str]) -> PrivateServer {
+    let args = args.iter().copied();
+    let builder = args.fold(PrivateServer::builder(), ServerBuilder::arg);
+    builder.start().unwrap()
 }
 
-impl TestServer {
-    fn start(args: &[&'static str]) -> Self {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-
-        let count = COUNT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("streamlane-net-{}-{count}", std::process::id());
-        let dir = std::env::temp_dir().join(name);
-        std::fs::create_dir_all(&dir).unwrap();
-        let mut server = Self {
-            child: Self::spawn(&dir, args),
-            dir,
-            args: args.to_vec(),
-        };
-        server.await_up();
-        server
-    }
-
-    fn spawn(dir: &PathBuf, args: &[&str]) -> Child {
-        Command::new("redis-server")
-            .args([
-                "--port",
-                "0",
-                "--unixsocket",
-                "s",
-                "--save",
-                "",
-                "--dir",
-                ".",
-            ])
-            .args(args)
-            .current_dir(dir)
-            .stdout(Stdio::null())
-            .spawn()
-            .unwrap()
-    }
-
-    fn await_up(&mut self) {
-        let started = clock::now();
-        while UnixStream::connect(self.dir.join("s")).is_err() {
-            assert!(started.elapsed() < LONG && self.child.try_wait().unwrap().is_none());
-            sleep_briefly();
-        }
-    }
-
-    fn kill(&mut self) {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
-    }
-
-    fn restart(&mut self) {
-        self.child = Self::spawn(&self.dir, &self.args);
-        self.await_up();
-    }
-
-    fn signal(&self, name: &str) {
-        let pid = self.child.id().to_string();
-        assert!(
-            Command::new("kill")
-                .args([name, &pid])
-                .status()
-                .unwrap()
-                .success()
-        );
-    }
-
-    fn target(&self, query: &str) -> Target {
-        Target::parse(&format!("unix://{}/s{query}", self.dir.display())).unwrap()
-    }
-}
-
-impl Drop for TestServer {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        let _ = std::fs::remove_dir_all(&self.dir);
-    }
+fn target_of(server: &PrivateServer, query: &str) -> Target {
+    let path = server.socket_path();
+    Target::parse(&format!("unix://{}{query}", path.display())).unwrap()
 }
 
 /// Starts a listener that handles each connection with the next of `scripts`.
@@ -174,8 +99,8 @@ fn silence(mut peer: TcpStream) {
 
 #[test]
 fn special_character_passwords_work_and_database_is_selected() {
-    let server = TestServer::start(&["--requirepass", "p@s#s/%25+:=?&x", "--databases", "6"]);
-    let encoded = server.target("?db=5&pass=p%40s%23s%2F%2525%2B%3A%3D%3F%26x");
+    let server = start_server(&["--requirepass", "p@s#s/%25+:=?&x", "--databases", "6"]);
+    let encoded = target_of(&server, "?db=5&pass=p%40s%23s%2F%2525%2B%3A%3D%3F%26x");
     let plain = Settings::default()
         .url(encoded.endpoint())
         .password("p@s#s/%25+:=?&x");
@@ -188,7 +113,10 @@ fn special_character_passwords_work_and_database_is_selected() {
 
     let dial_with = |settings: &Settings| dial(&Target::new(settings.connect_options().unwrap()));
     let mut con = dial(&encoded).unwrap();
-    assert!(con.server_version().unwrap().starts_with("7.0."));
+    let info = con.call(cmd("INFO").arg("server"), LONG).unwrap();
+    let info: String = redis::from_redis_value(info).unwrap();
+    let version = format!("_version:{}\r\n", con.server_version().unwrap());
+    assert!(info.contains(&version), "{version} {info}");
 
     con.call(cmd("SET").arg("k").arg("v"), LONG).unwrap();
     let name = con.call(cmd("CLIENT").arg("GETNAME"), LONG).unwrap();
@@ -198,13 +126,14 @@ fn special_character_passwords_work_and_database_is_selected() {
     let mut named = dial_with(&with_query("user=default&db=5")).unwrap();
     assert_eq!(named.call(&cmd("DBSIZE"), LONG).unwrap(), Value::Int(1));
 
-    let e = dial(&server.target("?pass=wr0ng")).unwrap_err();
+    let e = dial(&target_of(&server, "?pass=wr0ng")).unwrap_err();
     assert_eq!(
         (e.kind(), e.server_error_kind()),
         (ErrorKind::Connect, Some(ServerErrorKind::Auth))
     );
-    assert!(e.endpoint().unwrap().ends_with("/s") && !e.to_string().contains("wr0ng"));
-    let e = dial(&server.target("")).unwrap_err();
+    assert_eq!(e.endpoint(), server.socket_path().to_str());
+    assert!(!e.to_string().contains("wr0ng"));
+    let e = dial(&target_of(&server, "")).unwrap_err();
     assert!(e.message().contains("password is required"), "{e}");
     let e = dial_with(&with_query("db=99")).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config);
@@ -213,10 +142,10 @@ fn special_character_passwords_work_and_database_is_selected() {
 
 #[test]
 fn handshake_tolerates_denied_optional_commands() {
-    let server = TestServer::start(&[
+    let server = start_server(&[
         "--user", "bob", "on", ">pw", "~*", "&*", "+@all", "-client", "-ping",
     ]);
-    let target = server.target("?user=bob&pass=pw&db=3");
+    let target = target_of(&server, "?user=bob&pass=pw&db=3");
     let mut con = target.connect("ein Name mit Lücken", None, LONG).unwrap();
     let user = con.call(cmd("ACL").arg("WHOAMI"), LONG).unwrap();
     assert_eq!(user, Value::BulkString(b"bob".to_vec()));
@@ -230,8 +159,8 @@ fn handshake_tolerates_denied_optional_commands() {
 
 #[test]
 fn error_reply_keeps_connection_and_names_command() {
-    let server = TestServer::start(&[]);
-    let mut con = dial(&server.target("")).unwrap();
+    let server = start_server(&[]);
+    let mut con = dial(&target_of(&server, "")).unwrap();
     con.call(cmd("SET").arg("k").arg("v"), LONG).unwrap();
     let e = con.call(cmd("xlen").arg("k"), LONG).unwrap_err();
     assert_eq!(
@@ -266,8 +195,8 @@ fn error_reply_keeps_connection_and_names_command() {
 
 #[test]
 fn connection_that_the_kernel_timed_out_is_lost_without_an_outage() {
-    let server = TestServer::start(&[]);
-    let target = server.target("");
+    let server = start_server(&[]);
+    let target = target_of(&server, "");
     let con = dial(&target).unwrap();
     let e = con
         .channel
@@ -278,12 +207,12 @@ fn connection_that_the_kernel_timed_out_is_lost_without_an_outage() {
 
 #[test]
 fn frozen_server_times_out_and_late_reply_is_discarded() {
-    let server = TestServer::start(&[]);
-    let target = server.target("");
+    let server = start_server(&[]);
+    let target = target_of(&server, "");
     let mut con = dial(&target).unwrap();
     con.call(cmd("MSET").arg("a").arg("1").arg("b").arg("2"), LONG)
         .unwrap();
-    server.signal("-STOP");
+    server.pause().unwrap();
 
     let started = clock::now();
     let e = con.call(cmd("GET").arg("a"), SHORT).unwrap_err();
@@ -301,7 +230,7 @@ fn frozen_server_times_out_and_late_reply_is_discarded() {
         (ErrorKind::Connect, "no reply to HELLO within 200 ms")
     );
 
-    server.signal("-CONT");
+    server.resume().unwrap();
     let e = con.call(cmd("GET").arg("b"), LONG).unwrap_err();
     assert!(con.is_broken());
     assert_eq!(
@@ -315,8 +244,8 @@ fn frozen_server_times_out_and_late_reply_is_discarded() {
 
 #[test]
 fn connection_closed_while_idle_fails_before_sending() {
-    let server = TestServer::start(&[]);
-    let target = server.target("");
+    let server = start_server(&[]);
+    let target = target_of(&server, "");
     let mut admin = dial(&target).unwrap();
     for _ in 0..50 {
         let mut con = dial(&target).unwrap();
@@ -349,8 +278,8 @@ fn connection_closed_while_idle_fails_before_sending() {
 
 #[test]
 fn reconnect_attempts_are_shared_during_outage() {
-    let mut server = TestServer::start(&[]);
-    let target = server.target("");
+    let server = start_server(&[]);
+    let target = target_of(&server, "");
     let mut cons: Vec<_> = (0..17).map(|_| dial(&target).unwrap()).collect();
     let before = attempts(&target);
     server.kill();
@@ -375,7 +304,7 @@ fn reconnect_attempts_are_shared_during_outage() {
             sleep_briefly();
         }
 
-        server.restart();
+        server.restart().unwrap();
         for lane in lanes {
             lane.join().unwrap();
         }
@@ -545,8 +474,8 @@ fn maxclients_and_loading_errors_are_retryable() {
 
 #[test]
 fn readonly_error_invalidates_all_connections_to_server() {
-    let server = TestServer::start(&[]);
-    let target = server.target("");
+    let server = start_server(&[]);
+    let target = target_of(&server, "");
     let mut one = dial(&target).unwrap();
     let mut other = dial(&target).unwrap();
 
@@ -574,7 +503,7 @@ fn readonly_error_invalidates_all_connections_to_server() {
     assert!(!reads(&mut other));
     dial(&target).unwrap_err();
 
-    let mut operator = UnixStream::connect(server.dir.join("s")).unwrap();
+    let mut operator = UnixStream::connect(server.socket_path()).unwrap();
     operator.write_all(b"REPLICAOF NO ONE\r\n").unwrap();
     operator.read_exact(&mut [0; 5]).unwrap();
     let mut new = dial(&target).unwrap();
@@ -590,8 +519,8 @@ fn readonly_error_invalidates_all_connections_to_server() {
 
 #[test]
 fn exchange_reads_all_replies_and_names_the_first_failed_command() {
-    let server = TestServer::start(&[]);
-    let mut con = dial(&server.target("")).unwrap();
+    let server = start_server(&[]);
+    let mut con = dial(&target_of(&server, "")).unwrap();
     let encode = |out: &mut Vec<u8>| {
         resp::encode_command(out, &[b"SET", b"text", b"x"]);
         resp::encode_command(out, &[b"XLEN", b"text"]);
@@ -616,8 +545,8 @@ fn exchange_reads_all_replies_and_names_the_first_failed_command() {
 
 #[test]
 fn raw_send_and_receive() {
-    let server = TestServer::start(&[]);
-    let mut con = dial(&server.target("")).unwrap();
+    let server = start_server(&[]);
+    let mut con = dial(&target_of(&server, "")).unwrap();
     let mut buf = [0; 64];
     for spin in [Duration::ZERO, SHORT] {
         con.send(b"*1\r\n$4\r\nPING\r\n", LONG).unwrap();
@@ -653,8 +582,8 @@ fn first_key_is_extracted_from_commands() {
 
 #[test]
 fn zero_timeout_does_not_trip_circuit_breaker() {
-    let server = TestServer::start(&[]);
-    let target = server.target("");
+    let server = start_server(&[]);
+    let target = target_of(&server, "");
     let e = target.connect("test", None, Duration::ZERO).unwrap_err();
     assert_eq!(
         (e.kind(), e.outcome()),

@@ -13,7 +13,9 @@ pub(super) fn end_test_run(error: &io::Error) {
     let _stdout = io::stdout().lock();
     let mut stderr = io::stderr().lock();
     let _ = io::Write::write_fmt(&mut stderr, format_args!("\n\nerror: {error}\n\n"));
-    std::process::exit(1);
+
+    // After any other status, cargo prints further lines.
+    std::process::exit(101);
 }
 
 #[test]
