@@ -14,13 +14,14 @@ pub enum ErrorKind {
     /// A setting is missing, out of range or in conflict with another. Detected at startup, or on
     /// first use of a topic whose stored layout differs from its settings.
     Config,
-    /// An argument is invalid. Nothing was sent.
+    /// An argument is invalid, or an admin call needs a confirmation or a repair. Nothing was changed, unless the method
+    /// documents otherwise.
     Argument,
     /// The topic, partition, consumer or message does not exist.
     NotFound,
     /// Name resolution, connecting or the handshake failed.
     Connect,
-    /// An established connection failed.
+    /// An established connection failed, or a thread could not be started.
     Io,
     /// No complete reply arrived before the deadline.
     Timeout,

@@ -37,8 +37,7 @@ use crate::message::MessagePack;
 /// For a serde format, use the bound `V: Deserialize<'a>`. To publish in the same format, also
 /// implement [`Encode`](crate::publisher::Encode).
 pub trait Codec<'a, V> {
-    /// Decodes one body. Each lane has its own clone of the codec, so `self` can hold reusable
-    /// state.
+    /// Decodes one body. Each handler has its own codec, so `self` can hold reusable state.
     ///
     /// The value may borrow from `body`, or from the scratch buffer for formats that decompress or
     /// decode in place. The buffer starts empty and keeps its capacity between calls, so decoding
@@ -54,7 +53,7 @@ pub trait Codec<'a, V> {
     /// # Panics
     ///
     /// A panic is caught and treated as an ordinary failure of this message. The codec is then
-    /// replaced with a new clone.
+    /// replaced: with a clone in a batch handler, and otherwise by recreating the handler.
     fn decode(&mut self, body: &'a [u8], scratch: &'a mut Vec<u8>) -> HandlerResult<V>;
 
     /// Returns the size of `body` after decompression, or 0 if it is not compressed. Default: 0.

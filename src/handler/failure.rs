@@ -19,11 +19,11 @@ pub type HandlerResult<T = ()> = std::result::Result<T, Failure>;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Action {
-    /// Apply the consumer's [`OnError`](crate::config::OnError) policy, even to a retryable error of this library.
-    /// The default policy dead-letters the message.
+    /// Apply the consumer's [`OnError`](crate::config::OnError) policy, even to an error of this library that would
+    /// block the message. The default policy dead-letters the message.
     ApplyPolicy,
     /// Retry the message indefinitely: after 1, 2, 4, 8 and 16 seconds, then every 30 seconds, plus up to 25% of
-    /// jitter. Only this partition is blocked.
+    /// jitter. Its partition waits. With `concurrency`, only its key waits, or in a work queue one worker.
     Block,
     /// Defer the message: retry it after this delay, without using an attempt. Use it for an HTTP 429.
     ///
@@ -31,8 +31,9 @@ pub enum Action {
     /// call. Other messages continue in a [`WorkQueue`](crate::config::Delivery::WorkQueue) and under
     /// [`OnError::Retry`](crate::config::OnError::Retry). Otherwise the retry preserves order.
     RetryAfter(Duration),
-    /// Dead-letter the message and continue, regardless of the policy. See
-    /// `Admin::dead_letters`.
+    /// Dead-letter the message and continue, regardless of the policy. See `Admin::dead_letters`.
+    ///
+    /// A [live reader](crate::Streams::reader) has no dead letters, and handles the failure as if it had no action.
     DeadLetter,
     /// Stop this partition and leave its position before the message.
     Stop,
@@ -65,7 +66,8 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Creates a failure with `action`, which overrides the consumer's `classify` hook.
+    /// Creates a failure with `action`, which overrides the consumer's `classify` hook unless it is
+    /// [`Action::NeverSkip`].
     pub fn new(
         action: Action,
         source: impl Into<Box<dyn StdError + Send + Sync>> + 'static,

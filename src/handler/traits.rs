@@ -5,8 +5,8 @@ use crate::message::{Batch, Message};
 
 /// Handles the messages of one partition, one batch at a time.
 ///
-/// The builder's factory creates one handler per lane, so its state needs no lock. Closures with a
-/// matching signature implement this trait.
+/// The builder's factory creates a handler for each partition, and each lane or worker has its own, so its state needs
+/// no lock. Closures with a matching signature implement this trait.
 pub trait BatchHandler: Send {
     /// Processes a batch, and marks the processed messages with [`Batch::done`] or [`Batch::done_all`].
     ///
@@ -30,10 +30,10 @@ impl<F: FnMut(&Batch<'_>) -> HandlerResult + Send> BatchHandler for F {
     }
 }
 
-/// Handles the messages of one partition, one at a time and in order.
+/// Handles the messages of one partition, one at a time.
 ///
-/// The builder's factory creates one handler per lane, so its state needs no lock. Closures with a
-/// matching signature implement this trait.
+/// The builder's factory creates a handler for each partition, and each lane or worker has its own, so its state needs
+/// no lock. Closures with a matching signature implement this trait.
 pub trait MessageHandler: Send {
     /// Processes a message. Returning `Ok` marks it as processed, unless [`Message::check_cancelled`] has failed.
     ///

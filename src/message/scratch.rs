@@ -264,7 +264,9 @@ impl Scratch {
     /// let mut scratch = Scratch::default();
     /// let bodies = scratch.encode_batch(&json, &[101.5, 101.7])?;
     /// let records: Vec<_> = bodies.map(|body| Record::new("Tick", body).key("EURUSD")).collect();
-    /// let results = publisher.send_batch(&records);
+    /// for result in publisher.send_batch(&records) {
+    ///     result?;
+    /// }
     /// # Ok(()) }
     /// ```
     ///

@@ -274,11 +274,11 @@ impl<'a> Batch<'a> {
     /// Marks all messages as processed. Call it after their work is complete, because a later failure applies to none of them.
     ///
     /// ```
-    /// # use streamlane::{Batch, HandlerResult};
+    /// # use streamlane::{Batch, HandlerResult, OrAction};
     /// # fn insert_rows(_: &[&[u8]]) -> std::io::Result<()> { Ok(()) }
     /// fn handle(batch: &Batch<'_>) -> HandlerResult {
     ///     let rows: Vec<_> = batch.iter().map(|message| message.body()).collect();
-    ///     insert_rows(&rows)?;
+    ///     insert_rows(&rows).or_block()?; // A bare `?` would dead-letter the whole batch during an outage.
     ///     batch.done_all();
     ///     Ok(())
     /// }
@@ -297,6 +297,7 @@ impl<'a> Batch<'a> {
     /// # use streamlane::{Batch, HandlerResult};
     /// # fn render(_: &[u8]) -> std::io::Result<()> { Ok(()) }
     /// fn handle(batch: &Batch<'_>) -> HandlerResult {
+    ///     batch.done(0); // Otherwise a failure of the first message applies to the whole batch.
     ///     for (i, message) in batch.iter().enumerate() {
     ///         batch.check_cancelled()?;
     ///         render(message.body())?;
@@ -512,10 +513,10 @@ impl<'a> Message<'a> {
 
     /// Returns the reason the entry is not a valid message, if any.
     ///
-    /// Only batch handlers see malformed entries, in stream order. With message handlers, such
-    /// entries go directly to the error policy. So do all malformed entries of an
-    /// [existing stream](crate::guide::existing_streams), and corrupt entries of a
-    /// [packed topic](crate::guide::packed_topics).
+    /// Only raw batch handlers and polling loops see malformed entries, in stream order. With other handlers, such
+    /// entries go directly to the error policy. So do all corrupt entries of a [packed topic](crate::guide::packed_topics).
+    /// A malformed entry of an [existing stream](crate::guide::existing_streams) is never delivered, and by default
+    /// blocks its partition.
     pub fn malformed(&self) -> Option<DecodeError> {
         self.entry.malformed
     }

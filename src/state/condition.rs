@@ -68,7 +68,7 @@ impl Condition {
     /// Requires the reply to `read` to satisfy `test`.
     ///
     /// The command must be read-only and have at least one key to watch. `test` runs between the
-    /// transaction's two round trips and blocks other callers of the outbox, so keep it short. If
+    /// transaction's two round trips and counts towards its timeout, so keep it short. If
     /// it panics, nothing is applied and the panic propagates to the caller.
     pub fn check(read: Command, test: impl Fn(&Reply) -> bool + Send + Sync + 'static) -> Self {
         let test = Box::new(test);

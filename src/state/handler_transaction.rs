@@ -42,8 +42,8 @@ pub(crate) trait TransactionBackend {
 /// another cluster slot, the handler's result is ignored and the message is delivered again without using an attempt.
 ///
 /// After three conflicts in a row, a partition gets priority. The consumer's other partitions wait for it, and so do
-/// the transactional handlers of the same `Streams` that write the value, for at most 100 ms plus twice the duration of
-/// the slow transaction. Other writers do not wait.
+/// the transactional handlers of the same `Streams` that write the value. The priority lasts at most 100 ms plus twice the
+/// duration of the slow transaction, and each further attempt renews it. Other writers do not wait.
 pub struct HandlerTransaction<'a> {
     backend: &'a mut dyn TransactionBackend,
     keys: &'a Keys,
@@ -77,7 +77,8 @@ impl<'a> HandlerTransaction<'a> {
     /// the commit, the handler is called again.
     ///
     /// The first call with the message's own key loads the values for the following messages too, up to about 128 KiB.
-    /// Any other key can take a round trip, once per batch. Each blocks for at most `publish_timeout`.
+    /// Any other key can take a round trip, once per batch. Each times out after `publish_timeout`, unless a
+    /// [slow transfer](crate::guide::guarantees) is in progress.
     ///
     /// # Errors
     ///
@@ -133,7 +134,7 @@ impl<'a> HandlerTransaction<'a> {
     /// Runs a read-only command. If its reply changes before the commit, the handler is called again.
     ///
     /// The reply includes the writes of earlier messages, but not those of this message. Blocks for one round trip,
-    /// and for a commit if an earlier message of the batch has written the key. Each takes at most `publish_timeout`.
+    /// and for a commit if an earlier message of the batch has written the key. Each times out as in [`get`](Self::get).
     /// The commit can also [wait for another handler](HandlerTransaction).
     /// Name every key with [`Command::key`], because only those are watched for other writers.
     ///

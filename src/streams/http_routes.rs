@@ -33,7 +33,7 @@ impl Streams {
     ///   `degraded_stalled`, a pool has abandoned too many calls after `handler_timeout`, or a lagging partition has
     ///   made no progress for `unhealthy_behind` (if set). Redis outages, lag, and blocked or stopped partitions do not
     ///   count, because a restart would not fix them.
-    /// - `/readyz` (readiness): 503 until a partition has been read, and while the process cannot use Redis. Handler
+    /// - `/readyz` (readiness): 503 while a consumer starts, and while the process cannot use Redis. Handler
     ///   errors and full topics do not count; see [`Health::is_ready`].
     /// - `/status`: health, partitions, ownership and publish counters as JSON. Fields are named as
     ///   in `streamlane status --json`, but hold the sampled

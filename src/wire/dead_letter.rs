@@ -50,7 +50,7 @@ pub enum DeadLetterReason {
     Malformed,
     /// The externally stored body (`claim_check_above`) has expired or was deleted.
     PayloadMissing,
-    /// An operator [skipped](crate::guide::operations) the message.
+    /// An operator [skipped](crate::guide::runbooks#unblock-a-partition) the message.
     Operator,
 }
 

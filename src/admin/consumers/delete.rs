@@ -33,7 +33,9 @@ impl Admin {
     /// # let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
     /// let delete_consumer = streams.admin().delete_consumer("orders", "old-billing");
     /// println!("{}", delete_consumer.preview()?);
-    /// delete_consumer.apply()?; // the consumer no longer holds back retention
+    ///
+    /// // Accepts that it never receives its backlog, and that a restart would repeat messages.
+    /// delete_consumer.discard().repeat().apply()?; // It no longer holds back retention.
     /// # Ok(()) }
     /// ```
     pub fn delete_consumer(

@@ -77,7 +77,7 @@ pub struct ConsumerProgress {
     /// [partition](PartitionProgress::lanes).
     #[doc(hidden)]
     pub retry_lanes: Vec<LaneReport>,
-    /// The number of messages awaiting retry, whether scheduled or due. Consumer groups only.
+    /// The number of messages awaiting retry, whether scheduled or due, including replayed dead letters.
     pub retries: u64,
     /// How many of the [`retries`](Self::retries) are not yet due.
     pub scheduled_retries: u64,

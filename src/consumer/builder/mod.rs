@@ -169,6 +169,9 @@ impl ConsumerBuilder {
     /// Each lane has its own handler. `make` is called on the lane's thread with the partition
     /// number, when the lane starts and after the handler panics. If `make` itself panics, the lane
     /// keeps its current handler, or restarts after one second if it has none.
+    ///
+    /// Each worker of [`concurrency`](Self::concurrency), and a queue's lane for retries, also calls `make` for each
+    /// partition that it receives a message from. A partition can then have several handlers.
     pub fn batch_handler_factory<F, B>(self, make: F) -> Self
     where
         F: Fn(u32) -> B + Send + Sync + 'static,
@@ -226,8 +229,9 @@ impl ConsumerBuilder {
     /// Sets a handler whose outputs are published once to the topic of `forwarder`, which can be on another server or in
     /// another cluster slot. See [forwarding](crate::guide::forwarding) for an example.
     ///
-    /// When the closure returns `Ok`, one request publishes all its outputs or none. That blocks the lane for one round trip, at
-    /// most the target's `publish_timeout`, and an error counts as the handler's. A call that fails or has seen a
+    /// When the closure returns `Ok`, one request publishes all its outputs or none. That blocks the lane for one round trip.
+    /// It times out after the target's `publish_timeout`, unless a [slow transfer](crate::guide::guarantees) is in progress.
+    /// An error counts as the handler's. A call that fails or has seen a
     /// [cancellation](Message::check_cancelled) publishes nothing.
     ///
     /// All lanes call the closure concurrently. It can be called again for a message, but only the outputs of one call are
@@ -291,9 +295,9 @@ impl ConsumerBuilder {
 impl ConsumerBuilder {
     /// Sets a function that chooses the [`Action`] for errors returned with a bare `?`.
     ///
-    /// It runs on the lane's thread after a failure. If it returns `None` or panics, a
-    /// [retryable](Error::is_retryable) error of this library blocks the message, and the error policy applies to
-    /// all others. Return [`Action::ApplyPolicy`] to apply the policy to both.
+    /// It runs on the lane or worker after a failure. If it returns `None` or panics, an error of this library
+    /// [blocks the message](crate::guide::error_handling#outages) unless the message can have caused it, and the error
+    /// policy applies to all others. Return [`Action::ApplyPolicy`] to apply the policy to both.
     ///
     /// # Examples
     ///

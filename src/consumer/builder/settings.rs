@@ -67,7 +67,7 @@ impl ConsumerBuilder {
     /// Sets a function that maps the retry number (from 1) to the delay before that retry. It takes precedence over
     /// [`retry_backoff`](Self::retry_backoff).
     ///
-    /// It runs on the lane's thread. If it panics, the built-in backoff applies.
+    /// It runs on the lane or worker. If it panics, the built-in backoff applies.
     pub fn retry_backoff_with(
         mut self,
         backoff: impl Fn(u32) -> Duration + Send + Sync + 'static,
@@ -267,8 +267,8 @@ impl ConsumerBuilder {
 
         /// Sets the lag above which a partition is degraded. Default: 2 min.
         ///
-        /// A work queue counts only the jobs that no instance has read, and a batch that a pause has interrupted. A
-        /// leased queue also counts its pending messages if there are several.
+        /// The lag is the age of the [oldest unfinished message](crate::guide::health#lag), including retries, replays and
+        /// delayed messages that are due.
         pub fn degraded_lag(max: Duration);
 
         /// Sets how long a handler call may run before its partition is degraded. Zero disables the
