@@ -11,8 +11,8 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// A setting is missing, out of range or in conflict with another. Detected at startup, or on
-    /// first use of a topic whose stored layout differs from its settings.
+    /// A setting is missing, out of range or in conflict with another. Detected at startup, on
+    /// first use of a topic whose stored layout differs from its settings, or by a call that the settings do not allow.
     Config,
     /// An argument is invalid, or an admin call needs a confirmation or a repair. Nothing was changed, unless the method
     /// documents otherwise.
@@ -35,7 +35,8 @@ pub enum ErrorKind {
     MalformedState,
     /// The externally stored body of a message (`claim_check_above`) no longer exists.
     PayloadMissing,
-    /// The message exceeds the server's or the configured size limit. Nothing was sent.
+    /// The message exceeds the server's or the configured size limit. The server's limit is detected only by sending,
+    /// so check the [outcome](Error::outcome).
     TooLarge,
     /// A queue was full, so the message was rejected or dropped.
     BufferFull,

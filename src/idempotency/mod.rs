@@ -269,7 +269,7 @@ impl Claim {
         self.expires_at.saturating_duration_since(clock::now())
     }
 
-    /// Marks the ID as completed for the next `ttl`.
+    /// Marks the ID as completed for the next `ttl`, unless the claim has expired and another caller has marked it.
     ///
     /// # Errors
     ///

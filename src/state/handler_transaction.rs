@@ -197,7 +197,8 @@ impl<'a> HandlerTransaction<'a> {
     ///
     /// # Errors
     ///
-    /// Fails like [`send`](Self::send). Returns [`ErrorKind::Argument`] if the time is before 1970 or more than 10 years ahead.
+    /// Fails like [`send`](Self::send), but not because of a full backlog. Returns [`ErrorKind::Argument`] if the time is
+    /// before 1970 or more than 10 years ahead.
     pub fn schedule(&mut self, topic: &str, record: &Record<'_>, when: DeliveryTime) -> Result<()> {
         self.backend.schedule(topic, None, record, when)
     }

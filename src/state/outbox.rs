@@ -321,7 +321,8 @@ impl Transaction {
     ///
     /// - Before sending: [`ErrorKind::Argument`] if the transaction is empty, a command is not allowed, a key is in
     ///   another slot, or a timer has an invalid name or time; [`ErrorKind::TooLarge`] for an oversized message;
-    ///   [`ErrorKind::Config`] for a message or timer on a packed topic.
+    ///   [`ErrorKind::Config`] for a message or timer on a packed topic; [`ErrorKind::TopicFull`] if a partition or
+    ///   the server is full.
     /// - [`Outcome::NotApplied`](crate::Outcome::NotApplied): the transaction was not fully sent,
     ///   or Redis rejected it. A rejection has the code and key of the first rejected command.
     /// - [`Outcome::Unknown`](crate::Outcome::Unknown): the reply was lost. Read the state to find

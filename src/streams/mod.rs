@@ -282,8 +282,8 @@ impl Streams {
     /// Publishers and the delivery of delayed messages keep working until all publishers and all clones of
     /// this client are dropped. Starting a consumer no longer waits for the server to become ready.
     ///
-    /// Blocks for up to the longest `shutdown_timeout` of the consumers (default 10 s), plus 5 s for the flush.
-    /// While Redis is down, it takes that long; see [`Consumer::stop`](crate::Consumer::stop).
+    /// Blocks for up to the longest `shutdown_timeout` of the consumers (default 10 s), plus 5 s for the flush and
+    /// 1 s for trimming. While Redis is down, it can take that long; see [`Consumer::stop`](crate::Consumer::stop).
     ///
     /// # Errors
     ///

@@ -12,8 +12,8 @@ impl Streams {
     ///
     /// `current` runs on the publishing thread for every message without an explicit
     /// [`traceparent`](crate::Record::traceparent), so it should be fast. It may itself publish a
-    /// small message that has a `traceparent`. Publishing a batch or a deduplicated message from it
-    /// can deadlock.
+    /// message that has a `traceparent`, but not if [span hooks](Self::trace_spans) are installed. It
+    /// then runs at the start of every publish call, and would call itself endlessly.
     ///
     /// # Examples
     ///

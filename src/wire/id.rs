@@ -60,7 +60,8 @@ impl StreamId {
         self.ms
     }
 
-    /// The sequence number within the millisecond.
+    /// The sequence number within the millisecond. In a [packed topic](crate::guide::packed_topics), it counts all
+    /// messages of the partition instead.
     pub const fn seq(self) -> u64 {
         self.seq
     }

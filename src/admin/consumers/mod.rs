@@ -62,8 +62,9 @@ impl Admin {
     /// [`progress`](Self::progress) describes each of them.
     ///
     /// `RedisEvents` consumers are found by a paced `SCAN`, but only if the topic is
-    /// [known to be shared](Self::share). If it is denied or takes half of the timeout, they are
-    /// omitted and an error is logged. Changes nothing. Blocks for at most the [timeout](Admin::with_timeout).
+    /// [known to be shared](Self::share) or the settings were imported from `RedisEvents`. If it is denied or takes
+    /// half of the timeout, they are omitted and an error is logged. Changes nothing.
+    /// Blocks for at most the [timeout](Admin::with_timeout).
     ///
     /// # Errors
     ///

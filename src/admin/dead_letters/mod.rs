@@ -148,9 +148,9 @@ pub struct DeadLetter {
     pub consumer: String,
     /// The source partition.
     pub partition: u32,
-    /// The original message ID. Differs from `last_id` if the message is a replay.
+    /// The original message ID. Differs from `last_id` if the message is a replay or a queue's retry.
     pub first_id: StreamId,
-    /// The ID that the message had when it failed.
+    /// The ID of the entry that failed. For a queue's retry or a replay to the consumer, it is in the retry stream.
     pub last_id: StreamId,
     /// The server time of the first failure.
     pub first_failure: SystemTime,
@@ -158,8 +158,8 @@ pub struct DeadLetter {
     pub last_failure: SystemTime,
     /// The number of retries made under the failure policy.
     pub attempts: u32,
-    /// The total number of deliveries. For an ordered consumer, counts only retries by the process
-    /// that dead-lettered the message.
+    /// The total number of deliveries. For an ordered consumer, counts only those by the process
+    /// that dead-lettered the message, and the earlier ones that were recorded as crashes.
     pub deliveries: u32,
     /// The last error message, truncated to 1 KiB.
     pub error: String,
@@ -497,8 +497,8 @@ impl DeadLetters {
     ///
     /// One script appends the message with its original fields and marks the dead letter as
     /// replayed, so retrying after a lost reply does not replay it twice. The dead letter remains
-    /// until it is deleted. Blocks for a few round trips. With `co_locate_partitions = false`, a replay to the topic takes two
-    /// steps, and a dedupe marker protects the retry for 24 hours.
+    /// until it is deleted. Blocks for a few round trips per dead letter. With `co_locate_partitions = false`, a replay
+    /// to the topic takes two steps, and a dedupe marker protects the retry for 24 hours.
     ///
     /// A message replayed to the topic is ordered after newer messages with the same key, and
     /// carries its original ID in the `streamlane-first-id` header. An external payload is stored

@@ -46,8 +46,8 @@ use crate::{
 
 /// A publisher that queues messages in memory and sends them in batches from a background thread.
 ///
-/// Use it for the highest throughput, or when callers must not wait for Redis. Each batch takes one
-/// round trip.
+/// Use it for the highest throughput, or when callers must not wait for Redis. A batch takes one
+/// round trip per 128 KiB or 512 messages.
 ///
 /// Created by [`Streams::buffered`](crate::Streams::buffered) and configured by the topic's entry
 /// in `buffered_publishers`. All handles for a topic share one queue, thread and connection.
@@ -260,7 +260,8 @@ impl BufferedPublisher {
     /// Removes and returns all queued messages, oldest first, without blocking.
     ///
     /// Use it to redirect messages during an outage. The batch being assembled or sent is not
-    /// included. The receipts of the returned messages report that they were not stored.
+    /// included, nor are the messages that the sender has set aside for a full or unreachable partition. The
+    /// receipts of the returned messages report that they were not stored.
     #[must_use = "the returned messages were not stored and are lost if dropped"]
     pub fn reclaim(&self) -> Vec<Record<'static>> {
         if self.context().target.process().is_forked() {
@@ -269,10 +270,11 @@ impl BufferedPublisher {
         to_records(self.shared().drain())
     }
 
-    /// Closes the publisher for all handles and returns every message that is not known to be stored.
+    /// Closes the publisher for all handles and returns the messages that are still queued or in flight. Messages
+    /// that have failed or were dropped are only counted.
     ///
-    /// Rejects new messages and blocked `enqueue` calls, then waits for up to `timeout` for the
-    /// queue to drain. After `timeout` it closes the connection, and returns within 0.5 s.
+    /// Rejects new messages, then waits for up to `timeout` for the queue to drain. After `timeout` it closes the
+    /// connection, and returns within 0.5 s. An `enqueue` call that is already blocked can still succeed.
     ///
     /// Only the first call returns the messages. Every call counts them in its report, and so does the next flush.
     pub fn close(&self, timeout: Duration) -> CloseReport {
