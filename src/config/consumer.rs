@@ -64,7 +64,7 @@ section! {
         /// message may exceed this size.
         batch_bytes: u32 = 256 << 10, size(4096u32, 256 << 20);
         /// Whether an ordered consumer prefetches the next batch while the current one is handled. It never does if
-        /// `commit` is `batch` or `message`.
+        /// `commit` is `batch` or `message`, or with `concurrency` or `rate_limit`.
         read_ahead: bool = true, FLAG;
         /// The `BLOCK` timeout of an idle lane. It does not delay pauses or shutdown. It delays messages only if
         /// the lane's connection goes silent while the others work: the lane then reconnects after this time plus
@@ -121,7 +121,7 @@ section! {
         /// Maximum deliveries of a message that crashes the process or hangs its handler. After
         /// that, the message fails without calling the handler and `on_error` applies. Shutdowns
         /// that interrupt the handler also count, so allow a margin. 0 means no limit.
-        /// Failed reads do not count. The queue modes treat 1 as 2. Unset: 5.
+        /// Failed reads do not count. The queue modes treat 1 as 2. Unset: 5, or no limit if `commit` is `never`.
         max_deliveries: Option<u32> = None, Opt(integer(0, 1_000_000)),
             set(max: u32) Some(max);
         /// Maximum number of dead letters. At the limit, a failed message blocks its partition until
@@ -157,8 +157,7 @@ section! {
         shutdown_timeout: Duration = 10 * SECOND, duration(MILLISECOND, DAY);
         /// A partition is Degraded if its messages have waited longer than this.
         degraded_lag: Duration = 2 * MINUTE, duration(ZERO, TEN_YEARS);
-        /// A partition is Degraded if a handler call runs for this long. Does not apply to blocked
-        /// partitions. 0 disables the check.
+        /// A partition is Degraded if a handler call runs for this long. 0 disables the check.
         degraded_stalled: Duration = 5 * MINUTE, duration(ZERO, TEN_YEARS);
         /// A caught-up consumer is Degraded if nothing is published to its topic for this long. 0
         /// disables the check.

@@ -18,6 +18,8 @@ use crate::{
 impl Settings {
     /// Validates the settings without contacting a server, and returns any warnings.
     ///
+    /// `url` and the TLS settings are checked only when a connection is opened.
+    ///
     /// # Errors
     ///
     /// Fails if a value is missing, out of range or conflicts with another. The error lists every

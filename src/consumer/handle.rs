@@ -43,7 +43,8 @@ pub struct Consumer {
 #[must_use = "the final commit may have failed"]
 #[non_exhaustive]
 pub struct ShutdownReport {
-    /// The ID of the last processed message, indexed by partition. Queues have no positions and report `0-0`.
+    /// The ID of the last processed message, indexed by partition. It is `0-0` for a partition that this instance has
+    /// never owned, and for a queue, which has no positions.
     pub positions: Vec<StreamId>,
     /// Partitions whose position or acknowledgements could not be committed, and [`LaneId::Retry`] for
     /// retries. Their latest messages will be redelivered.
@@ -116,7 +117,7 @@ impl Consumer {
     /// it returns immediately, and the consumer stops when the handler returns.
     ///
     /// If a call hangs, the processed messages are still committed. Its whole batch is repeated with a transactional
-    /// handler, with polling, and with the batch handler of a queue.
+    /// handler, with polling, and in a work queue that has both `concurrency` and `handler_timeout`.
     pub fn stop(&self) -> ShutdownReport {
         self.supervisor.signal_stop();
         self.supervisor.wait_stopped();
@@ -211,7 +212,8 @@ impl Consumer {
 
     /// Returns a partition's in-memory position, or `None` if this instance has no lane for it.
     ///
-    /// The committed position normally follows within `commit_interval`.
+    /// The committed position normally follows within `commit_interval`. A queue has no positions, and returns the
+    /// default value.
     pub fn position(&self, partition: u32) -> Option<Position> {
         let lane = self.state().lanes.get(partition.into())?;
         Some(self.state().position(lane.spec.id))

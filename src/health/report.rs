@@ -65,7 +65,7 @@ pub struct FailedStart {
     pub age: Duration,
 }
 
-/// The health of all consumers and publishers in a process. Displays as one line, and implements `Serialize`.
+/// The health of all consumers and publishers of a client. Displays as one line, and implements `Serialize`.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {

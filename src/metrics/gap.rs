@@ -14,7 +14,7 @@ pub struct Gap {
     pub topic: Arc<str>,
     /// The consumer's name.
     pub consumer: Arc<str>,
-    /// The partition.
+    /// The partition, or `u32::MAX` for the retry stream of a queue.
     pub partition: u32,
     /// The last ID read before the gap.
     pub position: StreamId,

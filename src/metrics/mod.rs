@@ -53,7 +53,8 @@ pub(crate) use self::{
 /// A handle that reads the current metrics of a [`Streams`](crate::Streams).
 ///
 /// [`instruments`](Self::instruments) lists the metrics. The handle is cheap to clone and holds a
-/// weak reference: it reports no samples after the last `Streams` handle is dropped.
+/// weak reference: it reports no samples after the client is dropped. A `Streams` handle or a
+/// [`Consumer`](crate::Consumer) keeps the client alive.
 ///
 /// With the `prometheus` feature, this is a `prometheus_client::collector::Collector`.
 #[derive(Clone)]

@@ -226,7 +226,7 @@ impl PublishCounts {
     }
 }
 
-/// Publish statistics for one topic, summed over all its publishers in this process.
+/// Publish statistics for one topic, summed over all its publishers in one [`Streams`](crate::Streams).
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize)]
 #[non_exhaustive]
 pub struct PublishStats {

@@ -4,13 +4,13 @@
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum InstrumentKind {
-    /// A monotonic count. It starts at 0 with the process or, for lane metrics, when the partition
+    /// A monotonic count. It starts at 0 with the client or the consumer or, for lane metrics, when the partition
     /// is assigned.
     Counter,
     /// A current value. If it is unknown or not applicable, the series is omitted instead of
     /// reporting 0.
     Gauge,
-    /// A bucketed distribution of the values recorded since the process started.
+    /// A bucketed distribution of the values recorded since the client or, for consumer metrics, the consumer started.
     Histogram,
 }
 

@@ -37,7 +37,7 @@ impl TrimReason {
     }
 }
 
-/// Trim counters for one partition since this process started; see
+/// Trim counters for one partition since the client was opened; see
 /// [`Streams::trim_stats`](crate::Streams::trim_stats).
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]

@@ -43,7 +43,7 @@ const MAX_ROUNDS_AT_ONE_TIME: usize = 10_000;
 /// Runs a handler through the real filter, decoding and error policy, without a server.
 ///
 /// Handlers run on the calling thread and keep their state between calls. Retry delays are recorded
-/// but not waited for. Hooks for events of a running consumer, such as `on_fail`, are not called.
+/// but not waited for. `on_assigned` is called, but `on_revoked`, `on_gap` and `on_fail` are not.
 ///
 /// As in production, a panic in the handler is an ordinary failure. **A failed assertion inside the
 /// handler does not fail the test**, so check the report. See [testing](crate::guide::testing) for

@@ -30,7 +30,7 @@ use crate::{
 /// An in-memory [`Publish`] and [`Enqueue`] implementation that records messages and injects failures.
 ///
 /// It validates and routes messages with the same code as a real publisher. Clones share all state.
-/// No call blocks, and results do not depend on time:
+/// No call blocks, and only the due times of delayed messages depend on the clock:
 ///
 /// - Stream IDs increase, and have the same fixed time as those of a [`TestMessage`]. Keyless messages start at
 ///   partition 0.

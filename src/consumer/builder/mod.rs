@@ -433,7 +433,7 @@ impl ConsumerBuilder {
 impl ConsumerBuilder {
     /// Starts the consumer, with one lane for each partition assigned to this instance.
     ///
-    /// Creates the topic if needed. Start positions are resolved and, unless `commit` is `never`,
+    /// Creates the topic if needed, except for a live reader. Start positions are resolved and, unless `commit` is `never`,
     /// stored before this returns. The assignment changes later as instances join and leave.
     ///
     /// Blocks for a few round trips, or up to 60 s while the server is failing over or loading its

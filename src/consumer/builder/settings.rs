@@ -27,7 +27,8 @@ impl ConsumerBuilder {
     /// Sets the consumer name, under which positions are stored, and selects the `consumers` entry with that name.
     ///
     /// Default: the name of the topic's only entry, then `consumer_name`, then the name of the executable.
-    /// A [transactional handler](Self::transactional_handler) refuses the last of these, and other consumers log a warning.
+    /// A [transactional](Self::transactional_handler) or [forwarding](Self::forwarding_handler) handler refuses the last of
+    /// these, and other consumers log a warning.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
@@ -91,11 +92,12 @@ impl ConsumerBuilder {
     setters! {
         /// Sets how messages are distributed to the consumer's instances. Default: [`Delivery::Ordered`].
         ///
-        /// All instances must use the same mode. A consumer cannot change between ordered, queue and `commit = "never"`
-        /// until you delete it.
+        /// All instances must use the same mode. A consumer cannot change between ordered and queue, or to
+        /// `commit = "never"`, until you delete it.
         pub fn delivery(delivery: Delivery);
 
-        /// Sets where to start reading if no progress is stored. Default: [`StartFrom::Beginning`].
+        /// Sets where to start reading if no progress is stored. Default: [`StartFrom::Beginning`], or
+        /// [`StartFrom::Now`] for a live reader.
         ///
         /// A restart resumes at the stored position, and delivers the backlog even with [`StartFrom::Now`].
         ///
@@ -174,7 +176,8 @@ impl ConsumerBuilder {
         pub fn ack_delete(policy: AckDelete);
 
         /// Sets the policy for handler errors that do not request an action. By default, an ordered
-        /// consumer dead-letters the message without retrying, and a queue uses [`OnError::Retry`].
+        /// consumer dead-letters the message without retrying, a queue uses [`OnError::Retry`], and a live reader
+        /// uses [`OnError::Discard`].
         pub fn on_error(policy: OnError);
 
         /// Sets how often a failed message is retried before it is dead-lettered. Default: 5 under
@@ -214,7 +217,7 @@ impl ConsumerBuilder {
         /// Limits the deliveries of a message that crashes the process or hangs the handler.
         ///
         /// Beyond the limit, the message fails without a handler call and [`OnError`] applies. Zero
-        /// means no limit. Default: 5.
+        /// means no limit. Default: 5, but there is no limit with [`Commit::Never`].
         ///
         /// If the policy stops the partition, run `streamlane resume` to allow one more call, and restart with the fixed
         /// handler.

@@ -51,8 +51,9 @@ pub enum LaneState {
     Blocked,
     /// The server is unreachable. The lane keeps retrying.
     Disconnected,
-    /// The server rejects reads (for example while loading), or user code such as the lane start
-    /// hook panicked. The lane keeps retrying. Also the state of a live reader whose topic does not match its settings.
+    /// The server rejects reads (for example while loading), a message exceeds `max_message_bytes`, or user code such as
+    /// `on_assigned` panicked. The lane keeps retrying. Also the state of a live reader whose topic does not match its
+    /// settings.
     Refused,
     /// The stored position is ahead of the stream and does not belong to it. The lane waits for an
     /// operator to reset it.

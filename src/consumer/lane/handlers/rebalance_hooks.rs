@@ -14,9 +14,9 @@ use crate::{
 pub enum RevokeCause {
     /// A rebalance, a shutdown or the error policy stopped the lane. The instance still owns the partition.
     Released,
-    /// The lease expired or was taken over, or the lane stopped while the lease had not been renewed within
-    /// [`takeover_timeout`](crate::consumer::ConsumerBuilder::takeover_timeout). Another instance may already be
-    /// reading the partition.
+    /// The lease expired, was taken over or was given up during a hung call, or the lane stopped while the lease had
+    /// not been renewed within [`takeover_timeout`](crate::consumer::ConsumerBuilder::takeover_timeout). Another
+    /// instance may already be reading the partition.
     Lost,
 }
 
