@@ -270,31 +270,18 @@ impl AclRules {
         ))
     }
 
-    /// Adds these rules and those for a cluster to a permission error, unless it already has rules. Adds the client's
-    /// timeout setting to the error of a slow transfer.
+    /// Adds these rules and those for a cluster to a permission error, unless it already has rules.
     #[cold]
     pub(crate) fn advise_once(&self, e: Error, is_in_cluster: bool) -> Error {
-        if e.is_slow_transfer()
-            && let Some(setting) = self.timeout_setting()
-        {
-            return e.with_advice(format!("if the link is slow, raise {setting}"));
-        }
-
         if !e.is_denied() || e.has_advice() {
             return e;
         }
         self.clone().with(AclRole::Cluster, is_in_cluster).advise(e)
     }
 
-    /// Returns the setting that limits a whole call of this kind of client, if it has callers.
-    fn timeout_setting(&self) -> Option<&'static str> {
-        use AclRole::{Admin, Markers, Outbox, Publisher, StateReader};
-
-        match self.roles.first()? {
-            Admin => Some("the timeout with Admin::with_timeout or --timeout"),
-            Publisher | Outbox | Markers | StateReader => Some("publish_timeout"),
-            _ => None,
-        }
+    /// Returns the kind of client. The other roles are features that it uses.
+    pub(crate) fn client_role(&self) -> Option<AclRole> {
+        self.roles.first().copied()
     }
 }
 

@@ -1,8 +1,9 @@
-//! Names the failed command and its key in an error.
+//! Names the failed command and its key in an error, and adds advice for the kind of client.
 
 use redis::{Arg, Cmd};
 
 use crate::{
+    config::{AclRole, AclRules},
     error::Error,
     wire::resp::{Cursor, Head},
 };
@@ -30,6 +31,29 @@ pub(crate) fn add_encoded_context(e: Error, commands: &[u8], nth: usize) -> Erro
     };
     let args = (0..count).map_while(|_| Some(cursor.text().ok()??.of(commands)));
     add_name_and_key(e, &args.collect::<Vec<_>>())
+}
+
+/// Adds the client's timeout setting to the error of a slow transfer, and its ACL rules to a permission error.
+#[cold]
+pub(in crate::net) fn add_advice(e: Error, rules: &AclRules, is_in_cluster: bool) -> Error {
+    if e.is_slow_transfer()
+        && let Some(setting) = rules.client_role().and_then(timeout_setting)
+    {
+        return e.with_advice(format!("if the link is slow, raise {setting}"));
+    }
+
+    rules.advise_once(e, is_in_cluster)
+}
+
+/// Returns the setting that limits a whole call of this kind of client, if it has callers.
+fn timeout_setting(client: AclRole) -> Option<&'static str> {
+    use AclRole::{Admin, Markers, Outbox, Publisher, StateReader};
+
+    match client {
+        Admin => Some("the timeout with Admin::with_timeout or --timeout"),
+        Publisher | Outbox | Markers | StateReader => Some("publish_timeout"),
+        _ => None,
+    }
 }
 
 fn add_name_and_key(e: Error, args: &[&[u8]]) -> Error {

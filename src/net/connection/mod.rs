@@ -2,7 +2,7 @@
 //! of sync.
 //!
 //! - `channel` holds its sockets, and `node` is the socket to one server.
-//! - `error_context` adds the command and key to errors.
+//! - `error_context` adds the command, key and advice to errors.
 //! - `connector` opens connections, `set` closes them after a failover, and `duplex` shares one between
 //!   a reader and a writer.
 //! - `history_id` identifies the data that a server holds.
@@ -30,7 +30,7 @@ use self::{channel::Channel, error_context::add_context};
 pub(super) use self::{
     channel::CommandRouter,
     connector::Connector,
-    error_context::key_of,
+    error_context::{add_advice, key_of},
     node::{ErrorListener, NodeConnection},
     set::ConnectionSet,
 };
@@ -460,10 +460,10 @@ impl Connection {
         add_encoded_context(self.add_server_context(e), &self.out, nth)
     }
 
-    /// Adds the server, and the ACL rules if the command was denied.
+    /// Adds the server, and advice for a denied command or a slow transfer.
     fn add_server_context(&self, e: Error) -> Error {
         let e = match &self.acl {
-            Some(rules) => rules.advise_once(e, self.is_in_cluster()),
+            Some(rules) => add_advice(e, rules, self.is_in_cluster()),
             None => e,
         };
         match e.endpoint() {

@@ -13,7 +13,7 @@ use crate::{
     config::{AclRole, AclRules, Address, ConnectOptions},
     error::{Error, Result},
     net::{
-        connection::{Connection, ErrorListener},
+        connection::{Connection, ErrorListener, add_advice},
         transport::{DialTicket, Interrupt, circuit_breaker},
     },
     wire::slot_of,
@@ -386,7 +386,7 @@ impl Target {
         borrow(MAX_BORROW_WAIT.min(time_left / 2))
     }
 
-    /// Adds the endpoint and ACL rules to an error if it has none, and updates the slot map from the error.
+    /// Adds the endpoint and advice to an error if it has none, and updates the slot map from the error.
     #[cold]
     pub(crate) fn add_context(&self, e: Error) -> Error {
         let e = match (e.endpoint(), self.owner()) {
@@ -396,7 +396,7 @@ impl Target {
         };
         self.update_slot_map(&e);
         match &self.acl {
-            Some(rules) => rules.advise_once(e, self.is_in_cluster()),
+            Some(rules) => add_advice(e, rules, self.is_in_cluster()),
             None => e,
         }
     }
