@@ -147,12 +147,12 @@ fn dedicated_publisher_stores_the_messages_of_calls_that_time_out() {
 fn check_slow_handshake(way: &str, relay: &Relay, send: &dyn Fn() -> bool) {
     relay.fault_new(Direction::Replies, Fault::BlackHole);
     relay.reset();
-    wait_until(way, || {
-        for _ in 0..3 {
-            assert!(!send(), "{way}");
-        }
+    for _ in 0..3 {
+        assert!(!send(), "{way}");
+    }
 
-        // A handshake that starts after this line is held back too.
+    wait_until(way, || {
+        // A handshake that starts after this line is held back too, so no call can use a connection that it opened.
         relay.fault_existing(Direction::Replies, Fault::Pass);
         (0..3).any(|_| send())
     });

@@ -425,6 +425,7 @@ fn trimming_by_age_and_external_bodies_follow_the_record() {
     assert_eq!(stream_len(&server, topic, 0), 30);
 
     let settings = unset()
+        .max_len(5) // Ignored with a warning, which shows the limits that this process uses.
         .claim_check_above(64 << 10)
         .claim_check_ttl(HOUR)
         .background_trim_interval(Duration::from_secs(1));
@@ -448,6 +449,12 @@ fn trimming_by_age_and_external_bodies_follow_the_record() {
     });
 
     admin.alter(topic).retention(None).apply().unwrap();
+    // A trim in flight still has the old limit. It ends before its thread reads the new one.
+    let event = format!("event=retention_setting_ignored topic={topic} ");
+    wait_until("both processes to read the limits", || {
+        logged(&[&event, "retention=none"]).len() >= 2
+    });
+
     set_position(&server, topic, "c", 29);
     sleep_trim_intervals();
     assert_eq!(stream_len(&server, topic, 0), 22);
