@@ -7,6 +7,7 @@
 use std::{
     collections::BTreeSet,
     ffi::{c_int, c_void},
+    sync::Arc,
     thread,
     time::Duration,
 };
@@ -14,6 +15,7 @@ use std::{
 use parking_lot::Mutex;
 use streamlane::{
     config::{Delivery, TopicSettings},
+    consumer::ConsumerBuilder,
     health::Status,
     testing::{PrivateServer, eventually},
     *,
@@ -82,6 +84,49 @@ fn partitions_without_a_thread_are_reported_until_they_are_read() {
         AT_LIMIT.lock().remove("leases");
         assert!(eventually(TIMEOUT, is_healthy));
         assert_eq!(consumer.ownership().owned.len(), 8);
+    }
+}
+
+#[test]
+fn new_partitions_are_read_once_threads_are_available() {
+    type Builder = fn(&Streams) -> ConsumerBuilder;
+    let builders: [Builder; 2] = [
+        |streams| streams.reader("t"),
+        |streams| streams.consumer("t").delivery(Delivery::WorkQueue),
+    ];
+
+    for builder in builders {
+        let server = PrivateServer::start().unwrap();
+        let settings = Settings::default().url(server.url()).topic_refresh(RENEW);
+        let topic = TopicSettings::default().partitions(1);
+        let streams = Streams::open(settings.with_topic("t", topic)).unwrap();
+        let publisher = streams.publisher("t").unwrap();
+
+        let seen = Arc::new(Mutex::new(Vec::new()));
+        let partitions = Arc::clone(&seen);
+        let consumer = builder(&streams).handler(move |m| {
+            partitions.lock().push(m.partition());
+            Ok(())
+        });
+        let _consumer = consumer.start().unwrap();
+
+        // The topic watcher starts the lanes of new partitions.
+        AT_LIMIT.lock().insert("topics".into());
+        streams.admin().grow("t", 3).apply().unwrap();
+        for partition in [1, 2] {
+            let record = Record::new("T", "x").partition(partition);
+            assert!(eventually(TIMEOUT, || publisher.send(&record).is_ok()));
+        }
+
+        // The wait spans several attempts to start the lanes.
+        thread::sleep(5 * RENEW);
+        assert_eq!(seen.lock().len(), 0);
+
+        AT_LIMIT.lock().remove("topics");
+        assert!(eventually(TIMEOUT, || seen.lock().len() >= 2));
+
+        seen.lock().sort_unstable();
+        assert_eq!(*seen.lock(), [1, 2]);
     }
 }
 
