@@ -97,7 +97,7 @@ const CASES: &[Case] = &[
     ("messages of a leased queue", leased_messages),
     ("messages under max_in_flight", limited_messages),
     ("read of external payloads", external_read),
-    ("positions stored with each batch", sync_positions),
+    ("positions stored with each batch", batch_commits),
     ("position flush, publishing to handling", position_flush),
 ];
 
@@ -829,7 +829,7 @@ fn limited_messages(fixture: &Fixture) -> Vec<AllocCount> {
     })
 }
 
-fn sync_positions(fixture: &Fixture) -> Vec<AllocCount> {
+fn batch_commits(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(true, |pacer| {
         let builder = fixture.reader("sync").commit(Commit::Batch);
         // The first poll for resets allocates, so it must be part of the warm-up.

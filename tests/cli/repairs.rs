@@ -195,7 +195,7 @@ fn forwarder_fills_its_deleted_target_again() {
 }
 
 #[test]
-fn count_that_was_cut_short_says_at_least() {
+fn incomplete_count_is_shown_as_a_bound() {
     let server = server();
     fill(&server, 1, 12_000);
     query(&server, "HSET re:c:{t} c positions");

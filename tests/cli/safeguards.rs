@@ -212,7 +212,7 @@ fn preview_of_deleting_a_consumer_counts_unread_and_processed_messages() {
 }
 
 #[test]
-fn messages_that_workers_finished_after_the_position_count_as_processed() {
+fn messages_that_workers_completed_after_the_position_count_as_processed() {
     let server = with_dead_letters(1);
     let position = query(&server, "HGET re:p:{lost}:billing 0").text();
     let [blocked, done] = [(); 2].map(|()| query(&server, "XADD re:s:{lost}:0 * b x t T").text());

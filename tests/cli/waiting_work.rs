@@ -279,7 +279,7 @@ fn late_replays_and_timers_are_shown() {
 }
 
 #[test]
-fn work_that_is_finished_or_was_never_due_is_not_late() {
+fn work_that_is_processed_or_was_never_due_is_not_late() {
     for_each_scene(NOT_LATE, |scene, name| {
         thread::sleep(2 * DEGRADED_LAG);
         wait_until_shown(scene, name, false);

@@ -15,7 +15,7 @@ fn job_stream(case: &Case) -> String {
     stream_key(&case.topic, 0)
 }
 
-pub fn finished_jobs_are_acknowledged_during_a_later_call(mode: Mode) {
+pub fn processed_jobs_are_acknowledged_during_a_later_call(mode: Mode) {
     let case = Case::new(mode, 1);
     let mut jobs = vec!["quick"; 40];
     jobs.push("hold");

@@ -178,7 +178,7 @@ promises! {
     idle::idle_lanes_are_woken_by_a_pause_and_a_replay except NEEDS_SERVER;
     idle::idle_lanes_reconnect_after_all_connections_go_silent except NEEDS_SERVER;
 
-    jobs::finished_jobs_are_acknowledged_during_a_later_call except NEEDS_SERVER, NO_JOBS, POLLED_COMMIT;
+    jobs::processed_jobs_are_acknowledged_during_a_later_call except NEEDS_SERVER, NO_JOBS, POLLED_COMMIT;
     jobs::job_that_arrives_just_after_a_pause_is_kept_alive except NEEDS_SERVER, NO_JOBS;
     jobs::job_that_is_no_longer_pending_is_not_called_again except NEEDS_SERVER, NO_JOBS;
     jobs::jobs_of_a_stopped_instance_wait_for_no_periodic_search except NEEDS_SERVER, ONE_OWNER;

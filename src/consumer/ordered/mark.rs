@@ -404,7 +404,7 @@ impl MarkStore {
             // The replies are those of the dead letters, if there are any, of `detect`, and of the write of the mark.
             Ok(BatchResult::Committed(replies)) => match &replies[..] {
                 [Reply::Failed(reply), _, _] => {
-                    self.store_error(control, &describe_letters(reply, (first, last)), &[]);
+                    self.store_error(control, &describe_dead_letters(reply, (first, last)), &[]);
                     Ok(Some(Reply::Nil))
                 }
                 [letters, detected, _] => self.finish(detected).map(|()| Some(letters.clone())),
@@ -415,7 +415,7 @@ impl MarkStore {
             Ok(BatchResult::PartlyFailed(replies, rejections, e)) => {
                 let mut reason = describe_rejections(&rejections, &e);
                 if let [Reply::Failed(reply), _, _] = &replies[..] {
-                    reason = format!("{reason}; {}", describe_letters(reply, (first, last)));
+                    reason = format!("{reason}; {}", describe_dead_letters(reply, (first, last)));
                 }
                 self.store_error(control, &reason, &rejections);
                 Ok(Some(Reply::Nil))
@@ -524,7 +524,7 @@ fn describe_rejections(rejections: &[Rejection], e: &Error) -> String {
 }
 
 #[cold]
-fn describe_letters(reply: &impl fmt::Display, (first, last): (StreamId, StreamId)) -> String {
+fn describe_dead_letters(reply: &impl fmt::Display, (first, last): (StreamId, StreamId)) -> String {
     format!(
         "Redis rejected the dead letters of the messages from {first} to {last}: {reply}; first copy these \
          messages with `streamlane tail`, because the failed ones are not delivered again"

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn finished_jobs_are_sent_in_order_and_by_one_request_at_a_time() {
+    fn processed_jobs_are_sent_in_order_and_by_one_request_at_a_time() {
         let mut table = JobTable::default();
         let read = table.register(ids(&[1, 3, 4]), ids(&[2]));
         let jobs: Vec<_> = ids(&[1, 2, 3, 4]).map(|id| JobKey { id, read }).collect();

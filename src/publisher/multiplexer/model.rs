@@ -60,7 +60,7 @@ enum AfterReplies {
 }
 
 impl Echo {
-    fn answering(left: usize, then: AfterReplies) -> Multiplexer<Self> {
+    fn replying(left: usize, then: AfterReplies) -> Multiplexer<Self> {
         Multiplexer::new(
             Self {
                 pipe: Mutex::new(Pipe {
@@ -80,7 +80,7 @@ impl Echo {
     }
 
     fn always() -> Multiplexer<Self> {
-        Self::answering(9, AfterReplies::Silence)
+        Self::replying(9, AfterReplies::Silence)
     }
 
     fn slow() -> Multiplexer<Self> {
@@ -91,7 +91,7 @@ impl Echo {
 
     /// The first read finds that the connection has been silent for too long.
     fn silent() -> Multiplexer<Self> {
-        let mut mux = Self::answering(0, AfterReplies::Silence);
+        let mut mux = Self::replying(0, AfterReplies::Silence);
         mux.max_silence = Duration::ZERO;
         mux.transport.expired = b"abc".to_vec(); // The limit also applies to writes.
         mux
@@ -257,7 +257,7 @@ fn run_callers_bounded<const N: usize>(
     });
 }
 
-fn all_answered<const N: usize>(mux: &Multiplexer<Echo>, results: [Option<Result<u8>>; N]) {
+fn assert_all_replied<const N: usize>(mux: &Multiplexer<Echo>, results: [Option<Result<u8>>; N]) {
     for (n, r) in results.into_iter().enumerate() {
         assert_eq!(r.unwrap().unwrap(), b'a' + n as u8);
     }
@@ -266,12 +266,12 @@ fn all_answered<const N: usize>(mux: &Multiplexer<Echo>, results: [Option<Result
 
 #[test]
 fn model_two_callers_receive_own_replies() {
-    run_callers(Echo::always, [CallTimeout::Long; 2], all_answered);
+    run_callers(Echo::always, [CallTimeout::Long; 2], assert_all_replied);
 }
 
 #[test]
 fn model_three_callers_receive_own_replies() {
-    run_callers(Echo::always, [CallTimeout::Long; 3], all_answered);
+    run_callers(Echo::always, [CallTimeout::Long; 3], assert_all_replied);
 }
 
 #[test]
@@ -280,7 +280,7 @@ fn model_four_callers_receive_own_replies() {
         Some(2), // A higher bound is too slow for CI.
         Echo::always,
         [CallTimeout::Long; 4],
-        all_answered,
+        assert_all_replied,
     );
 }
 
@@ -333,7 +333,7 @@ fn model_silent_connection_fails_all_calls() {
 #[test]
 fn model_write_failure_unblocks_two_callers() {
     run_callers(
-        || Echo::answering(1, AfterReplies::Refuse),
+        || Echo::replying(1, AfterReplies::Refuse),
         [CallTimeout::Long; 2],
         |mux, results| {
             let answered = results.iter().filter(|r| matches!(r, Some(Ok(_)))).count();
@@ -352,7 +352,7 @@ fn model_write_failure_unblocks_two_callers() {
 #[test]
 fn model_write_failure_unblocks_three_callers() {
     run_callers(
-        || Echo::answering(1, AfterReplies::Refuse),
+        || Echo::replying(1, AfterReplies::Refuse),
         [CallTimeout::Long; 3],
         |mux, _| assert!(mux.is_closed() && mux.state.lock().pending.is_empty()),
     );
@@ -361,7 +361,7 @@ fn model_write_failure_unblocks_three_callers() {
 #[test]
 fn model_disconnect_unblocks_three_callers() {
     run_callers(
-        || Echo::answering(1, AfterReplies::HangUp),
+        || Echo::replying(1, AfterReplies::HangUp),
         [CallTimeout::Long; 3],
         |mux, results| {
             let answered = results.iter().filter(|r| matches!(r, Some(Ok(_)))).count();
@@ -374,7 +374,7 @@ fn model_disconnect_unblocks_three_callers() {
 #[test]
 fn model_concurrent_timeout_keeps_connection_failed() {
     run_callers(
-        || Echo::answering(0, AfterReplies::HangUp),
+        || Echo::replying(0, AfterReplies::HangUp),
         [CallTimeout::Long, CallTimeout::Long, CallTimeout::None],
         |mux, _| assert!(mux.state.lock().is_dead()),
     );

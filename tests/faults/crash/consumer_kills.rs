@@ -42,7 +42,7 @@ fn kill_redelivers_only_messages_since_last_commit() {
 }
 
 #[test]
-fn kill_with_sync_message_redelivers_at_most_one_message() {
+fn kill_with_commit_per_message_redelivers_at_most_one_message() {
     let _serial = serial_guard();
     // Keep the lanes busy about half of the time.
     let report = run_kill_loop(&Scenario {

@@ -58,8 +58,8 @@ fn only_the_crashing_message_is_dead_lettered() {
                 PARTITIONS,
             )
         });
-        let [letter] = &fixture.letters()[..] else {
-            panic!("{:?}", fixture.letters())
+        let [letter] = &fixture.dead_letters()[..] else {
+            panic!("{:?}", fixture.dead_letters())
         };
 
         let case = format!(
@@ -105,7 +105,7 @@ fn slow_message_survives_four_kills_with_default_settings() {
         }
 
         Worker::start(job.replacement("last")).drain();
-        assert!(fixture.letters().is_empty());
+        assert!(fixture.dead_letters().is_empty());
         fixture.check(&[]);
     }
 }
@@ -130,7 +130,7 @@ fn slow_message_is_not_blamed_for_crash_in_another_partition() {
         )
     });
 
-    let letters = fixture.letters();
+    let letters = fixture.dead_letters();
     let last_ids: Vec<_> = letters.iter().map(|l| l.last_id).collect();
     assert_eq!(last_ids, [poison]);
     fixture.check(&[poison]);
@@ -163,7 +163,7 @@ fn graceful_stop_does_not_count_as_failed_delivery() {
     }
 
     Worker::start(job.replacement("last")).drain();
-    assert!(fixture.letters().is_empty());
+    assert!(fixture.dead_letters().is_empty());
     fixture.check(&[]);
 }
 
@@ -201,11 +201,11 @@ fn hanging_message_is_dead_lettered_after_max_deliveries() {
     assert!(
         eventually(WAIT_TIMEOUT, all_committed),
         "{:?}",
-        fixture.letters()
+        fixture.dead_letters()
     );
 
-    let [letter] = &fixture.letters()[..] else {
-        panic!("{:?}", fixture.letters())
+    let [letter] = &fixture.dead_letters()[..] else {
+        panic!("{:?}", fixture.dead_letters())
     };
     assert_eq!((letter.last_id, letter.deliveries), (ids[0], 3));
     assert_eq!(letter.reason, Some(DeadLetterReason::Deliveries));
@@ -291,7 +291,7 @@ impl Fixture {
         range.items().first()?.items()[0].text().parse().ok()
     }
 
-    fn letters(&self) -> Vec<DeadLetter> {
+    fn dead_letters(&self) -> Vec<DeadLetter> {
         let admin = open(&self.server.url(), PARTITIONS).admin();
         let page = admin.dead_letters(TOPIC, CONSUMER).page(None, 1000);
         page.unwrap().items

@@ -189,7 +189,7 @@ fn leased_queue_keeps_key_order_under_kills() {
     eprintln!("leased queue: {}", load.finish());
     let groups = Groups(&server);
     groups.wait_until_drained(CONSUMER);
-    let letters = groups.letters();
+    let letters = groups.dead_letters();
     let failing: usize = groups.messages(&|key: &[u8]| key.ends_with(b"-0")).len();
     assert_eq!(letters.len(), failing, "one dead letter per failed message");
     groups.wait_until_dead_members_removed(2, &[CONSUMER]);
@@ -374,7 +374,7 @@ return {n, missing}";
     #[track_caller]
     pub fn check(&self, description: &str) -> Report {
         let groups = Groups(&self.server);
-        let letters = groups.letters();
+        let letters = groups.dead_letters();
         let record = Logs::recorder(&self.logs.handled);
         for ((partition, id), key) in &letters {
             record
@@ -679,7 +679,7 @@ impl Groups<'_> {
 
     /// Returns the dead-lettered messages and asserts that none is duplicated.
     #[track_caller]
-    fn letters(&self) -> BTreeMap<(u32, StreamId), Vec<u8>> {
+    fn dead_letters(&self) -> BTreeMap<(u32, StreamId), Vec<u8>> {
         let mut all = BTreeMap::new();
         let key = format!("re:d:{{{TOPIC}}}:{CONSUMER}");
         for letter in self.query(&["XRANGE", &key, "-", "+"]).items() {

@@ -331,7 +331,7 @@ fn stop_during_a_call_does_not_acknowledge_new_jobs_with_the_same_ids() {
 
 /// One worker stays in a call through the failover, while the lane and the other worker move to the new primary.
 #[test]
-fn stop_does_not_acknowledge_jobs_that_a_worker_finished_before_the_failover() {
+fn stop_does_not_acknowledge_jobs_that_a_worker_processed_before_the_failover() {
     let _serial = serial_guard();
     for_each("pooled", &CONSUMERS[1..2], |deployment| {
         let Replicated {
@@ -400,7 +400,7 @@ fn stop_does_not_acknowledge_jobs_that_a_worker_finished_before_the_failover() {
 
 /// The old primary keeps running, and only the lane has reconnected.
 #[test]
-fn stop_during_a_call_acknowledges_finished_jobs_although_other_connections_reach_the_old_primary()
+fn stop_during_a_call_acknowledges_processed_jobs_although_other_connections_reach_the_old_primary()
 {
     let _serial = serial_guard();
     for_each("split", &CONSUMERS[2..3], |deployment| {

@@ -64,7 +64,7 @@ fn idle_consumer_reports_a_frozen_node_that_has_only_partitions() {
 }
 
 #[test]
-fn stop_with_a_hung_call_acknowledges_finished_jobs_on_their_own_node() {
+fn stop_with_a_hung_call_acknowledges_processed_jobs_on_their_own_node() {
     let _serial = serial_guard();
     let cluster = PrivateCluster::start(3, 0).unwrap();
     let topic = "wide";

@@ -362,7 +362,7 @@ fn stop_does_not_rewrite_committed_positions() {
 }
 
 #[test]
-fn stop_during_outage_reports_no_unsaved_sync_positions() {
+fn stop_during_outage_reports_no_unsaved_positions_with_synchronous_commits() {
     let server = server();
     let streams = open(&server.url(), "gone", 1);
     let ids = publish_to(&streams, "gone", 0, &["0", "1"]);

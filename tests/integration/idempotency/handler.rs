@@ -114,7 +114,7 @@ fn call_that_ends_early_forwards_nothing() {
 }
 
 #[test]
-fn call_that_was_told_to_stop_forwards_nothing() {
+fn cancelled_call_forwards_nothing() {
     let (server, streams, to) = start();
     publish_to(&streams, "orders", 0, &["a b"]);
     let calls = Seen::default();

@@ -611,7 +611,7 @@ fn lane_outliving_shutdown_still_releases_lease() {
 }
 
 #[test]
-fn persist_none_resumes_from_memory_after_lease_expiry() {
+fn commit_never_resumes_from_memory_after_lease_expiry() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = open(&relay.url(), "memory", 8);

@@ -244,7 +244,7 @@ fn whole_batch_is_dead_lettered_unless_progress_is_reported() {
 }
 
 #[test]
-fn dead_letter_commits_position_in_every_persist_mode() {
+fn dead_letter_commits_position_in_every_commit_mode() {
     type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
 
     let hour = Duration::from_hours(1);

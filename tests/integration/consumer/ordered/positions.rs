@@ -17,7 +17,7 @@ fn field(server: &PrivateServer, key: &str, field: &str) -> String {
 }
 
 #[test]
-fn async_positions_are_stored_by_the_timer_and_at_stop() {
+fn interval_commit_stores_positions_by_the_timer_and_at_stop() {
     let server = server();
     for (topic, interval, by_timer) in [("timer", SOON, true), ("stop", NEVER, false)] {
         let streams = open(&server.url(), topic, 1);
@@ -47,7 +47,7 @@ fn async_positions_are_stored_by_the_timer_and_at_stop() {
 }
 
 #[test]
-fn sync_positions_are_stored_before_the_next_handler_call() {
+fn synchronous_commit_stores_positions_before_the_next_handler_call() {
     let server = server();
     let bodies: Vec<String> = (0..12).map(|n| n.to_string()).collect();
     let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
@@ -111,7 +111,7 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
 }
 
 #[test]
-fn sync_position_advances_past_filtered_messages() {
+fn synchronous_commit_advances_past_filtered_messages() {
     let server = server();
     let streams = open(&server.url(), "sync-filter", 1);
     let publisher = streams.publisher("sync-filter").unwrap();
@@ -146,7 +146,7 @@ fn sync_position_advances_past_filtered_messages() {
 }
 
 #[test]
-fn persist_none_writes_no_positions() {
+fn commit_never_writes_no_positions() {
     let server = server();
     let streams = open(&server.url(), "none", 2);
     publish(&streams, "none", 0..20);
@@ -269,7 +269,7 @@ fn unknown_ordinal_is_recovered_at_tail() {
 }
 
 #[test]
-fn async_commit_failure_does_not_stop_processing() {
+fn failed_interval_commit_does_not_stop_processing() {
     let server = server();
     let streams = open(&server.url(), "wrong-type", 1);
     let seen = Seen::default();
@@ -337,7 +337,7 @@ fn async_commit_failure_does_not_stop_processing() {
 }
 
 #[test]
-fn sync_commit_failure_blocks_lane() {
+fn failed_synchronous_commit_blocks_lane() {
     let server = server();
     for (topic, commit) in [("waits-b", Commit::Batch), ("waits-m", Commit::Message)] {
         let streams = open(&server.url(), topic, 1);

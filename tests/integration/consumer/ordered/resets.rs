@@ -373,7 +373,7 @@ fn marker_overrides_start_from() {
 }
 
 #[test]
-fn persist_none_ignores_markers() {
+fn commit_never_ignores_markers() {
     let server = server();
     let (streams, _) = filled(&server, "unkept", 3);
     let seen = Seen::default();

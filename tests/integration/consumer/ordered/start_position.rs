@@ -180,7 +180,7 @@ fn start_date_is_inclusive() {
 }
 
 #[test]
-fn persist_none_applies_start_from_every_time() {
+fn commit_never_applies_start_from_every_time() {
     let server = server();
     let streams = filled(&server, "none");
     let builder = || streams.consumer("none").name("c").commit(Commit::Never);

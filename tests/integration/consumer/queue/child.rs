@@ -76,7 +76,7 @@ impl ChildConfig {
     }
 
     /// Returns the processed bodies.
-    pub(crate) fn finished(&self) -> Vec<String> {
+    pub(crate) fn processed(&self) -> Vec<String> {
         read_records(&self.log, "finished ")
     }
 

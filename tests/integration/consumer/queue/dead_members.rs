@@ -164,7 +164,7 @@ fn reclaim_completes_although_reclaimers_are_killed() {
     let _last = recording(builder, &seen).start().unwrap();
 
     let everything = || {
-        let mut all = job(0).finished();
+        let mut all = job(0).processed();
         all.extend(seen.all());
         all.sort_unstable();
         all.dedup();

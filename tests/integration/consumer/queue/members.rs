@@ -102,7 +102,7 @@ fn processes_with_same_pod_name_cause_no_duplicates() {
     publish(&publisher, topic, 300..500);
 
     let everything = || {
-        let mut all = job.finished();
+        let mut all = job.processed();
         all.extend(seen.all());
         all
     };

@@ -221,7 +221,7 @@ fn killed_pools_lose_nothing() {
 
     let _child = job.start();
     wait_until("every job to finish", || {
-        BTreeSet::from_iter(job.finished()).len() == 400
+        BTreeSet::from_iter(job.processed()).len() == 400
     });
     assert_drained(&server, "pool-kill", 1);
 }

@@ -142,7 +142,7 @@ fn rebalances_repeat_nothing() {
 
 /// The next owner is paused, so it has not yet taken over the mark.
 #[test]
-fn overdue_call_commits_nothing_after_its_partition_is_handed_over() {
+fn overdue_call_commits_nothing_after_its_partition_is_reassigned() {
     let server = server();
     let [first, second] = ["a", "b"].map(|name| {
         let orders = TopicSettings::default().partitions(2);

@@ -188,7 +188,7 @@ fn default_history_has_a_size_limit() {
 }
 
 #[test]
-fn size_limit_applies_only_while_nobody_has_chosen_max_len() {
+fn size_limit_applies_only_until_max_len_is_chosen() {
     type Choose = fn(&PrivateServer);
     let explicit = || one_partition().max_len(10_000);
 
@@ -466,7 +466,7 @@ fn large_processed_message_after_small_ones_does_not_block_a_full_server() {
 }
 
 #[test]
-fn publisher_is_admitted_when_another_client_has_made_the_room() {
+fn publisher_is_admitted_when_another_client_has_freed_the_room() {
     let server = server_with(one_partition());
     keep_up(&server);
     let earlier = open_fast(&server.url()).publisher("t").unwrap();

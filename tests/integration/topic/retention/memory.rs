@@ -61,7 +61,7 @@ fn fill<T>(mut publish: impl FnMut() -> Result<T>) -> (usize, Error) {
 }
 
 #[test]
-fn processed_messages_give_way() {
+fn processed_messages_are_trimmed_to_free_memory() {
     for format in [EntryFormat::Plain, EntryFormat::Packed] {
         let (server, streams) = small_server();
         let topic = &unique_topic();
@@ -88,7 +88,7 @@ fn processed_messages_give_way() {
 }
 
 #[test]
-fn processed_payloads_give_way_before_a_publish_fails() {
+fn processed_payloads_are_deleted_before_a_publish_fails() {
     let server = server();
     run_command(&server, &["CONFIG", "SET", "maxmemory", "64mb"]);
     let topic = &unique_topic();

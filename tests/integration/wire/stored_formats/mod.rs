@@ -24,7 +24,7 @@ use self::{service::*, snapshot::Snapshot};
 use crate::support::*;
 
 #[test]
-fn snapshots_have_every_kind_of_key_and_their_work_is_finished() {
+fn snapshots_have_every_kind_of_key_and_their_work_is_processed() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(file!());
     let folder = folder.with_file_name("snapshots");
     let current = folder.join(concat!(env!("CARGO_PKG_VERSION"), ".txt"));
