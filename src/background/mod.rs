@@ -13,6 +13,6 @@ mod task_pool;
 pub(crate) use self::{
     lock::{BackgroundLock, release_locks},
     round::{Round, RoundErrors, group_by_server},
-    service::{Service, ServiceHandle, WAKE},
+    service::{Service, ServiceHandle},
     task_pool::{ExitGuard, ExitSignal, NextStep, Task, TaskPool, exit_signal},
 };

@@ -10,12 +10,9 @@ use super::{
 use crate::{
     base::{OutageLog, clock, fork, lock::Mutex, log},
     error::Error,
-    net::{Interrupt, PooledConnection, STOP, Target},
+    net::{Interrupt, PooledConnection, STOP, Target, signals::WAKE},
     wire::client_name,
 };
-
-/// Interrupt bit: starts the next round immediately.
-pub(crate) const WAKE: u32 = 1 << 1;
 
 /// How long a service that uses locks has to finish its round at shutdown, and to release them.
 /// It is short because it delays the drop, and unreleased locks expire anyway.

@@ -55,5 +55,5 @@ pub(crate) use self::{
     routing::{
         Dialer, RedirectState, Target, TopologyProblem, follow_redirects, is_redirect, retry_write,
     },
-    transport::{DialTicket, Interrupt, MIN_UPLOAD_BYTES, STOP},
+    transport::{DialTicket, Interrupt, MIN_UPLOAD_BYTES, STOP, signals},
 };

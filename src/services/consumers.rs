@@ -7,7 +7,6 @@ use std::{
 };
 
 use crate::{
-    background::WAKE,
     base::{
         clock,
         lock::{Condvar, Mutex},
@@ -16,7 +15,7 @@ use crate::{
     error::{Error, Result},
     health::{FailedStart, HealthContext, PartitionStatus, SampleTarget},
     metrics::ConsumerSnapshot,
-    net::{Connection, Interrupt, Target},
+    net::{Connection, Interrupt, Target, signals::WAKE},
     services::ConsumerEnv,
     topic::{Ownership, Pauses},
 };

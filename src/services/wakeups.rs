@@ -20,12 +20,10 @@ use crate::{
     net::{
         Interrupt, PooledConnection, STOP,
         commands::{self, StreamEntry},
+        signals::RESUBSCRIBE,
     },
     wire::{StreamId, client_name},
 };
-
-/// Interrupt bit: the subscribers have changed.
-const RESUBSCRIBE: u32 = 1 << 1;
 
 /// How long one read waits for an entry.
 /// An entry ends the read at once, so a long wait saves requests without adding latency.

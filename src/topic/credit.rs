@@ -19,14 +19,13 @@ use smallvec::SmallVec;
 
 use super::limits::RetentionLimits;
 use crate::{
-    background::WAKE,
     base::{
         clock,
         lock::{Condvar, Mutex},
     },
     error::Error,
     metrics::Backlog,
-    net::{Interrupt, Target},
+    net::{Interrupt, Target, signals::WAKE},
     wire::{Keys, hash_of},
 };
 

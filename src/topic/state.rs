@@ -20,7 +20,7 @@ use super::{
     tail::TopicTails,
 };
 use crate::{
-    background::{ExitGuard, ExitSignal, TaskPool, WAKE, exit_signal},
+    background::{ExitGuard, ExitSignal, TaskPool, exit_signal},
     base::{Deadline, LogThrottle, lock::Mutex, log, random},
     config::{AckDelete, TopicSettings},
     error::Result,
@@ -30,6 +30,7 @@ use crate::{
         Connection, Interrupt, STOP, Target,
         commands::{self, Request},
         scripts::scripts,
+        signals::WAKE,
     },
     wire::{
         Keys, PayloadKeys,

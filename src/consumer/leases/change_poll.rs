@@ -10,10 +10,13 @@
 
 use std::time::{Duration, Instant};
 
-use super::{client::LeaseClient, lease::Lease, mailbox::RENEW_NOW};
+use super::{client::LeaseClient, lease::Lease};
 use crate::{
     base::clock,
-    net::commands::{self, Pipeline},
+    net::{
+        commands::{self, Pipeline},
+        signals::RENEW_NOW,
+    },
     services::Subscription,
     wire::SUMMARY,
 };

@@ -9,16 +9,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{
-    Lease,
-    mailbox::{CLOSE, NOTIFY, RENEW_NOW, RebalanceListener},
-    renewer::Renewer,
-};
+use super::{Lease, mailbox::RebalanceListener, renewer::Renewer};
 use crate::{
     background::{ExitSignal, NextStep, Task},
     base::clock,
     error::{Error, ErrorKind, Result},
-    net::{PooledConnection, STOP},
+    net::{
+        PooledConnection, STOP,
+        signals::{CLOSING, NOTIFY, RENEW_NOW},
+    },
     services::STOP_RETRY_DELAY,
 };
 
@@ -99,7 +98,7 @@ impl Driver {
         if notified != 0 && mailbox.has_events() || self.is_renewal_due() {
             self.renew();
         }
-        NextStep::at(self.next_wakeup(), STOP | NOTIFY | RENEW_NOW | CLOSE)
+        NextStep::at(self.next_wakeup(), STOP | NOTIFY | RENEW_NOW | CLOSING)
     }
 
     fn next_wakeup(&mut self) -> Instant {

@@ -10,7 +10,10 @@ use std::{
 use crate::{
     base::{clock, lock::Mutex},
     error::Error,
-    net::{Interrupt, STOP},
+    net::{
+        Interrupt, STOP,
+        signals::{CLOSING, NOTIFY, RENEW_NOW, WATCH_MEMBERS},
+    },
     services::ConsumerEnv,
     topic::{LeaseState, Ownership},
     wire::LeaseHolder,
@@ -63,15 +66,6 @@ pub(crate) trait RebalanceListener: Send + Sync {
     /// Returns `true` once all lanes have exited and nothing is left to commit.
     fn all_done(&self) -> bool;
 }
-
-/// Requests an immediate renewal.
-pub(super) const RENEW_NOW: u32 = 1 << 1;
-/// The mailbox has new events.
-pub(super) const NOTIFY: u32 = 1 << 2;
-/// The consumer is stopping.
-pub(super) const CLOSE: u32 = 1 << 3;
-/// Makes every renewal list all members. Set by a drain, until the consumer stops.
-const WATCH_MEMBERS: u32 = 1 << 4;
 
 /// Events for the assignment task, and the ownership map it publishes. No method blocks.
 #[derive(Debug)]
@@ -161,7 +155,7 @@ impl Mailbox {
 
     /// Makes the task release each partition once it is finished, and then leave.
     pub(crate) fn close(&self) {
-        self.interrupt.set(CLOSE);
+        self.interrupt.set(CLOSING);
     }
 
     /// Stops the task immediately, interrupting any request.
@@ -241,7 +235,7 @@ impl Mailbox {
     }
 
     pub(crate) fn is_closing(&self) -> bool {
-        self.interrupt.bits() & CLOSE != 0
+        self.interrupt.bits() & CLOSING != 0
     }
 
     pub(super) fn is_aborted(&self) -> bool {

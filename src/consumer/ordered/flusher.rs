@@ -13,13 +13,10 @@ use crate::{
     base::{LogThrottle, OutageLog, clock, log},
     consumer::{lane::ReadHistories, position_table::PositionTable},
     error::{Error, ErrorKind, Result},
-    net::{Connection, Interrupt, PooledConnection},
+    net::{Connection, Interrupt, PooledConnection, signals::FLUSH},
     services::ConsumerEnv,
     wire::Position,
 };
-
-/// Requests an immediate commit of all positions.
-pub(crate) const FLUSH: u32 = 1 << 1;
 
 /// After a failed commit, a longer `commit_interval` would delay the recovery of health.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(1);

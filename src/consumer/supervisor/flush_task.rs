@@ -2,12 +2,15 @@
 
 use std::{sync::Arc, time::Instant};
 
-use super::{CLOSING, LANE_EXITED, Supervisor};
+use super::Supervisor;
 use crate::{
     background::{ExitGuard, NextStep, Task},
     base::{clock, log},
     consumer::{leases::RebalanceListener, ordered::Flusher},
-    net::PooledConnection,
+    net::{
+        PooledConnection,
+        signals::{CLOSING, LANE_EXITED},
+    },
     services::STOP_RETRY_DELAY,
 };
 

@@ -32,7 +32,7 @@ use super::{
     lane::{Lane, LaneExit, LaneId, LaneResources, LaneSpec, WorkerPool, run_worker},
     lane_set::LaneHandle,
     name_guard::NameGuard,
-    ordered::{FLUSH, Flusher, PositionTracker, Positions, ReadPosition},
+    ordered::{Flusher, PositionTracker, Positions, ReadPosition},
     progress::Progress,
     queue::{GroupContext, GroupReader, Reclaimer},
     state::ConsumerState,
@@ -50,15 +50,13 @@ use crate::{
     consumer::leases::{AssignmentCallbacks, spawn_renewer},
     error::{Error, ErrorKind, Result},
     metrics::LaneState,
-    net::Interrupt,
+    net::{
+        Interrupt,
+        signals::{CLOSING, FLUSH, LANE_EXITED},
+    },
     services::{Context, RunningConsumer, STOP_RETRY_DELAY},
     wire::Position,
 };
-
-/// Signals the flusher or reclaimer that the lanes are shutting down.
-const CLOSING: u32 = 1 << 2;
-/// Signals the flusher that a lane has exited.
-const LANE_EXITED: u32 = 1 << 3;
 
 /// Starts and stops a consumer's threads.
 pub(super) struct Supervisor {

@@ -12,9 +12,8 @@ use crate::{
     consumer::{
         lane::{LOST, LaneId, PAUSE, RESET},
         leases::{ReadFault, RebalanceListener},
-        ordered::FLUSH,
     },
-    net::STOP,
+    net::{STOP, signals::FLUSH},
 };
 
 impl RebalanceListener for Arc<Supervisor> {

@@ -14,12 +14,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{CLOSING, Supervisor};
+use super::Supervisor;
 use crate::{
     base::{clock, log},
     consumer::lane::LaneId,
     error::{Error, ErrorKind},
-    net::STOP,
+    net::{STOP, signals::CLOSING},
 };
 
 /// How long a stop waits for its last requests, such as the one with which the instance leaves at the deadline.

@@ -21,11 +21,9 @@ use crate::{
     },
     config::{Credentials, CredentialsProvider},
     error::{Error, ErrorKind, Result},
-    net::transport::{Interrupt, STOP},
+    net::transport::{Interrupt, STOP, signals::FETCH_CREDENTIALS},
 };
 
-/// Set when a connection attempt needs credentials.
-const REQUESTED: u32 = 2;
 /// Limits the call rate of a provider that fails or returns a nearly expired token.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -137,7 +135,7 @@ impl CredentialsRefresher {
         state.waiting.push(Arc::clone(interrupt));
         let call = Arc::clone(&state.next_call);
         drop(state);
-        self.interrupt.set(REQUESTED);
+        self.interrupt.set(FETCH_CREDENTIALS);
 
         let result = loop {
             let seen = interrupt.wakes();
@@ -168,7 +166,7 @@ impl CredentialsRefresher {
             let wait = refresh_at.map_or(Duration::MAX, |at| {
                 clock::until(at).max(MIN_REFRESH_INTERVAL)
             });
-            if self.interrupt.next_round(wait, REQUESTED).is_none() {
+            if self.interrupt.next_round(wait, FETCH_CREDENTIALS).is_none() {
                 return;
             }
 

@@ -13,12 +13,9 @@ use crate::{
     net::{
         connection::{Connection, Connector, ErrorListener},
         handshake::{CredentialsCache, RequiredRole},
-        transport::{Interrupt, resolver},
+        transport::{Interrupt, resolver, signals::POLL_NOW},
     },
 };
-
-/// Signals a thread to poll its host immediately.
-const POLL_NOW: u32 = 1 << 1;
 
 pub(super) const CLIENT_NAME: &str = "streams-monitor";
 /// Polling notices a failover up to this much later. Every client polls, so a shorter interval adds server load.

@@ -12,7 +12,7 @@ use crate::{
     net::{
         connection::{Connection, ConnectionSet, Connector},
         handshake::RequiredRole,
-        transport::{CircuitBreaker, Interrupt, REROUTE, circuit_breaker},
+        transport::{CircuitBreaker, Interrupt, circuit_breaker, signals::REROUTE},
     },
 };
 

@@ -5,18 +5,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::socket::Socket;
+use super::{signals::STOP, socket::Socket};
 use crate::base::{
     clock,
     sync::{AtomicU32, Condvar, Mutex, MutexGuard, Ordering},
 };
 
-/// Requests thread shutdown.
-pub(crate) const STOP: u32 = 1;
-/// Restarts a connection attempt after a failover. All other bits are defined by users of this module.
-pub(in crate::net) const REROUTE: u32 = 1 << 31;
-
-/// Signal bits for one thread, and the sockets it may be blocked on.
+/// The [signals](super::signals) of one thread, and the sockets it may be blocked on.
 #[derive(Debug, Default)]
 pub(crate) struct Interrupt {
     bits: AtomicU32,
@@ -232,8 +227,8 @@ mod tests {
     use std::thread;
 
     use super::*;
+    use crate::net::signals::{RESET, WAKE};
 
-    const RESET: u32 = 2;
     const LONG: Duration = Duration::from_secs(20);
 
     #[test]
@@ -305,7 +300,7 @@ mod tests {
         interrupt.attach(&socket);
         assert!(interrupt.begin_idle(RESET));
 
-        interrupt.set(RESET << 1);
+        interrupt.set(WAKE);
         assert!(!interrupt.end_idle());
         interrupt.set(RESET);
         assert!(!interrupt.begin_idle(RESET));
@@ -338,8 +333,8 @@ mod model {
     use loom::thread;
 
     use super::*;
+    use crate::net::signals::LOCAL_PAUSE;
 
-    const PAUSE: u32 = 2;
     const LONG: Duration = Duration::from_secs(20);
 
     /// Explores all interleavings of `ours` and `theirs`. Waits never time out under loom, so a
@@ -370,7 +365,7 @@ mod model {
         together(sleep, |i| i.set(STOP), nothing, nothing);
         together(sleep, |i| i.abort(STOP), nothing, nothing);
         let other_first = |i: &Interrupt| {
-            i.set(PAUSE);
+            i.set(LOCAL_PAUSE);
             i.set(STOP);
         };
         together(sleep, other_first, nothing, nothing);
@@ -378,12 +373,17 @@ mod model {
 
     #[test]
     fn paused_thread_resumes_on_clear_or_stop() {
-        let held = |i: &Interrupt| i.wait_clear(PAUSE, STOP);
-        let pause = |i: &Interrupt| i.set(PAUSE);
-        together(held, |i| i.clear(PAUSE), pause, |i| assert_eq!(i.bits(), 0));
+        let held = |i: &Interrupt| i.wait_clear(LOCAL_PAUSE, STOP);
+        let pause = |i: &Interrupt| i.set(LOCAL_PAUSE);
+        together(
+            held,
+            |i| i.clear(LOCAL_PAUSE),
+            pause,
+            |i| assert_eq!(i.bits(), 0),
+        );
         together(held, |i| i.abort(STOP), pause, |i| assert!(i.is_aborted()));
         let both = |i: &Interrupt| {
-            i.clear(PAUSE);
+            i.clear(LOCAL_PAUSE);
             i.set(STOP);
         };
         together(held, both, pause, nothing);
@@ -404,7 +404,7 @@ mod model {
             i.wake();
         };
         together(wait, set_then_wake, nothing, nothing);
-        together(wait, |i| i.abort(PAUSE), nothing, nothing);
+        together(wait, |i| i.abort(LOCAL_PAUSE), nothing, nothing);
     }
 
     #[test]
@@ -412,7 +412,7 @@ mod model {
         loom::model(|| {
             let interrupt = Arc::new(Interrupt::default());
             let other = Arc::clone(&interrupt);
-            let t = thread::spawn(move || other.abort(PAUSE));
+            let t = thread::spawn(move || other.abort(LOCAL_PAUSE));
             let [first, second] = [Socket::pair().0, Socket::pair().0].map(Arc::new);
             interrupt.attach(&first);
 
@@ -437,13 +437,13 @@ mod model {
             let interrupt = Arc::new(Interrupt::default());
             let other = Arc::clone(&interrupt);
             let t = thread::spawn(move || {
-                other.abort(PAUSE);
-                other.clear(PAUSE);
+                other.abort(LOCAL_PAUSE);
+                other.clear(LOCAL_PAUSE);
                 let socket = Arc::new(Socket::pair().0);
                 other.attach(&socket);
                 socket
             });
-            assert!(interrupt.bits() & !PAUSE == 0);
+            assert!(interrupt.bits() & !LOCAL_PAUSE == 0);
             let socket = t.join().unwrap();
             assert!(!socket.is_shut_down() && !interrupt.is_aborted());
         });

@@ -4,11 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     base::sync::{AtomicU64, Ordering, fence},
-    net::{Interrupt, STOP},
+    net::{Interrupt, STOP, signals::WAKE},
 };
-
-/// Interrupt bit that wakes the sender.
-const WAKE: u32 = 1 << 1;
 
 /// The sender is running and needs no wakeup.
 const BUSY: u64 = u64::MAX;

@@ -18,10 +18,10 @@ use super::{
     usage::Usage,
 };
 use crate::{
-    background::{NextStep, RoundErrors, Task, WAKE},
+    background::{NextStep, RoundErrors, Task},
     base::{Deadline, MIN_SILENCE, clock},
     error::{Error, ErrorKind, Result},
-    net::{Connection, PooledConnection, STOP},
+    net::{Connection, PooledConnection, STOP, signals::WAKE},
     topic::{RenewalSignal, Topic},
 };
 

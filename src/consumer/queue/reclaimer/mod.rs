@@ -25,7 +25,7 @@ use crate::{
     base::{LogThrottle, clock, log},
     consumer::{lane::WorkerPool, leases::Lease},
     error::Result,
-    net::{PooledConnection, STOP},
+    net::{PooledConnection, STOP, signals::MEMBER_LEFT},
     services::{MAX_BRIEF_BLOCK, Subscription},
     topic::Topic,
 };
@@ -39,9 +39,6 @@ mod upkeep;
 
 /// The interval for elections, membership checks and checkpoints. Must stay below the election's `LOCK_TTL`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Interrupt bit: a member has left the work queue. The lower bits belong to the supervisor.
-const MEMBER_LEFT: u32 = 1 << 8;
 
 /// Manages the pending entries of a consumer group.
 pub(crate) struct Reclaimer {
