@@ -1,5 +1,7 @@
-//! Tests of the `health` module: `lag` sampling, the health `rules` and the `http` endpoints.
+//! Tests of the `health` module: `lag` sampling, the health `rules`, the `http` endpoints, and probes
+//! beside `stuck_code`.
 
 mod http;
 mod lag;
 mod rules;
+mod stuck_code;
