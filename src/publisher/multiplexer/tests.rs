@@ -22,6 +22,8 @@ struct MockState {
     /// Whether writes block, except for the first `passes`.
     is_stuck: bool,
     passes: usize,
+    /// Whether a write that overlaps the shutdown still accepts all its bytes.
+    completes_write: bool,
     /// The write that fails (1-based) and the bytes it accepts first.
     breaks: Option<(usize, usize)>,
     is_disconnected: bool,
@@ -75,6 +77,7 @@ impl Transport for MockTransport {
 
         match s.breaks {
             Some((at, n)) if at == number => Err((n, broken())),
+            _ if s.completes_write => Ok(()),
             _ if s.is_shut || s.is_disconnected => Err((0, broken())),
             _ => Ok(()),
         }
@@ -333,22 +336,26 @@ fn partial_write_gives_each_caller_correct_outcome() {
 
 #[test]
 fn writer_determines_outcome_when_read_fails_mid_write() {
-    let (mux, reader) = reading("r");
-    mux.transport.update(|s| s.is_stuck = true);
-    let writer = call(&mux, "w", LONG);
-    mux.transport.until(|s| s.writes.len() == 2);
-    let queued = call(&mux, "q", LONG);
-    mux.transport.push_reply("?\r\n");
+    for (completes_write, of_writer) in [(false, Outcome::NotApplied), (true, Outcome::Unknown)] {
+        let (mux, reader) = reading("r");
+        mux.transport.update(|s| s.is_stuck = true);
+        mux.transport
+            .update(|s| s.completes_write = completes_write);
+        let writer = call(&mux, "w", LONG);
+        mux.transport.until(|s| s.writes.len() == 2);
+        let queued = call(&mux, "q", LONG);
+        mux.transport.push_reply("?\r\n");
 
-    for (rx, outcome) in [
-        (reader, Outcome::Unknown),
-        (writer, Outcome::NotApplied),
-        (queued, Outcome::NotApplied),
-    ] {
-        let e = result_of(&rx).unwrap_err();
-        assert_eq!((e.kind(), e.outcome()), (ErrorKind::Protocol, outcome));
+        for (rx, outcome) in [
+            (reader, Outcome::Unknown),
+            (writer, of_writer),
+            (queued, Outcome::NotApplied),
+        ] {
+            let e = result_of(&rx).unwrap_err();
+            assert_eq!((e.kind(), e.outcome()), (ErrorKind::Protocol, outcome));
+        }
+        assert_written(&mux, &["r", "w"]);
     }
-    assert_written(&mux, &["r", "w"]);
 }
 
 #[test]

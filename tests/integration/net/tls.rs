@@ -1,8 +1,15 @@
 //! TLS connections, and the secrecy of passwords and private keys.
 
-use std::{fmt::Write, fs, thread, time::Duration};
+use std::{fmt::Write, fs, io::Read, net::TcpListener, sync::Arc, thread, time::Duration};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
+use rustls::{
+    ServerConfig, ServerConnection, StreamOwned, SupportedProtocolVersion,
+    crypto::ring,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    sign::{CertifiedKey, SingleCertAndKey},
+    version::{TLS12, TLS13},
+};
 use streamlane::{
     ErrorKind, Outcome, Record, Settings, Streams,
     config::Credentials,
@@ -216,6 +223,65 @@ fn server_certificate_that_is_configured_as_the_ca_is_trusted() {
             (result, _) => panic!("expected {expected:?}: {:?}", result.err()),
         }
     }
+}
+
+/// Returns a session that presents `certificate` and signs with `key`. Redis refuses to start if they do not match.
+fn server_session(
+    version: &'static SupportedProtocolVersion,
+    certificate: &str,
+    key: &str,
+) -> ServerConnection {
+    let certificate = CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap();
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
+    let key = ring::sign::any_supported_type(&key).unwrap();
+    let identity = SingleCertAndKey::from(CertifiedKey::new(vec![certificate], key));
+
+    #[allow(deprecated, reason = "the client uses the same provider")]
+    let config = ServerConfig::builder_with_provider(ring::default_provider().into())
+        .with_protocol_versions(&[version])
+        .unwrap()
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(identity));
+    ServerConnection::new(Arc::new(config)).unwrap()
+}
+
+/// Returns the first data that a client with a password sends to `session`, or `None` if the handshake fails.
+fn first_request(session: ServerConnection, ca: &str) -> Option<String> {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("rediss://:secret@{}", listener.local_addr().unwrap());
+    let server = thread::spawn(move || {
+        let (socket, _) = listener.accept().unwrap();
+        let mut request = [0; 4096];
+        let len = StreamOwned::new(session, socket).read(&mut request).ok()?;
+        Some(String::from_utf8_lossy(&request[..len]).into_owned())
+    });
+
+    let settings = Settings::default().url(url).tls_ca(ca);
+    let _ = open_error(settings.connect_timeout(WAIT_TIMEOUT));
+    wait_until("the listener", || server.is_finished());
+    server.join().unwrap()
+}
+
+fn assert_password_needs_the_private_key(version: &'static SupportedProtocolVersion) {
+    let pki = Pki::new();
+    let (certificate, key) = pki.issue(&["127.0.0.1"], 2999);
+    let (_, other_key) = pki.issue(&["127.0.0.1"], 2999);
+
+    for trusted in [&pki.ca(), &certificate] {
+        let request = |key| first_request(server_session(version, &certificate, key), trusted);
+        assert!(request(&key).unwrap().contains("secret"));
+        assert_eq!(request(&other_key), None);
+    }
+}
+
+#[test]
+fn impostor_with_a_copy_of_the_certificate_receives_nothing_over_tls_1_2() {
+    assert_password_needs_the_private_key(&TLS12);
+}
+
+#[test]
+fn impostor_with_a_copy_of_the_certificate_receives_nothing_over_tls_1_3() {
+    assert_password_needs_the_private_key(&TLS13);
 }
 
 #[test]

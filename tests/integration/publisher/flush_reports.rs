@@ -25,20 +25,36 @@ fn lose_one(server: &PrivateServer, publisher: &BufferedPublisher) {
     run_command(server, &["CONFIG", "SET", "maxmemory", "0"]);
 }
 
+fn lose_one_after_a_flush_timeout(server: &PrivateServer, publisher: &mut BufferedPublisher) {
+    run_command(server, &["CONFIG", "SET", "maxmemory", "1"]);
+    // On a busy machine, a message can fail before the flush.
+    wait_until("a flush to time out", || {
+        publisher.enqueue(&Record::new("T", "lost")).unwrap();
+        publisher.flush(Duration::ZERO).queued > 0
+    });
+    wait_until("the message to fail", || publisher.queued() == 0);
+    run_command(server, &["CONFIG", "SET", "maxmemory", "0"]);
+}
+
 #[test]
 fn thread_learns_of_its_loss_once_although_another_has_flushed() {
     let ways: [fn(&Mutex<BufferedPublisher>) -> bool; 2] = [
         |shared| shared.lock().flush(WAIT_TIMEOUT).is_clean(),
         |shared| shared.lock().clone().flush(WAIT_TIMEOUT).is_clean(),
     ];
-    for is_clean in ways {
-        let (server, _streams, publisher) = start();
+    for (is_clean, times_out) in ways.into_iter().flat_map(|w| [(w, false), (w, true)]) {
+        let (server, _streams, mut publisher) = start();
+        if times_out {
+            lose_one_after_a_flush_timeout(&server, &mut publisher);
+        } else {
+            lose_one(&server, &publisher);
+        }
+
         let shared = Mutex::new(publisher);
-        lose_one(&server, &shared.lock());
         thread::scope(|s| {
             s.spawn(|| assert!(!is_clean(&shared)));
         });
-        assert!(!is_clean(&shared));
+        assert!(!is_clean(&shared), "times_out: {times_out}");
 
         shared.lock().enqueue(&Record::new("T", "retry")).unwrap();
         assert!(is_clean(&shared));

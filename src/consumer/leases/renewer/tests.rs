@@ -32,6 +32,8 @@ struct FakeLanes {
     /// Whether the handler of partition 1 is stalled.
     stalls: AtomicBool,
     losses: AtomicU32,
+    /// If set, the fence of this lease must allow no calls while a lost lane is stopped.
+    suspended: Option<Arc<Lease>>,
 }
 
 impl RebalanceListener for FakeLanes {
@@ -53,7 +55,15 @@ impl RebalanceListener for FakeLanes {
         false
     }
 
-    fn on_lost(&self, _: u32) {
+    fn on_lost(&self, partition: u32) {
+        if let Some(lease) = &self.suspended {
+            let has_resumed = lease.fence().allows_calls();
+            assert!(
+                !has_resumed,
+                "lane {partition} resumed before it was stopped"
+            );
+        }
+
         self.losses.fetch_add(1, Relaxed);
     }
 
@@ -361,6 +371,31 @@ impl Fleet {
         action(self);
         call_count(&self.server, "hset") - before
     }
+}
+
+#[test]
+fn lost_lane_is_stopped_before_the_fence_is_extended() {
+    let mut fleet = Fleet::of(2);
+    let lease = Arc::clone(&fleet.members[0].lease);
+    let lanes = Arc::new(FakeLanes {
+        suspended: Some(Arc::clone(&lease)),
+        ..FakeLanes::default()
+    });
+    fleet.members[0].lanes = Arc::<FakeLanes>::clone(&lanes);
+
+    // The other member takes a partition while the fence is suspended.
+    let takeover_timeout = Some(Duration::ZERO);
+    lease
+        .fence()
+        .extend(RenewalTime::now(), HOUR, takeover_timeout);
+    let [lost, other] = [0, 1].map(|n| owned(fleet.members[n].lease())[0].to_string());
+    let server = &fleet.server;
+    let token = server.command(&["HGET", OWNERS, &other]).unwrap().text();
+    server.command(&["HSET", OWNERS, &lost, &token]).unwrap();
+
+    fleet.members[0].renew().unwrap();
+    assert_eq!(lanes.losses.load(Relaxed), 1);
+    assert!(lease.fence().allows_calls());
 }
 
 #[test]

@@ -346,6 +346,29 @@ fn concurrent_write_fails_condition() {
 }
 
 #[test]
+fn concurrent_write_to_any_key_of_a_read_fails_condition() {
+    let server = Arc::new(server());
+    let outbox = outbox(&server.url());
+    let keys = ["a", "b", "c"].map(|name| format!("{STATE}:{name}"));
+
+    for written in &keys {
+        let other = Arc::clone(&server);
+        let key = written.clone();
+        let interfere = move |_: &Reply| {
+            run_command(&other, &["SET", &key, "1"]);
+            true
+        };
+
+        let read = keys.iter().fold(Command::new("EXISTS"), Command::key);
+        let commit = set_version(&outbox, 1)
+            .when(Condition::check(read, interfere))
+            .commit();
+        assert_eq!(commit.unwrap(), CommitResult::ConditionFailed, "{written}");
+        assert_not_applied(&server);
+    }
+}
+
+#[test]
 fn shared_outbox_loses_no_updates() {
     let server = server();
     let outbox = outbox(&server.url());

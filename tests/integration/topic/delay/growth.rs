@@ -103,6 +103,30 @@ fn growth_needs_no_force_and_keeps_the_order_while_timers_fall_due() {
 }
 
 #[test]
+fn timers_stay_held_until_every_process_can_know_the_new_count() {
+    let server = server();
+    let open = |refresh| Streams::open(settings(&server.url(), "t", 1).topic_refresh(refresh));
+    // This process learns the count early, so only the hold keeps it from publishing the timer.
+    let publisher = open(SHORT).unwrap().publisher("t").unwrap();
+    let timer = Record::new("T", "x").key("k");
+    publisher.schedule(&timer, IN_AN_HOUR).unwrap();
+
+    let refresh = 3 * SECOND;
+    let admin = open(refresh).unwrap().admin().with_timeout(TOO_LONG);
+    let start = SystemTime::now();
+    admin.grow("t", 2).apply().unwrap();
+
+    let now = DeliveryTime::After(Duration::ZERO);
+    publisher.schedule(&timer, now).unwrap();
+    let published = || (0..2).find_map(|p| entries(&server, "t", p).pop());
+    wait_until("the timer", || published().is_some());
+
+    let id: StreamId = published().unwrap().0.parse().unwrap();
+    let held_for = (id.timestamp() + ms(1)).duration_since(start).unwrap();
+    assert!(held_for >= refresh, "published after {held_for:?}");
+}
+
+#[test]
 fn growth_is_refused_and_timers_continue_if_a_consumer_does_not_catch_up() {
     let (server, streams, _) = topic_with_messages("t", 1);
     let consumer = recording(streams.consumer("t").name("c"), &Seen::default());
