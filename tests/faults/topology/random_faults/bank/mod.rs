@@ -1,7 +1,8 @@
 //! Runs a bank from a buffered publisher to its receipts, and checks that each transfer takes effect exactly once.
 //!
 //! Nothing waits for replicas, and every other fault is a failover that loses writes. Each test injects
-//! `STREAMLANE_BANK_FAULTS` faults, or runs for `STREAMLANE_FAULT_SECONDS`. The topic grows before each of the first faults.
+//! `STREAMLANE_BANK_FAULTS` faults, or runs for `STREAMLANE_FAULT_SECONDS`. The topic grows before each of the first faults,
+//! alternately without and with `force`.
 //! `crashes` adds the crash of an instance to each fault, and `timers` schedules, replaces and cancels further transfers.
 //! The audit checks that the timers from before a growth stay in order with the messages of their keys.
 
@@ -12,7 +13,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Mutex,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     thread,
     time::{Duration, Instant},
@@ -154,6 +155,8 @@ struct Bank {
     sent: AtomicU64,
     /// Each sender has a booked transfer with at least this number.
     booked: AtomicU64,
+    /// Stops the publisher, so that the consumer can catch up.
+    is_growing: AtomicBool,
     third: Mutex<CrashingInstance>,
     consumers: [Consumer; 2],
 }
@@ -170,6 +173,7 @@ impl Bank {
             instances,
             sent: AtomicU64::new(0),
             booked: AtomicU64::new(0),
+            is_growing: AtomicBool::new(false),
             third: Mutex::new(CrashingInstance::new(url, tag)),
         }
     }
@@ -185,6 +189,7 @@ impl Bank {
             // A busy machine must be able to catch up on every partition.
             let booked = self.booked.load(Relaxed);
             let (burst, pause) = match self.sent.load(Relaxed).saturating_sub(booked) {
+                _ if self.is_growing.load(Relaxed) => (0, ms(100)),
                 ..40 => (8, ms(100)),
                 40..150 => (1, ms(100)),
                 150.. => (1, ms(300)),
@@ -220,8 +225,20 @@ impl Bank {
     }
 
     fn grow(&self, partitions: u32) {
-        let grow = self.streams().admin().grow(TRANSFERS, partitions).force();
-        retry(|| grow.apply());
+        let grow = self.streams().admin().grow(TRANSFERS, partitions);
+        if (partitions - FIRST_PARTITIONS).is_multiple_of(2) {
+            retry(|| grow.clone().force().apply());
+            return;
+        }
+
+        // Only a topic with timers is held.
+        self.wait_or_fail(|| (retry(|| grow.preview()).delayed == 0).then(|| "no timer".into()));
+
+        let start = Instant::now();
+        self.is_growing.store(true, Relaxed);
+        self.wait_or_fail(|| grow.apply().err().map(|e| e.to_string()));
+        self.is_growing.store(false, Relaxed);
+        eprintln!("{} grew without force in {:?}", self.name, start.elapsed());
     }
 
     fn crashes(&self) -> u64 {
@@ -448,9 +465,11 @@ fn run(topology: Topology, tags: &[&str]) {
         while run_time.map_or(n < count, |time| start.elapsed() < time) {
             // The instances follow within seconds, so during the fault.
             if let Some(partitions) = sizes.next() {
-                for bank in &banks {
-                    bank.grow(partitions);
-                }
+                thread::scope(|s| {
+                    for bank in &banks {
+                        s.spawn(move || bank.grow(partitions));
+                    }
+                });
                 deployment.wait_until_stable();
             }
 
