@@ -7,8 +7,8 @@
 //! A lane with repeated conflicts takes the consumer's *priority lock*, which blocks the commits of all other partitions.
 //! It also reserves the keys that it reads, which delays their writers in the client's other consumers.
 //!
-//! A lane whose commit is refused by that lock waits for its release, and does not count the conflict. Otherwise all lanes
-//! would soon need the lock, and keep each other needing it.
+//! A lane whose commit is refused by that lock waits for its release, and does not count the first few of these conflicts.
+//! Otherwise all lanes would soon need the lock, and keep each other needing it.
 
 use std::{
     ops::Range,
@@ -54,6 +54,8 @@ const MAX_BYTES: usize = 512 * 1024;
 /// The time that Redis needs for `WATCH` grows with the square of the number of keys.
 const MAX_MESSAGES: usize = 1000;
 const CONFLICTS_BEFORE_LOCK: u32 = 3;
+/// Further lockouts count as conflicts, because a slow handler may never finish while the lock is free.
+const UNCOUNTED_LOCKOUTS: u32 = 3;
 /// After this many conflicts, a reservation only delays the other consumers, so the lane releases it.
 const MAX_CONFLICTS_WITH_RESERVATION: u32 = 10;
 /// After this many conflicts, the cause is a writer that ignores the lock. The lane releases it and reports the message.
@@ -77,6 +79,8 @@ pub(super) struct Transactions {
     limit: usize,
     /// Consecutive attempts that ended in a conflict.
     conflicts: u32,
+    /// The conflicts among those attempts that were not counted, because another lane held the priority lock.
+    lockouts: u32,
     /// Whether the last commit found the priority lock held by another lane. Set by the commit's condition.
     is_locked_out: Arc<AtomicBool>,
     last_attempt: Duration,
@@ -107,6 +111,7 @@ impl Transactions {
             reservation: None,
             limit: MAX_MESSAGES,
             conflicts: 0,
+            lockouts: 0,
             is_locked_out: Arc::default(),
             last_attempt: Duration::ZERO,
         }
@@ -172,9 +177,13 @@ impl Transactions {
         self.last_attempt = Duration::from_millis(clock::coarse_ms() - started_ms);
 
         let is_stuck = committed.messages == 0 && matches!(end, Some(End::Conflict));
+        let is_locked_out = !needs_lock && self.is_locked_out.load(Relaxed);
         if !is_stuck {
             self.conflicts = 0;
-        } else if needs_lock || !self.is_locked_out.load(Relaxed) {
+            self.lockouts = 0;
+        } else if is_locked_out && self.lockouts < UNCOUNTED_LOCKOUTS {
+            self.lockouts += 1;
+        } else {
             self.conflicts += 1;
         }
         if self.conflicts == MAX_CONFLICTS {

@@ -150,6 +150,35 @@ fn slow_partition_keeps_its_priority_over_a_fast_one_on_another_instance() {
     wait_until("more writes", || stream_len(&server, "orders", 1) > before);
 }
 
+/// Partitions that share a key can hold the priority lock at the end of every call of a slow handler.
+#[test]
+fn partition_that_is_always_locked_out_takes_the_lock() {
+    const MAX_CALLS: u32 = 7;
+
+    let server = server();
+    let bank = Bank::open(&server.url());
+    let other_lane = parking_lot::Mutex::new(server.client().unwrap());
+    let calls = Arc::new(AtomicU32::new(0));
+    let counted = Arc::clone(&calls);
+    bank.order(&["slow"]);
+
+    let builder = bank.builder().name("c");
+    let builder = builder.transactional_handler(move |m, tx| {
+        counted.fetch_add(1, Relaxed);
+        let take_lock = ["SET", "re:hl:{orders}:c", "other", "NX", "PX", "200"];
+        other_lane.lock().command(&take_lock)?;
+        book(m, tx)
+    });
+    let _consumer = builder.start().unwrap();
+
+    // A busy machine can delay a call until the lane's own lock has expired.
+    wait_until("the commit", || {
+        let calls = calls.load(Relaxed);
+        assert!(calls <= 2 * MAX_CALLS, "{calls} calls");
+        stream_len(&server, "payments", 0) == 1
+    });
+}
+
 /// Drains a backlog of transfers between random accounts on 16 partitions. Returns the handler calls per transfer.
 fn calls_per_transfer(transfers: u32, accounts: u32, work: Duration) -> f64 {
     let server = server();
