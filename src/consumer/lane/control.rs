@@ -309,8 +309,11 @@ impl Control {
             return Ok(false);
         }
 
-        // The wait does not count as connecting, or the lease of a lane at the end of the queue would be released.
-        let turn = io.wait_for_turn()?;
+        self.stats().set_waiting_for_turn(true);
+        let turn = io.wait_for_turn();
+        self.stats().set_waiting_for_turn(false);
+        let turn = turn?;
+
         self.stats().set_connecting(true);
         io.connect()?;
         drop(turn);

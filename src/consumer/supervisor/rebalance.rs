@@ -90,9 +90,17 @@ impl RebalanceListener for Arc<Supervisor> {
                 && !lane.has_exited()
         });
 
+        let accepts_connections = |key: &[u8]| {
+            let target = self.state.env.target.for_key(key);
+            target.outage().is_none() && target.refusal().is_none()
+        };
         let fault = |p| {
             let lane = self.state.lanes.get(LaneId::Partition(p))?;
-            if lane.spec.stats.is_connecting() {
+            let stats = &lane.spec.stats;
+            // While handshakes succeed, a lane at the end of their queue needs only time.
+            if stats.is_waiting_for_turn() && accepts_connections(&lane.spec.key) {
+                None
+            } else if stats.is_connecting() {
                 Some((p, ReadFault::Connect))
             } else {
                 Some((p, ReadFault::Other))

@@ -175,6 +175,8 @@ pub(crate) struct LaneStats {
     counters: [AtomicU64; LaneCounter::COUNT],
     /// Set from the first connection attempt until an attempt succeeds.
     is_connecting: AtomicBool,
+    /// Set while the lane waits for its turn to make a TLS handshake.
+    is_waiting_for_turn: AtomicBool,
     /// For ordered lanes: the number of entries ever added up to the cursor, plus one. 0 if
     /// unknown.
     read_ordinal: AtomicU64,
@@ -289,6 +291,14 @@ impl LaneStats {
 
     pub(crate) fn is_connecting(&self) -> bool {
         self.is_connecting.load(Relaxed)
+    }
+
+    pub(crate) fn set_waiting_for_turn(&self, is_waiting: bool) {
+        self.is_waiting_for_turn.store(is_waiting, Relaxed);
+    }
+
+    pub(crate) fn is_waiting_for_turn(&self) -> bool {
+        self.is_waiting_for_turn.load(Relaxed)
     }
 
     /// Sets the state. Re-entering the current state does not restart its timer.

@@ -8,6 +8,7 @@ use std::{
 use streamlane::{
     Consumer, Settings, Streams,
     config::Delivery,
+    consumer::LaneState,
     testing::{Direction, Fault, PrivateServer, Relay},
 };
 
@@ -49,6 +50,33 @@ impl Link {
         recording(builder, &Seen::default()).start().unwrap()
     }
 
+    /// Starts an instance behind the relay and one with a direct link, and waits until they share the partitions.
+    fn share_partitions(&self) -> [Consumer; 2] {
+        let urls = [
+            ("relayed", self.relay.url()),
+            ("direct", self.server.tcp_url()),
+        ];
+        let consumers = urls.map(|(name, url)| {
+            let settings = self.settings().url(url).instance_name(name);
+            let streams = Streams::open(settings.connect_timeout(2 * SECOND)).unwrap();
+            let builder = streams.consumer(&*self.topic).name("c");
+            let builder = builder.lease_ttl(9 * SECOND).lease_renew(SECOND);
+            let builder = builder.shutdown_timeout(SECOND);
+            recording(builder, &Seen::default()).start().unwrap()
+        });
+
+        wait_up_to(TOO_LONG, "equal shares", || {
+            consumers.iter().all(runs_half_of_the_partitions)
+        });
+        consumers
+    }
+
+    fn kill_lanes(&self) {
+        for id in connections(&self.server, LANE) {
+            run_command(&self.server, &["CLIENT", "KILL", "ID", &id.to_string()]);
+        }
+    }
+
     fn delay_new_connections(&self, delay: Duration) {
         self.relay
             .fault_new(Direction::Replies, Fault::Delay(delay));
@@ -70,6 +98,13 @@ impl Link {
         });
         peak
     }
+}
+
+fn runs_half_of_the_partitions(consumer: &Consumer) -> bool {
+    let lanes = consumer.partitions();
+    let running = lanes.iter().filter(|lane| lane.state == LaneState::Running);
+    let half = PARTITIONS as usize / 2;
+    consumer.owned().len() == half && running.count() == half
 }
 
 fn recovery_makes_few_handshakes_at_a_time_and_one_per_connection(Mode { delivery, .. }: Mode) {
@@ -134,6 +169,57 @@ fn lanes_wait_for_longer_than_the_connect_timeout_without_failing() {
 }
 
 #[test]
+fn lanes_that_wait_for_their_turn_keep_their_leases() {
+    let link = Link::new();
+    let [relayed, _direct] = link.share_partitions();
+    let owned = relayed.owned();
+
+    link.relay.refuse_new(true).unwrap();
+    link.relay.close();
+    wait_until("a failure of every lane", || {
+        let lanes = relayed.partitions();
+        lanes.iter().all(|lane| lane.state != LaneState::Running)
+    });
+
+    // The last lane waits for about twice as long as a lane may fail.
+    link.delay_new_connections(ms(200));
+    link.relay.refuse_new(false).unwrap();
+    wait_up_to(TOO_LONG, "the recovery", || {
+        assert_eq!(relayed.owned(), owned);
+        runs_half_of_the_partitions(&relayed)
+    });
+
+    let released = logged(&["event=unreadable_partitions_released", &link.topic]);
+    assert_eq!(released, [""; 0]);
+}
+
+/// Checks that all partitions move, although most of their lanes are waiting for a turn at any time.
+fn check_release_of_leases(fault: Fault) {
+    let link = Link::new();
+    let [relayed, direct] = link.share_partitions();
+
+    link.relay.fault_new(Direction::Replies, fault);
+    link.kill_lanes();
+    wait_up_to(TOO_LONG, "the handover", || {
+        direct.owned().len() == PARTITIONS as usize
+    });
+
+    wait_for_log(&["event=unreadable_partitions_released", &link.topic]);
+    link.relay.heal();
+    drop(relayed);
+}
+
+#[test]
+fn lanes_whose_handshakes_are_refused_release_their_leases() {
+    check_release_of_leases(Fault::CutAfter(0));
+}
+
+#[test]
+fn lanes_whose_handshakes_hang_release_their_leases() {
+    check_release_of_leases(Fault::BlackHole);
+}
+
+#[test]
 fn publisher_and_stop_do_not_wait_for_the_lanes() {
     let link = Link::new();
     let settings = link.settings().connect_timeout(TOO_LONG);
@@ -142,9 +228,7 @@ fn publisher_and_stop_do_not_wait_for_the_lanes() {
     link.wait_for_lanes(PARTITIONS as usize);
 
     link.delay_new_connections(ms(400));
-    for id in connections(&link.server, LANE) {
-        run_command(&link.server, &["CLIENT", "KILL", "ID", &id.to_string()]);
-    }
+    link.kill_lanes();
     link.wait_for_lanes(2);
 
     let before = link.relay.accepted();
