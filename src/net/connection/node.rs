@@ -95,7 +95,7 @@ impl NodeConnection {
         self.upload = (bytes.len() >= MIN_UPLOAD_BYTES).then(|| Upload {
             bytes: bytes.len(),
             started: clock::now(),
-            allowance: self.breaker.uploads.get(),
+            allowance: self.breaker.uploads.get(bytes.len()),
         });
 
         let sent = self.socket.send_all(bytes, timeout);

@@ -9,6 +9,8 @@ use crate::base::{MIN_SILENCE, clock, lock::Mutex};
 
 /// A smaller request always has the usual timeout.
 pub(crate) const MIN_UPLOAD_BYTES: usize = 4096;
+/// No upload gets more time than it needs at this rate. A silent server also doubles the allowance, without end.
+const MIN_BYTES_PER_SECOND: u64 = 1024;
 /// An allowance that no upload has needed for this long is dropped. It outlasts the backoff of a blocked message.
 const RETENTION: Duration = Duration::from_mins(1);
 
@@ -20,8 +22,10 @@ pub(in crate::net) struct UploadAllowance {
 }
 
 impl UploadAllowance {
-    pub(in crate::net) fn get(&self) -> Duration {
-        self.get_at(clock::now())
+    /// Returns the allowance for an upload of this size.
+    pub(in crate::net) fn get(&self, bytes: usize) -> Duration {
+        let limit = Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND);
+        self.get_at(clock::now()).min(limit)
     }
 
     fn get_at(&self, now: Instant) -> Duration {
@@ -54,14 +58,24 @@ mod tests {
     fn concurrent_timeouts_double_the_allowance_once_and_it_expires() {
         let timeout = Duration::from_secs(5);
         let allowance = UploadAllowance::default();
-        assert!(allowance.get().is_zero());
+        assert!(allowance.get(1 << 20).is_zero());
 
         for _ in 0..32 {
             allowance.on_timeout(timeout);
         }
-        assert_eq!(allowance.get(), 2 * timeout);
+        assert_eq!(allowance.get(1 << 20), 2 * timeout);
 
         let later = clock::now() + 2 * timeout + RETENTION;
         assert!(allowance.get_at(later).is_zero());
+    }
+
+    #[test]
+    fn size_of_an_upload_limits_its_allowance() {
+        let allowance = UploadAllowance::default();
+        allowance.on_timeout(Duration::from_mins(5));
+
+        for (kib, seconds) in [(5, 5), (64, 64), (1024, 600)] {
+            assert_eq!(allowance.get(kib * 1024), Duration::from_secs(seconds));
+        }
     }
 }
