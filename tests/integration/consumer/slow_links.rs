@@ -1,7 +1,14 @@
 //! Work that the library retries without end finishes on a link that is slower than its timeouts.
 
-use std::time::Duration;
+use std::{
+    io::{self, Read, Write},
+    net::{Shutdown, SocketAddr, TcpListener, TcpStream},
+    sync::Arc,
+    thread,
+    time::Duration,
+};
 
+use parking_lot::FairMutex;
 use streamlane::{
     config::TopicSettings,
     consumer::ConsumerBuilder,
@@ -54,6 +61,38 @@ impl SlowLink {
         self.relay.fault(direction, SLOW);
         publish_to(&self.direct, TOPIC, 0, &[&"x".repeat(bytes)]);
     }
+}
+
+/// Starts a proxy whose connections share about 100 KB a second, and returns its URL. A relay limits each separately.
+fn shared_link(target: SocketAddr) -> String {
+    fn copy(mut from: &TcpStream, mut to: &TcpStream, wire: &FairMutex<()>) -> io::Result<()> {
+        let mut packet = [0; 1000];
+        while let len @ 1.. = from.read(&mut packet)? {
+            let turn = wire.lock();
+            thread::sleep(Duration::from_micros(10 * len as u64));
+            drop(turn);
+            to.write_all(&packet[..len])?;
+        }
+        Ok(())
+    }
+
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("redis://{}", listener.local_addr().unwrap());
+    let wire = Arc::new(FairMutex::new(()));
+    thread::spawn(move || -> io::Result<()> {
+        loop {
+            let ends = [listener.accept()?.0, TcpStream::connect(target)?].map(Arc::new);
+            for (from, to) in [(0, 1), (1, 0)] {
+                let (ends, wire) = (ends.clone(), Arc::clone(&wire));
+                ends[to].set_nodelay(true)?;
+                thread::spawn(move || {
+                    let _ = copy(&ends[from], &ends[to], &wire);
+                    let _ = ends[to].shutdown(Shutdown::Both);
+                });
+            }
+        }
+    });
+    url
 }
 
 fn receives_a_huge_message(mode: Mode, topic: &TopicSettings) {
@@ -151,6 +190,58 @@ fn forwarder_uploads_its_outputs() {
     });
 }
 
+/// Alone, each transfer would fit into its timeout.
+#[test]
+fn partitions_that_share_a_link_receive_and_upload_their_messages() {
+    const PARTITIONS: u32 = 6;
+    const BYTES: usize = 20_000;
+
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let direct = open(&server.url(), TOPIC, PARTITIONS);
+    for partition in 0..PARTITIONS {
+        publish_to(&direct, TOPIC, partition, &[&"x".repeat(BYTES)]);
+    }
+
+    let settings = settings(&shared_link(relay.addr()), TOPIC, PARTITIONS);
+    let streams = Streams::open(settings.publish_timeout(TIMEOUT)).unwrap();
+    let seen = Seen::default();
+    let calls = seen.clone();
+    let consumer = Mode::ORDERED.builder(&streams, TOPIC).read_timeout(TIMEOUT);
+    let consumer = consumer.transactional_handler(move |m, tx| {
+        calls.push(());
+        tx.command(Command::new("RPUSH").key("outputs").arg(m.body()))?;
+        Ok(())
+    });
+    let _consumer = consumer.start().unwrap();
+
+    wait_up_to(TOO_LONG, "the outputs", || {
+        command_int(&server, &["LLEN", "outputs"]) == i64::from(PARTITIONS)
+    });
+    assert!(
+        seen.len() <= 4 * PARTITIONS as usize,
+        "{} calls",
+        seen.len()
+    );
+}
+
+#[test]
+fn buffered_publisher_uploads_each_message_once() {
+    let link = SlowLink::start(&TopicSettings::default());
+    let buffered = link.streams.buffered(TOPIC).unwrap();
+    let enqueue = |body: &String| buffered.enqueue_tracked(&Record::new("T", body)).unwrap();
+    let bodies = [("a", 1), ("b", LARGE), ("c", LARGE)].map(|(text, bytes)| text.repeat(bytes));
+    enqueue(&bodies[0]).wait(WAIT_TIMEOUT).unwrap();
+
+    link.relay.fault(Direction::Requests, SLOW);
+    for mut receipt in [&bodies[1], &bodies[2]].map(enqueue) {
+        receipt.wait(WAIT_TIMEOUT).unwrap();
+    }
+
+    link.relay.heal();
+    assert_eq!(stored_bodies(&link.server, TOPIC, 0), bodies);
+}
+
 fn dead_letter_is_stored(mode: Mode) {
     let link = SlowLink::start(&TopicSettings::default());
     let consumer = mode.set_handler(link.consumer(mode), |_| Err("rejected").or_dead_letter());
@@ -173,9 +264,31 @@ fn stop_does_not_wait_for_a_moving_reply() {
     let consumer = consumer.start().unwrap();
 
     link.publish(&consumer, Direction::Replies, ENDLESS);
-    std::thread::sleep(2 * TIMEOUT);
+    thread::sleep(2 * TIMEOUT);
     consumer.stop().into_result().unwrap();
     assert_eq!(seen.len(), 0);
+}
+
+#[test]
+fn stop_keeps_its_deadline_during_the_upload_of_a_transaction() {
+    const ENDLESS: usize = 900_000;
+    let link = SlowLink::start(&TopicSettings::default());
+    let seen = Seen::default();
+    let calls = seen.clone();
+    let consumer = link.consumer(Mode::ORDERED).shutdown_timeout(TIMEOUT);
+    let consumer = consumer.transactional_handler(move |m, tx| {
+        calls.push(());
+        tx.command(Command::new("SET").key("output").arg(m.body()))?;
+        Ok(())
+    });
+    let consumer = consumer.start().unwrap();
+
+    // The first upload has timed out, so the second has more time than the stop.
+    link.publish(&consumer, Direction::Requests, ENDLESS);
+    seen.wait_for(2);
+    let _ = assert_prompt("the stop", || consumer.stop());
+    assert!(!exists(&link.server, "output"));
+    link.relay.heal();
 }
 
 #[test]
