@@ -679,10 +679,8 @@ fn read_timeout_replaces_both_silent_connections() {
     direct.order(&["a"]);
     direct.assert_booked(&["a"]);
 
-    let reads = call_count(&server, "xread");
-    wait_until("a new read to block", || {
-        call_count(&server, "xread") > reads
-    });
+    // Between its reads, the lane uses the transaction connection.
+    wait_until("a read to block", || !blocked_lanes(&server).is_empty());
     relay.fault_existing(Direction::Replies, Fault::BlackHole);
 
     direct.order(&["b"]);
