@@ -16,6 +16,7 @@ struct MockTransport {
 }
 
 #[derive(Default)]
+#[allow(clippy::struct_excessive_bools, reason = "independent faults")]
 struct MockState {
     writes: Vec<Vec<u8>>,
     replies: Vec<u8>,
