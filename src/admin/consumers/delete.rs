@@ -34,8 +34,8 @@ impl Admin {
     /// let delete_consumer = streams.admin().delete_consumer("orders", "old-billing");
     /// println!("{}", delete_consumer.preview()?);
     ///
-    /// // Accepts that it never receives its backlog, and that a restart would repeat messages.
-    /// delete_consumer.discard().repeat().apply()?; // It no longer holds back retention.
+    /// // Accepts that a restart would repeat messages. This still fails while the consumer has a backlog.
+    /// delete_consumer.repeat().apply()?; // It no longer holds back retention.
     /// # Ok(()) }
     /// ```
     pub fn delete_consumer(
