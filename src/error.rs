@@ -697,6 +697,13 @@ impl Error {
             Ok(())
         })
     }
+
+    /// Returns whether the [reason](Self::reason) includes an error that displays the same outcome.
+    fn source_states_outcome(&self) -> bool {
+        let shown = self.0.source.as_ref().filter(|_| !self.0.hides_source);
+        let source = shown.and_then(|source| source.downcast_ref::<Self>());
+        source.is_some_and(|e| e.outcome() == self.outcome() && e.kind() != ErrorKind::NotDurable)
+    }
 }
 
 impl fmt::Display for Error {
@@ -714,6 +721,7 @@ impl fmt::Display for Error {
         match e.outcome {
             // The message already states what was stored.
             _ if e.kind == ErrorKind::NotDurable => {}
+            _ if self.source_states_outcome() => {}
             Outcome::NotApplied => {}
             Outcome::Applied => f.write_str(" (it was applied)")?,
             Outcome::Unknown => f.write_str(" (it may have been applied)")?,
@@ -886,5 +894,25 @@ mod tests {
         assert_eq!(e.kind(), ErrorKind::Timeout);
         assert!(e.is_retryable());
         assert_eq!(size_of::<Error>(), size_of::<usize>());
+    }
+
+    #[test]
+    fn display_states_the_outcome_once() {
+        use Outcome::{Applied, NotApplied, Unknown};
+
+        let error = |outcome| Error::new(ErrorKind::Timeout, "flush", "late").with_outcome(outcome);
+        let caused = |outcome, cause: Error| error(outcome).with_source(cause);
+        let cases = [
+            caused(Unknown, error(Unknown)),
+            caused(Unknown, caused(Unknown, error(Unknown))),
+            caused(Unknown, error(NotApplied)),
+            caused(Unknown, error(Unknown).with_kind(ErrorKind::NotDurable)),
+            caused(Unknown, error(Unknown)).with_reason("hidden cause"),
+            caused(Applied, error(Applied)),
+        ];
+
+        for e in cases {
+            assert_eq!(e.to_string().matches("applied)").count(), 1, "{e}");
+        }
     }
 }
