@@ -216,9 +216,11 @@ fn check_losses(p: &PartitionStatus, degrade: &mut impl FnMut(Cause, String)) {
         degrade(Cause::Lost, reason);
     } else if is_recent(p.since_gap) {
         let time = seconds(p.since_gap);
-        let reason = format!(
-            "found a gap {time} ago; {gaps} gaps since start lost {lost} messages, plus any that cannot be counted"
-        );
+        let loss = match lost {
+            0 => "an unknown number of messages".to_owned(),
+            _ => format!("{lost} messages, plus any that cannot be counted"),
+        };
+        let reason = format!("found a gap {time} ago; {gaps} gaps since start lost {loss}");
         degrade(Cause::Lost, reason);
     }
 

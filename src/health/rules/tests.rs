@@ -317,6 +317,16 @@ fn description_includes_partition_duration_and_reason() {
         assert!(text.contains(part), "{part}: {text}");
     }
 
+    let uncounted = with(Running, |p| {
+        p.since_gap = Some(s(1));
+        p.gaps = 2;
+    });
+    let text = description(&[uncounted]);
+    assert!(
+        text.ends_with("lost an unknown number of messages"),
+        "{text}"
+    );
+
     // Each rule appears once, in priority order.
     let gap = with(Running, |p| {
         p.since_gap = Some(s(1));
