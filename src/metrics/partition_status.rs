@@ -91,7 +91,7 @@ pub struct PartitionStatus {
     /// How long the position has been behind the tail without changing. `None` if it is not behind
     /// or the sample is stale.
     pub behind_for: Option<Duration>,
-    /// Messages handled successfully since start.
+    /// Messages handled successfully since start. It can omit a transaction whose commit got no reply.
     pub handled: u64,
     /// Messages skipped after a failure under `on_error = "discard"`.
     pub skipped: u64,
