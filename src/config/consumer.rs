@@ -139,7 +139,7 @@ section! {
         /// `instance_name`.
         assignment: Assignment = Assignment::Lease, Assignment::CODEC;
         /// Lease lifetime. An instance that cannot renew its leases for this long gives up its partitions, and a work
-        /// queue its jobs. A Redis outage of up to two thirds of it moves nothing.
+        /// queue its jobs. A Redis outage of up to about two thirds of it moves nothing.
         lease_ttl: Duration = 30 * SECOND, duration(200 * MILLISECOND, DAY);
         /// How long an instance may be silent, while Redis is available, before the others take its partitions. A pause
         /// of more than two thirds of it can have that effect. A call that uses `check_cancelled` restarts after a

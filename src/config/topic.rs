@@ -65,8 +65,8 @@ section! {
         co_locate_partitions: bool = true, FLAG;
         /// Number of replicas that must receive a message before a publish succeeds (`WAIT`), like
         /// Kafka's `acks`. Otherwise the publish fails as `NotDurable` after `publish_timeout`.
-        /// Applies only to this process's publishers. On a busy Redis 7.0 primary, a replica that lags by more than 2 s
-        /// may confirm no publish.
+        /// Applies only to this process: to its publishers, and to the retries and dead letters of its queues on a spread
+        /// topic. On a busy Redis 7.0 primary, a replica that lags by more than 2 s may confirm no publish.
         wait_for_replicas: u32 = 0, integer(0, 100);
         /// Whether a publish also waits until the primary and `wait_for_replicas` replicas have
         /// flushed the message to disk (`WAITAOF`). Requires Redis 7.2 or Valkey, and

@@ -151,7 +151,7 @@ impl Consumer {
     /// takes up to 2 s by default, or 10 s in a work queue.
     ///
     /// Only [`owned`](Self::owned) partitions are drained, and a log line reports if there are
-    /// others. The partitions of a crashed instance are reassigned only after `takeover_timeout`.
+    /// others. The partitions of a crashed instance may not be reassigned until `takeover_timeout` has elapsed.
     ///
     /// Blocks for up to `timeout`, including Redis requests, plus the time needed to stop.
     ///
