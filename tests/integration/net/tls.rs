@@ -5,7 +5,7 @@ use std::{fmt::Write, fs, io::Read, net::TcpListener, sync::Arc, thread, time::D
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
 use rustls::{
     ServerConfig, ServerConnection, StreamOwned, SupportedProtocolVersion,
-    crypto::ring,
+    crypto::aws_lc_rs,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     sign::{CertifiedKey, SingleCertAndKey},
     version::{TLS12, TLS13},
@@ -233,11 +233,10 @@ fn server_session(
 ) -> ServerConnection {
     let certificate = CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap();
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
-    let key = ring::sign::any_supported_type(&key).unwrap();
+    let key = aws_lc_rs::sign::any_supported_type(&key).unwrap();
     let identity = SingleCertAndKey::from(CertifiedKey::new(vec![certificate], key));
 
-    #[allow(deprecated, reason = "the client uses the same provider")]
-    let config = ServerConfig::builder_with_provider(ring::default_provider().into())
+    let config = ServerConfig::builder_with_provider(aws_lc_rs::default_provider().into())
         .with_protocol_versions(&[version])
         .unwrap()
         .with_no_client_auth()

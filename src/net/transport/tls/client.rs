@@ -5,7 +5,7 @@ use std::{error::Error as StdError, fmt, fs, io, sync::Arc, time::Duration};
 use rustls::{
     AlertDescription, CertificateError, ClientConfig, ClientConnection, RootCertStore,
     client::Resumption,
-    crypto::{CryptoProvider, ring},
+    crypto::{CryptoProvider, aws_lc_rs},
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
 };
 
@@ -31,11 +31,7 @@ pub(super) fn new_connection(options: &TlsOptions, host: &str) -> Result<ClientC
         .map_err(|_| format!("sslHost: {name:?} is not a host name or IP address"))?;
 
     let provider = CryptoProvider::get_default().cloned();
-    #[allow(
-        deprecated,
-        reason = "applications can install a post-quantum provider"
-    )]
-    let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
+    let provider = provider.unwrap_or_else(|| Arc::new(aws_lc_rs::default_provider()));
 
     let configured = match &options.ca {
         Some(ca) => load_certificates("tls_ca", ca)?,

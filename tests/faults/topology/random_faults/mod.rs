@@ -19,7 +19,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustls::crypto::ring;
 use streamlane::{Settings, testing::PrivateServer};
 
 use self::{
@@ -44,14 +43,6 @@ fn serial_guard() -> Slot {
     Slot::acquire(module_path!(), if is_timed { usize::MAX } else { 4 })
 }
 
-/// Each failover causes about a hundred handshakes, and some servers prefer the much slower P-384.
-#[allow(deprecated, reason = "the library uses the same provider")]
-fn offer_only_x25519() {
-    let mut provider = ring::default_provider();
-    provider.kx_groups = vec![ring::kx_group::X25519];
-    let _ = provider.install_default(); // Fails for all but the first test.
-}
-
 fn run(topology: Topology, tls: bool) {
     capture_logs();
     let name = format!("{topology:?}{}", if tls { ", TLS" } else { "" });
@@ -70,7 +61,6 @@ fn run(topology: Topology, tls: bool) {
         rng.below(2);
     }
 
-    offer_only_x25519();
     let pki = tls.then(Pki::new);
     let builder = pki
         .as_ref()
