@@ -117,6 +117,81 @@ fn list_count_and_show_match_stored_dead_letters() {
 }
 
 #[test]
+fn list_shows_both_ends_of_a_long_error() {
+    let error = format!("cannot store {}: missing field `celsius`", "x".repeat(300));
+    let server = server();
+    let streams = seed_topic(&server, "lost", 1, 1);
+    let returned = error.clone();
+    let consumer = streams.consumer("lost").name("billing");
+    let consumer = consumer.handler(move |_| Err(returned.clone().into()));
+    consumer.start().unwrap().drain(TIMEOUT).unwrap();
+
+    let table = dead_letters(&server, "list", &[]).stdout(0);
+    assert!(table.contains(&error), "{table}");
+}
+
+#[test]
+fn status_counts_only_unreplayed_dead_letters() {
+    let server = with_dead_letters(5);
+    let stored = ids(&server, DEAD_LETTERS);
+    let assert_status = |expected: &str| {
+        let output = program_for(&server, &["status"]).output().unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        assert!(text.contains(expected), "{text}");
+    };
+
+    dead_letters(&server, "replay", &[&stored[0], &stored[3], "--yes"]).stdout(0);
+    assert_status(": 3 dead letters; fix");
+
+    // The record of a trimmed dead letter remains.
+    query(&server, &format!("XTRIM {DEAD_LETTERS} MAXLEN 4"));
+    assert_status(": 3 dead letters; fix");
+
+    dead_letters(&server, "replay", &["--all", "--yes"]).stdout(0);
+    let streams = Streams::connect(server.url()).unwrap();
+    let consumer = streams.consumer("lost").name("billing");
+    let consumer = consumer.handler(|m| match m.body() {
+        b"1" | b"2" => Err("fails again".into()),
+        _ => Ok(()),
+    });
+    consumer.start().unwrap().drain(TIMEOUT).unwrap();
+    assert_status(": 2 dead letters; fix");
+
+    let fill = "for n = 1, 10000 do redis.call('HSET', KEYS[1], '1-' .. n, '1 1-0') end";
+    let records = format!("{DEAD_LETTERS}:meta");
+    server.command(&["EVAL", fill, "1", &records]).unwrap();
+    assert_status(": 6 dead letters, including any replayed ones;");
+}
+
+#[test]
+fn preview_counts_what_the_replay_does() {
+    let server = server();
+    let streams = seed_topic(&server, "lost", 1, 6);
+    query(&server, "XADD re:s:{lost}:0 * b untyped");
+    dead_letter_all(&streams, &server, 7);
+    let stored = ids(&server, DEAD_LETTERS);
+
+    let text = dead_letters(&server, "replay", &["--all", "--rate", "2", "--dry-run"]).stdout(0);
+    assert!(text.contains("at least 2.5 s at 2 per second"), "{text}");
+
+    let table: [(&[&str], u64); _] = [
+        (&[&stored[0], &stored[0], "9-9"], 1),
+        (&[&stored[0], &stored[1], &stored[6]], 1),
+        (&["--all"], 4),
+        (&["--all"], 0),
+    ];
+    for (selection, count) in table {
+        for (flag, field) in [("--dry-run", "count"), ("--yes", "replayed")] {
+            let replay = ["dead-letters", "replay", "lost", "billing", "--json", flag];
+            let output = program_for(&server, &[&replay, selection].concat()).output();
+            let object: serde_json::Value =
+                serde_json::from_slice(&output.unwrap().stdout).unwrap();
+            assert_eq!(object[field], count, "{selection:?} {flag}");
+        }
+    }
+}
+
+#[test]
 fn show_includes_headers() {
     let server = server();
     let streams = seed_topic(&server, "lost", 1, 1);

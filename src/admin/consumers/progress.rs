@@ -83,9 +83,9 @@ pub struct ConsumerProgress {
     pub scheduled_retries: u64,
     /// The number of dead letters.
     pub dead_letters: u64,
-    /// Whether there are dead letters and all of them have been replayed. It is `false` if checking would read more
-    /// than 10,000 records.
-    pub is_fully_replayed: bool,
+    /// How many of the dead letters have not been replayed. `None` if counting is not permitted, or would read more than
+    /// 10,000 records.
+    pub unreplayed_dead_letters: Option<u64>,
     /// How long the topic's earliest delayed message has been due, if for at least 10 s. Delayed
     /// messages are published only while a streamlane publisher or consumer of the topic is running.
     pub overdue: Option<Duration>,
@@ -148,7 +148,7 @@ impl Default for ConsumerProgress {
             retries: 0,
             scheduled_retries: 0,
             dead_letters: 0,
-            is_fully_replayed: false,
+            unreplayed_dead_letters: None,
             overdue: None,
         }
     }
@@ -325,6 +325,7 @@ pub(in crate::admin) fn load_progress(
         }
     }
 
+    let unreplayed = commands::if_available(count_unreplayed(client, consumer, dead_letters))?;
     let mut progress = ConsumerProgress {
         topic: topic.into(),
         consumer: consumer.into(),
@@ -337,9 +338,7 @@ pub(in crate::admin) fn load_progress(
         retries,
         scheduled_retries: scheduled,
         dead_letters,
-        is_fully_replayed: dead_letters > 0
-            && commands::if_available(is_fully_replayed(client, consumer, dead_letters))?
-                == Some(true),
+        unreplayed_dead_letters: unreplayed.flatten(),
         overdue: delayed
             .into_iter()
             .flatten()
@@ -382,11 +381,21 @@ fn count_lags(
     Ok(())
 }
 
-/// Returns whether all `count` dead letters have a replay record. Avoids reading their bodies, which can be large.
-fn is_fully_replayed(client: &mut TopicClient<'_>, consumer: &str, count: u64) -> Result<bool> {
+/// Returns how many of `count` dead letters have no replay record. Avoids reading their bodies, which can be large.
+fn count_unreplayed(
+    client: &mut TopicClient<'_>,
+    consumer: &str,
+    count: u64,
+) -> Result<Option<u64>> {
+    if count == 0 {
+        return Ok(Some(0));
+    }
+
     let records = client.keys.dead_letters_meta(client.topic, consumer);
-    if !(count..=COUNT_LIMIT).contains(&client.run(&commands::hlen(&records))?) {
-        return Ok(false);
+    match client.run(&commands::hlen(&records))? {
+        0 => return Ok(Some(count)),
+        1..=COUNT_LIMIT => {}
+        _ => return Ok(None),
     }
 
     let stream = client.keys.dead_letters(client.topic, consumer);
@@ -397,7 +406,8 @@ fn is_fully_replayed(client: &mut TopicClient<'_>, consumer: &str, count: u64) -
 
     // A record can outlive a dead letter that was trimmed.
     let ids = fields.iter().filter_map(|field| StreamId::parse(field));
-    Ok(ids.filter(|id| Some(*id) >= first).count() as u64 >= count)
+    let replayed = ids.filter(|id| Some(*id) >= first).count();
+    Ok(Some(count.saturating_sub(replayed as u64)))
 }
 
 /// Returns the time of a consumer's last position commit or group read.

@@ -180,6 +180,26 @@ impl DeadLetters {
             .run("replay dead letters", |client| self.check_repeats(client))
     }
 
+    /// Returns `false` if a replay would skip `letter`: it was already replayed, is malformed or
+    /// [lacks its payload](Self::allow_missing_payload). Ignores filters, and does not block.
+    pub fn is_replayable(&self, letter: &DeadLetter) -> bool {
+        letter.replayed.is_none()
+            && !self.lacks_payload(letter)
+            && self.new_fields(letter).is_some()
+    }
+
+    fn lacks_payload(&self, letter: &DeadLetter) -> bool {
+        letter.lost_body().is_some() && !self.allow_missing_payload
+    }
+
+    /// Builds the fields of the replay. Returns `None` if the message is malformed.
+    fn new_fields<'a>(&self, letter: &'a DeadLetter) -> Option<Vec<Field<'a>>> {
+        match self.replay_to {
+            ReplayTo::AllConsumers => topic_fields(letter),
+            ReplayTo::ThisConsumer => retry_fields(letter),
+        }
+    }
+
     pub(super) fn check_repeats(&self, client: &mut TopicClient<'_>) -> Result<()> {
         if !matches!(self.replay_to, ReplayTo::AllConsumers) || self.operation.repeat {
             return Ok(());
@@ -303,7 +323,7 @@ impl DeadLetters {
         letter: &DeadLetter,
         budget: &mut ReplayBudget,
     ) -> Result<ReplayResult> {
-        if letter.lost_body().is_some() && !self.allow_missing_payload {
+        if self.lacks_payload(letter) {
             return Ok(ReplayResult::PayloadMissing);
         }
 
@@ -322,20 +342,17 @@ impl DeadLetters {
             (_, None) => !client.is_co_located()?,
         };
 
-        let (fields, stream) = match to {
+        let stream = match to {
             ReplayTo::AllConsumers => {
-                let stream = existing
-                    .unwrap_or_else(|| keys.stream(client.topic, letter.partition, !is_spread));
-                (topic_fields(letter), stream)
+                existing.unwrap_or_else(|| keys.stream(client.topic, letter.partition, !is_spread))
             }
             ReplayTo::ThisConsumer => {
                 self.operation.require_registered(client)?;
-                let stream = keys.retries(client.topic, self.operation.consumer());
-                (retry_fields(letter), stream)
+                keys.retries(client.topic, self.operation.consumer())
             }
         };
 
-        let Some(mut fields) = fields else {
+        let Some(mut fields) = self.new_fields(letter) else {
             return Ok(ReplayResult::Malformed);
         };
         budget.require_partition(client, letter)?;

@@ -1,6 +1,9 @@
 //! `streamlane dead-letters`: inspects, replays and deletes dead letters.
 
-use std::time::SystemTime;
+use std::{
+    collections::BTreeSet,
+    time::{Duration, SystemTime},
+};
 
 use streamlane::{
     StreamId,
@@ -15,7 +18,7 @@ use crate::{
     exit::{CliError, Exit, Result},
     output::{
         Output, entry,
-        format::{escape, format_time, truncate},
+        format::{escape, format_duration, format_time, truncate},
         json,
         progress::Job,
         stderr::print_err,
@@ -24,6 +27,8 @@ use crate::{
 };
 
 const PAGE_LEN: usize = 500;
+/// Each page opens a connection, and a count prints nothing in between.
+const COUNTED_PAGE_LEN: usize = 10_000;
 
 /// Inspect, replay and delete permanently failed messages
 ///
@@ -368,10 +373,9 @@ impl ReplayArgs {
             query.check_replay()?;
         }
 
-        let ConsumerArgs { topic, consumer } = &self.selection.source;
-        let action =
-            format!("This replays {n} dead letter(s) of {consumer} on topic {topic} {recipients}.");
-        if !self.selection.confirm(global, out, n, &action)? {
+        let count = self.count_replayable(&query)?;
+        let action = self.describe(count, n, recipients);
+        if !self.selection.confirm(global, out, count, &action)? {
             return Ok(Exit::Success);
         }
 
@@ -404,6 +408,49 @@ impl ReplayArgs {
         out.show(&object, text)?;
         let succeeded = done.malformed + done.payload_missing + not_found == 0;
         Ok(job.exit_status(Exit::success_if(succeeded)))
+    }
+
+    fn count_replayable(&self, query: &DeadLetterQuery) -> streamlane::Result<u64> {
+        let count_in = |letters: &[DeadLetter]| {
+            letters.iter().filter(|l| query.is_replayable(l)).count() as u64
+        };
+
+        if !self.selection.all {
+            let ids = BTreeSet::from_iter(&self.selection.ids).into_iter();
+            return ids.map(|id| Ok(count_in(query.get(*id)?.as_slice()))).sum();
+        }
+
+        let mut count = 0;
+        let mut from = Some(StreamId::MIN);
+        while from.is_some() {
+            let page = query.page(from, COUNTED_PAGE_LEN)?;
+            count += count_in(&page.items);
+            from = page.next;
+        }
+        Ok(count)
+    }
+
+    /// Describes a replay of `count` of the `selected` dead letters.
+    fn describe(&self, count: u64, selected: u64, recipients: &str) -> String {
+        let ConsumerArgs { topic, consumer } = &self.selection.source;
+        let mut sentences = vec![format!(
+            "This replays {count} dead letter(s) of {consumer} on topic {topic} {recipients}."
+        )];
+
+        if count < selected {
+            let skipped = selected - count;
+            sentences.push(format!(
+                "It skips {skipped} (already replayed, unreadable or not found)."
+            ));
+        }
+        if self.selection.all && count > 1 {
+            let rate = self.rate;
+            let time = format_duration(Duration::from_secs(count - 1) / rate);
+            sentences.push(format!(
+                "It takes at least {time} at {rate} per second (--rate)."
+            ));
+        }
+        sentences.join(" ")
     }
 }
 
@@ -484,8 +531,8 @@ fn table(letters: &[DeadLetter]) -> Table<'_, DeadLetter> {
         .right("deliveries", |l| l.deliveries)
         .left("type", |l| text(l.message_type()))
         .left("key", |l| text(l.key()))
-        .left("error", |l| truncate(&escape(&l.error), 60))
         .left("replayed", replayed)
+        .left("error", |l| &l.error) // Not shortened, because the cause can be anywhere in it.
 }
 
 fn details(letter: &DeadLetter) -> Vec<(&'static str, String)> {

@@ -536,9 +536,13 @@ fn consumer_problems(topic: &TopicStatus, progress: &ConsumerProgress) -> Vec<Pr
     }
 
     let is_reported = problems.iter().any(|p| p.cause == Cause::DeadLetters);
-    if progress.dead_letters > 0 && !progress.is_fully_replayed && !is_reported {
-        let letters = counted(progress.dead_letters, "dead letter", "dead letters");
-        let summary = format!("{letters}; fix the cause, then replay or delete them");
+    let (count, note) = match progress.unreplayed_dead_letters {
+        Some(count) => (count, ""),
+        None => (progress.dead_letters, ", including any replayed ones"),
+    };
+    if count > 0 && !is_reported {
+        let letters = counted(count, "dead letter", "dead letters");
+        let summary = format!("{letters}{note}; fix the cause, then replay or delete them");
         problems.push(with_dead_letter_commands(warning(
             Cause::DeadLetters,
             summary,
