@@ -590,13 +590,14 @@ impl Reset {
         Ok(resets.len())
     }
 
-    /// Writes markers and positions with one script, so that they become visible together.
+    /// Writes markers, positions and ordinals with one script, so that they become visible together.
     fn write_positions(
         &self,
         client: &mut TopicClient<'_>,
         resets: &[PartitionReset],
         now: SystemTime,
     ) -> Result<()> {
+        let count_until = Deadline::after(client.timeout() / 4);
         let mut positions = Vec::new();
         for reset in resets {
             let partition = reset.partition;
@@ -610,11 +611,13 @@ impl Reset {
                 writer: InstanceId::ADMIN,
             };
             let position = position.encode(&mut [0; MAX_POSITION_BYTES]).to_vec();
+            let ordinal = count_ordinal(client, reset, count_until)?;
             positions.push((
                 partition,
                 marker.to_string(),
                 position,
                 reset.checked_position(),
+                ordinal.map_or(String::new(), |n| format!("{target} {n}")),
             ));
         }
 
@@ -635,7 +638,6 @@ impl Reset {
 
     /// Writes the positions, and then their metadata.
     fn write(&self, client: &mut TopicClient<'_>, resets: &[PartitionReset]) -> Result<()> {
-        let mut meta = count_ordinals(client, resets)?;
         let now = clock::wall();
         self.write_positions(client, resets, now)?;
 
@@ -643,6 +645,7 @@ impl Reset {
         let meta_key = client
             .keys
             .positions_meta(client.topic, operation.consumer());
+        let mut meta = Vec::new();
         for PartitionReset { partition, .. } in resets {
             let updated = IsoTimestamp(now).to_string();
             let writer = InstanceId::ADMIN.to_string();
@@ -662,42 +665,35 @@ impl Reset {
     }
 }
 
-/// Returns the metadata fields with the ordinals of the targets, so that a lag does not have to be counted each time it
-/// is read. Omits a target whose lag is known without one, or takes too long to count.
-fn count_ordinals(
+/// Returns the ordinal of the target, without which a lag has to be counted, and a later trim is not known to be a loss.
+///
+/// Returns `None` if counting takes too long. Also does so before the oldest entry, where the consumer starts with the
+/// entries that remain, like a new one.
+fn count_ordinal(
     client: &mut TopicClient<'_>,
-    resets: &[PartitionReset],
-) -> Result<Vec<(String, String)>> {
-    let until = Deadline::after(client.timeout() / 4);
-    let mut fields = Vec::new();
-    for reset in resets {
-        let stream = &reset.stream;
-        let id = reset.target;
-        let has_holes = stream.deleted.is_some_and(|deleted| deleted > id);
-        if has_holes || stream.entries_after(id, None).is_some() {
-            continue;
-        }
-
-        let counted = client.count(&reset.key, id, stream.last, stream, COUNT_LIMIT, until);
-        let Some((unread, true)) = commands::if_available(counted)? else {
-            continue;
-        };
-
-        // A trim during the count would make the ordinal too high, which hides a gap.
-        if client
-            .stream_info(&reset.key)?
-            .first
-            .is_some_and(|first| first <= id)
-        {
-            let ordinal = stream.added.saturating_sub(unread);
-            fields.push((
-                format!("{}:ordinal", reset.partition),
-                format!("{id} {ordinal}"),
-            ));
-        }
+    reset: &PartitionReset,
+    until: Deadline,
+) -> Result<Option<u64>> {
+    let stream = &reset.stream;
+    let id = reset.target;
+    if id == stream.last {
+        return Ok(Some(stream.added));
     }
 
-    Ok(fields)
+    let contains_target = |stream: &StreamInfo| stream.first.is_some_and(|first| first <= id);
+    let has_holes = stream.deleted.is_some_and(|deleted| deleted > id);
+    if has_holes || !contains_target(stream) {
+        return Ok(None);
+    }
+
+    let counted = client.count(&reset.key, id, stream.last, stream, COUNT_LIMIT, until);
+    let Some((unread, true)) = commands::if_available(counted)? else {
+        return Ok(None);
+    };
+
+    // A trim during the count would make the ordinal too high, which hides a gap.
+    let is_exact = contains_target(&client.stream_info(&reset.key)?);
+    Ok(is_exact.then(|| stream.added.saturating_sub(unread)))
 }
 
 /// Clamps the target to the last generated ID. A higher position could skip future entries and

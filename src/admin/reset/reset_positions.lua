@@ -4,13 +4,13 @@
 -- in the metadata field `<partition>:forward` records that.
 --
 -- KEYS: 1 position hash, 2 metadata hash.
--- ARGV: for each partition its number, marker and position value, and the ID of the position that the
---   caller has checked, or empty if messages may be repeated.
+-- ARGV: for each partition its number, marker and position value, the ID of the position that the
+--   caller has checked (or empty if messages may be repeated), and the ordinal (or empty).
 -- Reply: nil.
 local positions_key, meta_key = unpack(KEYS)
 
-for i = 1, #ARGV, 4 do
-  local partition, marker, value, checked = unpack(ARGV, i, i + 3)
+for i = 1, #ARGV, 5 do
+  local partition, marker, value, checked, ordinal = unpack(ARGV, i, i + 4)
   local marker_field = '__reset:' .. partition
   local forward_field = partition .. ':forward'
   local stored, earlier = unpack(redis.call('HMGET', positions_key, partition, marker_field))
@@ -20,8 +20,14 @@ for i = 1, #ARGV, 4 do
   if checked ~= '' and not follows_rewind then
     redis.call('HSET', meta_key, forward_field, marker)
     local has_advanced = stored and is_valid_position(stored) and id_less(checked, stored)
-    if has_advanced and id_less(value, stored) then value = stored end
+    if has_advanced and id_less(value, stored) then
+      value = stored
+      ordinal = ''
+    end
   end
 
   redis.call('HSET', positions_key, marker_field, marker, partition, value)
+
+  -- The reset is valid without its ordinal, and an error would leave the other partitions as they are.
+  if ordinal ~= '' then redis.pcall('HSET', meta_key, partition .. ':ordinal', ordinal) end
 end

@@ -165,6 +165,7 @@ fn reset_writes_redis_events_format() {
         [
             format!("1:forward {}|{marker}", ids[1][1]),
             format!("1:instanceId {ADMIN}"),
+            format!("1:ordinal {} 2", ids[1][1]),
             format!("1:updatedUtc {marker}")
         ]
     );

@@ -165,6 +165,9 @@ impl PositionStore {
         let has_mark = ordinals.pop().flatten().is_some_and(|value| value == b"1");
         let known_partitions = ordinals.pop().flatten();
 
+        let first_ordinal = ordinals.first().and_then(|o| Ordinal::parse(o.as_ref()?));
+        let marker = marker.and_then(|value| StoredMarker::parse(&value));
+
         let positions = positions
             .into_iter()
             .zip(ordinals)
@@ -184,7 +187,7 @@ impl PositionStore {
             .collect();
 
         Ok(LoadedPositions {
-            marker: marker.and_then(|value| StoredMarker::parse(&value)),
+            marker: marker.map(|marker| marker.with_ordinal(first_ordinal)),
             crash_record,
             has_mark,
             processed,

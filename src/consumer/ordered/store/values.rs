@@ -2,7 +2,7 @@
 
 use crate::{
     consumer::ordered::{gap_check::ReadPosition, processed::ProcessedRanges},
-    wire::ResetMarker,
+    wire::{Ordinal, ResetMarker},
 };
 
 /// The result of loading one partition's position.
@@ -36,6 +36,8 @@ pub(crate) struct LoadedPositions {
 pub(crate) struct StoredMarker {
     pub(crate) reset: ResetMarker,
     pub(crate) value: Box<[u8]>,
+    /// The ordinal of the target, if it was loaded.
+    ordinal: Option<u64>,
 }
 
 impl StoredMarker {
@@ -43,16 +45,23 @@ impl StoredMarker {
         Some(Self {
             reset: ResetMarker::parse(value)?,
             value: value.into(),
+            ordinal: None,
         })
+    }
+
+    /// Adds the partition's stored ordinal, if it belongs to the target.
+    pub(super) fn with_ordinal(mut self, stored: Option<Ordinal>) -> Self {
+        self.ordinal = stored
+            .filter(|o| o.id == self.reset.target)
+            .map(|o| o.entries);
+        self
     }
 
     /// Returns the target position.
     pub(crate) fn start(&self) -> ReadPosition {
         ReadPosition {
             id: self.reset.target,
-            // The ordinal is unknown. This also keeps a reset to the start from reporting trimmed
-            // entries as a gap.
-            ordinal: None,
+            ordinal: self.ordinal,
         }
     }
 }
