@@ -54,8 +54,6 @@ struct LagState {
     /// An earlier tail that is not processed yet, and when it was sampled. Its age stands in for the
     /// lag if the IDs are not times.
     waiting: Option<(StreamId, u64)>,
-    /// When a sample last found no delayed message that was due.
-    no_delayed_due_ms: Option<u64>,
     dead_letters: WindowCounter,
 }
 
@@ -233,25 +231,6 @@ impl LagState {
         Some(Duration::from_millis(now_ms.saturating_sub(sampled_ms)))
     }
 
-    /// Returns how long the first delayed message has been due.
-    fn update_delayed_age(
-        &mut self,
-        due_ms: Option<u64>,
-        now_ms: u64,
-        wall_ms: u64,
-    ) -> Option<Duration> {
-        let Some(age_ms) = due_ms.and_then(|due_ms| wall_ms.checked_sub(due_ms)) else {
-            self.no_delayed_due_ms = Some(now_ms);
-            return None;
-        };
-
-        // A message can be scheduled for a time in the past, but has not waited since then.
-        let max_ms = self
-            .no_delayed_due_ms
-            .map_or(u64::MAX, |then_ms| now_ms.saturating_sub(then_ms));
-        Some(Duration::from_millis(age_ms.min(max_ms)))
-    }
-
     fn apply_sample(
         &mut self,
         position: Option<(StreamId, Option<u64>)>,
@@ -289,7 +268,10 @@ impl LagState {
             lag,
             oldest_age,
             pending_age: waiting.and_then(|id| self.age(id, now_ms, wall_ms)),
-            delayed_age: self.update_delayed_age(reply.first_delayed_ms, now_ms, wall_ms),
+            delayed_age: reply
+                .first_delayed_ms
+                .and_then(|due_ms| wall_ms.checked_sub(due_ms))
+                .map(Duration::from_millis),
         };
         self.sample = Some(sample);
 

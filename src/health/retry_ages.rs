@@ -1,6 +1,7 @@
 //! Reads the ages of a consumer's unfinished retries and replays, for the sampler and for `admin`.
 //!
-//! An age counts from when the message's first retry was due, so a message that was deferred once is not late.
+//! An age counts from when a retry was due, and continues if that retry is deferred. So a message that was deferred once, or
+//! is retried on schedule, is not late.
 
 use std::time::Duration;
 

@@ -34,6 +34,9 @@ pub enum DeliveryTime {
     /// After a delay of up to 10 years.
     After(Duration),
     /// At a timestamp. A time in the past is due immediately.
+    ///
+    /// A time more than a second ago is stored as one second ago, so that the message is not reported as late. Such messages
+    /// are published in the order of their calls, and within one transaction in the order of their times.
     At(SystemTime),
 }
 

@@ -3,7 +3,7 @@
 use std::{
     sync::atomic::{AtomicU32, Ordering::Relaxed},
     thread,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use streamlane::{
@@ -63,6 +63,14 @@ const RETRIES: &[Place] = &[
     Place {
         name: "always deferred",
         handle: |_, _| defer(BRIEF),
+        ..QUEUES
+    },
+    Place {
+        name: "retried, then always deferred",
+        handle: |calls, _| match calls {
+            0 => Err("connection refused".into()),
+            _ => defer(BRIEF),
+        },
         ..QUEUES
     },
     Place {
@@ -128,6 +136,19 @@ const NOT_LATE: &[Place] = &[
         ..QUEUES
     },
     Place {
+        name: "retried on schedule",
+        handle: |_, _| Err("connection refused".into()),
+        ..QUEUES
+    },
+    Place {
+        name: "deferred, then retried on schedule",
+        handle: |calls, _| match calls {
+            0 | 1 => defer(BRIEF),
+            _ => Err("connection refused".into()),
+        },
+        ..QUEUES
+    },
+    Place {
         name: "finished after retries",
         handle: |calls, _| if calls < 3 { defer(BRIEF) } else { Ok(()) },
         ..QUEUES
@@ -166,8 +187,11 @@ impl Scene {
 
         let handle = place.handle;
         let calls = AtomicU32::new(0);
-        let consumer = streams
-            .consumer("orders")
+        let mut builder = streams.consumer("orders");
+        if delivery != Ordered {
+            builder = builder.retry_backoff_with(|retry| if retry < 3 { BRIEF } else { HOUR });
+        }
+        let consumer = builder
             .name("billing")
             .delivery(delivery)
             .degraded_lag(DEGRADED_LAG)
@@ -287,6 +311,73 @@ fn work_that_is_processed_or_was_never_due_is_not_late() {
         let is_healthy = || scene.streams.health().status == Status::Healthy;
         assert!(eventually(TIMEOUT, is_healthy), "{name}");
     });
+}
+
+#[test]
+fn timers_for_a_past_time_age_from_their_scheduling_and_keep_their_order() {
+    let scene = Scene::start(
+        &Place {
+            messages: 0,
+            ..QUEUES
+        },
+        Ordered,
+    );
+    query(
+        &scene.server,
+        "HSET re:m:{orders} delaysHeldUntilMs 9999999999999",
+    );
+    let start = SystemTime::now();
+    let hours_ago = |hours: u32| DeliveryTime::At(start - hours * HOUR);
+    let record = |body| Record::new("T", body);
+
+    let publisher = scene.streams.publisher("orders").unwrap();
+    publisher
+        .schedule_named("z", &record("1"), hours_ago(6))
+        .unwrap();
+    publisher.schedule(&record("2"), hours_ago(5)).unwrap();
+    let outbox = scene.streams.outbox("orders").unwrap();
+    let committed = outbox
+        .transaction()
+        .schedule(&record("6"), hours_ago(1))
+        .schedule(&record("7"), hours_ago(1))
+        .schedule_named("a", &record("5"), hours_ago(2))
+        .schedule_named("c", &record("4"), hours_ago(3))
+        .schedule_named("b", &record("3"), hours_ago(3))
+        .commit();
+    committed.unwrap().committed().unwrap();
+
+    let line = status_line(&scene.server);
+    let max_ms = (start.elapsed().unwrap() + DEGRADED_LAG).as_millis() as u64;
+    for field in ["overdue_ms", "oldest_age_ms"] {
+        assert!(line[field].as_u64() < Some(max_ms), "{line}");
+    }
+    wait_until_shown(&scene, "held timers", true);
+
+    query(&scene.server, "HDEL re:m:{orders} delaysHeldUntilMs");
+    let stream = "re:s:{orders}:0";
+    assert!(eventually(TIMEOUT, || ids(&scene.server, stream).len() == 7));
+    for (n, id) in (1..).zip(ids(&scene.server, stream)) {
+        let body = ("b".to_owned(), format!("{n}"));
+        assert!(fields(&scene.server, stream, &id).contains(&body), "{n}");
+    }
+}
+
+#[test]
+fn lag_after_a_reset_to_the_end_is_exact_beyond_the_count_limit() {
+    const FILL: &str =
+        "for n = 1, 12000 do redis.call('XADD', KEYS[1], '*', 'b', 'x', 't', 'T') end";
+
+    let server = server();
+    drop(seed_topic(&server, "orders", 1, 3));
+    let reset = [
+        "reset", "orders", "billing", "--to", "end", "--create", "--yes",
+    ];
+    run(&server, &reset).stdout(0);
+
+    server
+        .command(&["EVAL", FILL, "1", "re:s:{orders}:0"])
+        .unwrap();
+    assert_eq!(status_line(&server)["lag"], 12_000);
 }
 
 #[test]

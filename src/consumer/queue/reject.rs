@@ -187,8 +187,10 @@ fn retry_args(
 ) -> Vec<Vec<u8>> {
     // A message enters the retry stream when it is due.
     let entered_ms = (lane == LaneId::Retry).then_some(info.entry.ms());
+    let first_due_ms = info.origin.first_due_ms.or(entered_ms);
     let origin = RetryMetadata {
-        first_due_ms: info.origin.first_due_ms.or(entered_ms),
+        // Only deferrals can repeat without end. A retry that uses an attempt is not late before it is due.
+        first_due_ms: first_due_ms.filter(|_| message.failures.is_deferred),
         since_ms: info.failed_since_ms(message.failures),
         attempts: info
             .origin

@@ -408,20 +408,3 @@ fn group_rejection_is_logged_once_although_stream_samples_succeed() {
     });
     assert_eq!(logged, [true, false, false, true]);
 }
-
-#[test]
-fn delayed_message_waits_from_its_due_time_or_from_a_sample_without_it() {
-    let mut state = LagState::default();
-    for (now_ms, due_ms, age) in [
-        (10 * S, Some(S), seconds(9)),
-        (20 * S, Some(90 * S), None),
-        // It was scheduled after the previous sample, for a time in the past.
-        (30 * S, Some(S), seconds(10)),
-        (40 * S, Some(S), seconds(20)),
-        (50 * S, Some(45 * S), seconds(5)),
-        (60 * S, None, None),
-    ] {
-        let due_ms = due_ms.map(|ms| WALL + ms);
-        assert_eq!(state.update_delayed_age(due_ms, now_ms, WALL + now_ms), age);
-    }
-}

@@ -16,8 +16,9 @@ redis.call('SET', KEYS[4], '', 'PX', ARGV[7])
 
 -- Otherwise the new item would be stored without its time.
 check_permission('ZADD', KEYS[1], due, '')
-local took_lock = take_lock_if_first(due)
-local id = add_item(name, due, ARGV[6])
+local score = scores_of({due})[due]
+local took_lock = take_lock_if_first(score)
+local id = add_item(name, score, ARGV[6])
 
 local reply = string.format('%.0f', due)
 if name == '' then reply = reply .. ' ' .. id end

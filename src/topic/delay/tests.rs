@@ -488,7 +488,7 @@ fn schedule(fixture: &Fixture, mode: &str, ms: &str, token: &str) -> String {
 #[test]
 fn ids_with_equal_due_time_sort_in_insertion_order() {
     let mut fixture = fixture();
-    let due = (fixture.now_ms() + 5).to_string();
+    let due = (fixture.now_ms() + 3_600_000).to_string();
     let token = |n: u32| format!("{:016x}", u64::MAX - u64::from(n));
     let ids: Vec<_> = (0..500)
         .map(|n| schedule(&fixture, "at", &due, &token(n)))
@@ -509,6 +509,7 @@ fn ids_with_equal_due_time_sort_in_insertion_order() {
     assert!(next.contains("9000000000000001-"), "{next}");
 
     fixture.command(&["ZREM", QUEUE, ahead]);
+    fixture.command(&["ZUNIONSTORE", QUEUE, "1", QUEUE, "WEIGHTS", "0"]); // Makes all items due.
     while fixture.run(1, None).unwrap().next.is_some() {}
     assert_eq!(fixture.count("XLEN", "re:s:{t}:0"), 501);
 }

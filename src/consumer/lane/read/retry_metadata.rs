@@ -11,7 +11,7 @@
 //! | `!since` | Time of the first failure in Unix ms (client clock), or 0 |
 //! | `!attempts` | Retries by the error policy, including this one |
 //! | `!deliveries` | Deliveries so far; defaults to `!attempts` |
-//! | `!due` | When the first retry was due, in Unix ms (server clock); absent in that retry, whose entry ID has the time |
+//! | `!due` | After a retry was deferred: when it was first due, in Unix ms (server clock). Otherwise the entry ID has the time |
 
 use crate::{
     message::IndexEntry,

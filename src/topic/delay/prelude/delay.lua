@@ -11,6 +11,19 @@ local function due_time(mode, ms)
   return tonumber(ms) + (mode == 'after' and now or 0)
 end
 
+-- Maps due times to scores. The age of an item counts from its score, so a time that is long past becomes one second ago.
+-- Such times stay a microsecond apart, which keeps their order, also from one call to the next.
+local function scores_of(due_times)
+  table.sort(due_times)
+  local scores = {}
+  local earliest = micros - 1000000
+  for _, due in ipairs(due_times) do
+    scores[due] = math.max(due, earliest / 1000)
+    earliest = earliest + 1
+  end
+  return scores
+end
+
 -- The current lock holder would notice too late that a new first item is due soon.
 local function take_lock_if_first(due)
   if due - now >= 2000 or first_due and first_due <= due then return false end
