@@ -268,6 +268,8 @@ impl PolledBatch<'_> {
     /// Commits messages `0..index` and applies the error policy to the message at `index`, as if a handler had
     /// returned `failure`. A later poll returns the rest. Does not block.
     ///
+    /// If a bulk operation has failed for an unknown message, find that message with [`each`](Self::each) instead.
+    ///
     /// # Panics
     ///
     /// Panics if `index` is out of range. The whole batch is then redelivered.
@@ -329,16 +331,14 @@ fn process_each(
     batch: &Batch<'_>,
     mut f: impl FnMut(&Message<'_>) -> HandlerResult,
 ) -> HandlerResult {
-    batch.done(0);
     for (i, message) in batch.iter().enumerate() {
         if batch.context.is_cancelled_coarse() {
             break;
         }
 
         f(&message)?;
-        if batch.context.cancellation.get().is_some() {
-            break; // `f` has seen the cancellation, and may have abandoned its message.
-        }
+        // If `f` has seen a cancellation, it may have abandoned its message.
+        batch.context.cancellation.require_none()?;
         batch.done(i + 1);
     }
     Ok(())

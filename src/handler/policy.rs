@@ -37,6 +37,8 @@ pub(crate) struct FailedCall {
     /// Number of messages the handler marked as done, if it marked any. Always `None` for message
     /// handlers.
     pub(crate) done: Option<usize>,
+    /// Whether one mark has covered several messages, so that the failed step may have had several too.
+    pub(crate) is_chunked: bool,
     /// Retries of the failed message so far, under the dead-letter or retry policy.
     pub(crate) attempts: u32,
     /// The limit for `attempts`.
@@ -78,6 +80,14 @@ impl FailedCall {
         )
     }
 
+    /// Returns `true` if any of several messages may have caused the failure.
+    fn is_ambiguous(&self) -> bool {
+        match self.done {
+            None => self.delivered > 1,
+            Some(done) => self.is_chunked && self.delivered > done + 1,
+        }
+    }
+
     /// Returns `true` if a blocked message is retried at a fixed interval, to resume soon after back pressure ends.
     pub(crate) fn skips_backoff(&self) -> bool {
         self.cause == FailureCause::Outage && self.action != Some(Action::Block)
@@ -103,8 +113,10 @@ pub(crate) struct FailureDecision {
 /// The action to take after advancing the position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NextAction {
-    /// Skip the message at `finished - 1` (or the whole batch) and continue.
+    /// Skip the failed messages, which `finished` includes, and continue.
     Continue,
+    /// Redeliver the failed messages one at a time, without a delay.
+    Split,
     /// Block the partition and redeliver the remaining messages with backoff.
     Block,
     /// Redeliver the remaining messages after this delay, without using an attempt.
@@ -114,7 +126,7 @@ pub(crate) enum NextAction {
     /// Schedule the next `n` messages for retry and continue. Without a delay, the retry policy's
     /// backoff applies and an attempt is used.
     ScheduleRetry(usize, Option<Duration>),
-    /// Dead-letter the next `n` messages and continue.
+    /// Dead-letter the next `n` messages and continue. Only [`FailureCause::Applied`] can reject several.
     DeadLetter(usize),
     /// Stop this lane.
     StopPartition,
@@ -133,7 +145,7 @@ impl NextAction {
         match self {
             Self::Continue => ErrorAction::BestEffort,
             Self::Block => ErrorAction::Block,
-            Self::Defer(_) | Self::ScheduleRetry(..) => ErrorAction::Retry,
+            Self::Split | Self::Defer(_) | Self::ScheduleRetry(..) => ErrorAction::Retry,
             Self::RetryWithBackoff | Self::DeadLetter(_) => ErrorAction::DeadLetter,
             Self::StopPartition => ErrorAction::StopPartition,
             Self::Fail => ErrorAction::Fail,
@@ -160,6 +172,15 @@ pub(crate) fn decide(call: &FailedCall) -> FailureDecision {
             OnError::Retry => retry(call, done),
         },
     };
+
+    // Good messages must not be rejected with a bad one, but an effect that was applied must not be repeated either.
+    let rejects = matches!(next, NextAction::Continue | NextAction::DeadLetter(_));
+    if rejects && call.is_ambiguous() && call.cause != FailureCause::Applied {
+        return FailureDecision {
+            finished: done,
+            next: NextAction::Split,
+        };
+    }
 
     let finished = match (next, call.done) {
         // The handler reported no progress, so the whole batch failed.
@@ -205,7 +226,7 @@ fn for_failed_messages(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{NextAction::Split, *};
 
     const DELAY: Duration = Duration::from_millis(20);
 
@@ -216,6 +237,7 @@ mod tests {
         action: None,
         delivered: 1,
         done: None,
+        is_chunked: false,
         attempts: 0,
         max_attempts: 1,
         out_of_order: false,
@@ -285,6 +307,40 @@ mod tests {
         }
     }
 
+    #[test]
+    fn splits_only_if_the_failed_message_is_unknown() {
+        use FailureCause::{Applied, Handler};
+        use NextAction::{Continue, DeadLetter as Letters};
+
+        #[rustfmt::skip]
+        let table = [
+            // Columns: cause, done of 5, chunked -> next action.
+            (Handler, None,    false, Split),
+            (Handler, Some(2), true,  Split),
+            (Handler, Some(2), false, Letters(1)),
+            (Handler, Some(4), true,  Letters(1)),
+            (Handler, Some(5), true,  Continue),
+            (Applied, None,    false, Letters(5)),
+        ];
+
+        for (cause, done, is_chunked, next) in table {
+            let call = FailedCall {
+                cause,
+                delivered: 5,
+                done,
+                is_chunked,
+                max_attempts: 0,
+                ..CALL
+            };
+            let finished = done.unwrap_or(0);
+            assert_eq!(
+                decide(&call),
+                FailureDecision { finished, next },
+                "{call:?}"
+            );
+        }
+    }
+
     /// Covers every combination of policy, action, progress and handler kind.
     #[test]
     fn decides_skip_block_stop_and_fail() {
@@ -307,7 +363,7 @@ mod tests {
             (Fl,    None,         m, None,    0, Fail),
             (Fl,    Some(Pol),    m, None,    0, Fail),
             // Without progress marks, the whole batch fails.
-            (Discard,  None,         b, None,    5, Continue),
+            (Discard,  None,         b, None,    0, Split),
             (StopP, None,         b, None,    0, End),
             (Fl,    None,         b, None,    0, Fail),
             // With progress marks, only the first unfinished message fails.
@@ -386,9 +442,9 @@ mod tests {
             // Malformed entries are not retried.
             (Dlq,   None,         m, None,    0, true,  0, Letters(1)),
             (Dlq,   Some(Pol),    m, None,    0, true,  0, Letters(1)),
-            // Without progress marks, the whole batch is retried and dead-lettered.
+            // Without progress marks, the whole batch is retried and then split.
             (Dlq,   None,         b, None,    1, false, 0, Again),
-            (Dlq,   None,         b, None,    2, false, 0, Letters(5)),
+            (Dlq,   None,         b, None,    2, false, 0, Split),
             // With progress marks, only the first unfinished message fails.
             (Dlq,   None,         b, Some(0), 1, false, 0, Again),
             (Dlq,   None,         b, Some(0), 2, false, 0, Letters(1)),
@@ -411,7 +467,7 @@ mod tests {
             (Discard,  Some(Dead),   m, None,    0, false, 0, Letters(1)),
             (StopP, Some(Dead),   m, None,    0, false, 0, Letters(1)),
             (Fl,    Some(Dead),   m, None,    0, true,  0, Letters(1)),
-            (Discard,  Some(Dead),   b, None,    0, false, 0, Letters(5)),
+            (Discard,  Some(Dead),   b, None,    0, false, 0, Split),
             (StopP, Some(Dead),   b, Some(0), 0, false, 0, Letters(1)),
             (Fl,    Some(Dead),   b, Some(4), 0, false, 4, Letters(1)),
             (Discard,  Some(Dead),   b, Some(5), 0, false, 5, Continue),
@@ -468,9 +524,9 @@ mod tests {
             (Ret,   None,         m, None,    0, true,  true,  0, Letters(1)),
             (Ret,   after,        m, None,    0, true,  true,  0, Letters(1)),
             (Ret,   None,         b, Some(3), 0, true,  true,  3, Letters(1)),
-            // Without progress marks, the whole batch is retried and dead-lettered.
+            // Without progress marks, the whole batch is retried and then split.
             (Ret,   None,         b, None,    0, false, true,  0, ScheduleRetry(5, None)),
-            (Ret,   None,         b, None,    2, false, true,  0, Letters(5)),
+            (Ret,   None,         b, None,    2, false, true,  0, Split),
             // With progress marks, only the first unfinished message fails, if there is one.
             (Ret,   None,         b, Some(0), 0, false, true,  0, ScheduleRetry(1, None)),
             (Ret,   None,         b, Some(3), 0, false, true,  3, ScheduleRetry(1, None)),

@@ -18,6 +18,10 @@ pub trait BatchHandler: Send {
     /// A [`Failure`](crate::Failure) applies to the first message not marked as
     /// [`done`](Batch::done), or to the whole batch if the handler has called neither method.
     ///
+    /// Before such messages are dead-lettered or skipped, each is delivered alone, and the policy applies to it again. That
+    /// is left out if the marks identify the failed message, because each has covered one message. It is also left out after
+    /// an error with the outcome [`Applied`](crate::Outcome::Applied), because another call would repeat its effect.
+    ///
     /// # Panics
     ///
     /// A panic is caught and treated as an ordinary error. The handler is then recreated.

@@ -1,7 +1,7 @@
 //! Remembers why a handler call was cancelled.
 //!
 //! A handler that has seen a cancellation may have abandoned its work, whatever it returns. The `Ok` of a message
-//! handler therefore does not count, unless the handler has never checked. A batch handler marks its messages instead.
+//! handler therefore does not count, unless the handler has never checked. Neither does a mark for a whole batch.
 
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 

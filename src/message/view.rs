@@ -184,6 +184,8 @@ pub struct Batch<'a> {
     on_done: &'a dyn Fn(&IndexEntry),
     /// The number of messages marked as done plus one, or 0 if `done` was never called.
     done: Cell<usize>,
+    /// Whether one mark has covered several messages.
+    pub(crate) is_chunked: Cell<bool>,
 }
 
 impl<'a> Batch<'a> {
@@ -200,6 +202,7 @@ impl<'a> Batch<'a> {
             context,
             on_done,
             done: Cell::new(0),
+            is_chunked: Cell::new(false),
         }
     }
 
@@ -248,8 +251,7 @@ impl<'a> Batch<'a> {
     /// The position advances immediately. With `interval` it is committed within
     /// `commit_interval`, even while the handler is still running.
     ///
-    /// After any call, including `done(0)`, a failure applies only to message `n`. If that message
-    /// is skipped, the rest are redelivered. Without a call, a failure applies to the whole batch.
+    /// A later [failure](crate::handler::BatchHandler::handle) applies to message `n`, and the rest are redelivered.
     ///
     /// `n` is clamped to the batch length. A value lower than an earlier one is ignored.
     pub fn done(&self, n: usize) {
@@ -259,6 +261,9 @@ impl<'a> Batch<'a> {
             return;
         }
 
+        if n > self.progress().unwrap_or(0) + 1 {
+            self.is_chunked.set(true);
+        }
         self.done.set(n + 1);
         if let Some((_, stats)) = &self.context.timeout {
             stats
@@ -273,18 +278,23 @@ impl<'a> Batch<'a> {
 
     /// Marks all messages as processed. Call it after their work is complete, because a later failure applies to none of them.
     ///
+    /// Marks nothing after [`check_cancelled`](Self::check_cancelled) has failed for the batch or one of its messages,
+    /// because the work may have ended early. If your loop can end early for another reason, use [`done`](Self::done).
+    ///
     /// ```
     /// # use streamlane::{Batch, HandlerResult, OrAction};
     /// # fn insert_rows(_: &[&[u8]]) -> std::io::Result<()> { Ok(()) }
     /// fn handle(batch: &Batch<'_>) -> HandlerResult {
     ///     let rows: Vec<_> = batch.iter().map(|message| message.body()).collect();
-    ///     insert_rows(&rows).or_block()?; // A bare `?` would dead-letter the whole batch during an outage.
+    ///     insert_rows(&rows).or_block()?; // A bare `?` would dead-letter every message during an outage.
     ///     batch.done_all();
     ///     Ok(())
     /// }
     /// ```
     pub fn done_all(&self) {
-        self.done(self.len());
+        if self.context.cancellation.get().is_none() {
+            self.done(self.len());
+        }
     }
 
     /// Fails if the handler should stop early. Call it with `?` between the steps of a long call.
@@ -297,7 +307,6 @@ impl<'a> Batch<'a> {
     /// # use streamlane::{Batch, HandlerResult};
     /// # fn render(_: &[u8]) -> std::io::Result<()> { Ok(()) }
     /// fn handle(batch: &Batch<'_>) -> HandlerResult {
-    ///     batch.done(0); // Otherwise a failure of the first message applies to the whole batch.
     ///     for (i, message) in batch.iter().enumerate() {
     ///         batch.check_cancelled()?;
     ///         render(message.body())?;

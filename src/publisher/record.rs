@@ -221,7 +221,7 @@ impl<'a> Record<'a> {
     /// Applies to consumers using [`OnError::DeadLetter`](crate::config::OnError::DeadLetter) or
     /// [`OnError::Retry`](crate::config::OnError::Retry), and can only lower their configured limit. With
     /// 0, the first failure dead-letters the message. If a whole batch fails, the lowest limit in
-    /// it applies.
+    /// it applies, and each message is then [delivered alone](crate::handler::BatchHandler::handle).
     ///
     /// The value is stored in decimal in the `streamlane-max-attempts` header, which counts towards
     /// the header limits.

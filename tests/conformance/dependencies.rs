@@ -231,15 +231,7 @@ pub fn setup_fault_blocks_and_uses_no_attempt(mode: Mode) {
 pub fn applied_error_is_not_retried(mode: Mode) {
     for policy in retrying_policies(mode) {
         let case = Case::new(mode, 1);
-        let outbox = case.streams.outbox("output").unwrap();
-        let key = outbox.state_key("text").unwrap();
-        case.redis(&format!("SET {key} x"));
-        let transaction = outbox.transaction().command(Command::new("INCR").key(key));
-        let error = transaction
-            .send(&Record::new("T", "x"))
-            .commit()
-            .unwrap_err();
-        assert_eq!(error.outcome(), Outcome::Applied);
+        let error = super::batches::applied_error(&case);
 
         case.publish(0, &["a"]);
         let handler = move |_: &Message<'_>| Err(error.clone())?;

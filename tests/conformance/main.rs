@@ -13,6 +13,7 @@
     unreachable_pub
 )]
 
+mod batches;
 mod crashes;
 mod dead_letters;
 mod delivery;
@@ -189,6 +190,7 @@ promises! {
     progress::forward_reset_repeats_no_running_call except NEEDS_SERVER, RETRIES_ARE_NOT_RESET, REPEATS_CALLS;
     progress::forward_reset_repeats_nothing_if_the_instance_stops_before_applying_it except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
     progress::forward_reset_needs_no_repeat_if_the_consumer_passes_the_preview except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
+    progress::messages_trimmed_after_a_reset_are_counted_as_lost except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
     progress::start_in_the_future_is_refused_and_stores_nothing;
 
     policies::best_effort_skips_only_the_failed_message;
@@ -217,7 +219,7 @@ promises! {
     policies::on_fail_hook_runs_once_and_only_its_consumer_stops except NEEDS_SERVER;
     policies::panic_affects_only_its_message;
     policies::handler_state_lasts_until_a_panic except NO_HANDLER;
-    policies::batch_without_progress_marks_fails_as_a_whole except NO_HANDLER, BATCHES_OF_ONE;
+    policies::lowest_retry_limit_applies_to_a_whole_batch except NO_HANDLER, BATCHES_OF_ONE;
     policies::undecodable_body_fails_without_a_call except NO_HANDLER;
     policies::malformed_entry_fails_without_a_call_unless_it_is_in_a_batch;
 
@@ -299,6 +301,12 @@ promises! {
     unfinished::ok_after_a_cancellation_leaves_the_message_unprocessed except NEEDS_SERVER, MARKS_DECIDE;
     unfinished::ok_after_a_timeout_uses_an_attempt except MARKS_DECIDE;
     unfinished::ignored_error_of_a_batch_loses_no_message except NO_HANDLER;
+
+    batches::only_the_bad_messages_of_a_batch_are_dead_lettered except NO_HANDLER;
+    batches::only_the_bad_messages_of_a_batch_are_skipped except NO_HANDLER;
+    batches::batch_whose_failure_was_applied_is_not_called_again except NO_HANDLER;
+    batches::done_all_marks_nothing_after_a_stop except NEEDS_SERVER, NO_HANDLER;
+    batches::marking_all_after_a_timeout_rejects_only_the_slow_message;
 
     crashes::waiting_suspect_occupies_no_worker except NEEDS_SERVER, NO_WINDOW, NO_POOL;
     crashes::resume_allows_one_more_call_after_max_deliveries except NEEDS_SERVER;
@@ -382,7 +390,7 @@ in_modes!(
 
 /// The promises that need no stored progress, dead letters or owners also hold for a live reader.
 mod live {
-    use super::{Mode, delivery, faults, health, idle, lifecycle, outages, policies};
+    use super::{Mode, batches, delivery, faults, health, idle, lifecycle, outages, policies};
 
     macro_rules! rows {
         ($($module:ident::$row:ident;)+) => {$(
@@ -397,6 +405,7 @@ mod live {
         delivery::every_message_is_delivered_once_and_committed;
         delivery::filter_delivers_exact_types_and_commits_the_rest;
         delivery::max_in_flight_limits_calls_and_starves_no_partition;
+        batches::only_the_bad_messages_of_a_batch_are_skipped;
         health::blocked_start_is_not_ready;
         idle::idle_consumer_reports_a_frozen_server_within_five_seconds;
         idle::idle_lanes_reconnect_after_all_connections_go_silent;
@@ -425,7 +434,7 @@ mod live {
 
 /// The rows that depend on the call, for a pool that runs each call on another thread because of `handler_timeout`.
 mod call_threads {
-    use super::{delivery, in_modes, lifecycle, policies, unfinished};
+    use super::{batches, delivery, in_modes, lifecycle, policies, unfinished};
 
     macro_rules! rows {
         ($($module:ident::$row:ident;)+) => {$(
@@ -436,7 +445,8 @@ mod call_threads {
     rows! {
         delivery::external_payload_reaches_every_attempt_and_the_dead_letter;
         policies::panic_affects_only_its_message;
-        policies::batch_without_progress_marks_fails_as_a_whole;
+        batches::only_the_bad_messages_of_a_batch_are_dead_lettered;
+        batches::done_all_marks_nothing_after_a_stop;
         lifecycle::error_of_a_cancelled_call_is_not_a_failure;
         lifecycle::handler_can_stop_its_own_consumer;
         unfinished::ok_after_a_cancellation_leaves_the_message_unprocessed;

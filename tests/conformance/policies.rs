@@ -551,7 +551,7 @@ pub fn handler_state_lasts_until_a_panic(mode: Mode) {
     }
 }
 
-pub fn batch_without_progress_marks_fails_as_a_whole(mode: Mode) {
+pub fn lowest_retry_limit_applies_to_a_whole_batch(mode: Mode) {
     for policy in retrying_policies(mode) {
         let case = Case::new(mode, 1);
         let seen = Seen::default();
@@ -562,19 +562,21 @@ pub fn batch_without_progress_marks_fails_as_a_whole(mode: Mode) {
         let record = seen.clone();
         let dead_lettered = case.run(|b| {
             retrying(policy, 3)(b).batch_handler(move |batch| {
-                batch.messages().for_each(|m| record.push(body_text(&m)));
+                record.push(batch.iter().map(|m| body_text(&m)).collect::<String>());
                 Err(LedgerDown)?
             })
         });
         assert_eq!(dead_lettered, 3);
 
-        // The lowest limit applies. Scheduled retries may form other batches.
-        let calls = |body| seen.all().iter().filter(|seen| *seen == body).count();
+        // Scheduled retries may form other batches.
+        let calls = seen.all();
+        let count = |body| calls.iter().filter(|call| call.contains(body)).count();
+        let alone = calls.iter().filter(|call| *call == "b").count();
         assert!(
-            calls("b") == 2 && (2..=4).contains(&calls("a")),
-            "{:?}",
-            seen.all()
+            (1..=2).contains(&alone) && count("b") - alone <= 2,
+            "{calls:?}"
         );
+        assert!(count("b") >= 2 && count("a") >= 4, "{calls:?}");
     }
 }
 

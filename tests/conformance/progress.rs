@@ -221,6 +221,45 @@ pub fn forward_reset_repeats_no_committed_message(mode: Mode) {
     }
 }
 
+pub fn messages_trimmed_after_a_reset_are_counted_as_lost(mode: Mode) {
+    // Columns: the messages at the reset, and the index of its target unless that is the end.
+    let table: [(&[&str], _); _] = [(&["a", "b"], None), (&["a", "b"], Some(0)), (&[], None)];
+    for (earlier, target) in table {
+        for is_trimmed in [true, false] {
+            let case = Case::new(mode, 1);
+            case.start(|b| b).finish();
+            let ids: Vec<_> = earlier
+                .iter()
+                .map(|body| case.publish(0, &[body])[0])
+                .collect();
+            let to = target.map_or(ResetTo::End, |index| ResetTo::Id(ids[index]));
+            let reset = case.streams.admin().reset(&case.topic, "c", to);
+            reset.discard().apply().unwrap();
+
+            case.publish(0, &["c", "d", "e"]);
+            let last = case.publish(0, &["f"])[0];
+            let unread = 4 + u64::from(target.is_some());
+            if is_trimmed {
+                case.redis(&format!(
+                    "XTRIM {} MINID {last}",
+                    stream_key(&case.topic, 0)
+                ));
+            }
+
+            let instance = case.start(|b| b);
+            if is_trimmed {
+                instance.wait_for_cause(health::Cause::Lost);
+            }
+            instance.finish();
+
+            let lost = if is_trimmed { unread - 1 } else { 0 };
+            assert_eq!(instance.total(|p| p.lost), lost, "{earlier:?} {to:?}");
+            assert_eq!(instance.total(|p| p.handled), unread - lost);
+            assert_eq!(instance.total(|p| p.gaps), u64::from(is_trimmed));
+        }
+    }
+}
+
 pub fn forward_reset_repeats_no_running_call(mode: Mode) {
     let case = Case::new(mode, 1);
     let instance = case.start(|b| b);

@@ -25,15 +25,15 @@ enum Progress {
 }
 
 #[test]
-fn best_effort_skips_whole_batch_unless_progress_is_reported() {
+fn best_effort_skips_only_a_message_that_is_known_to_fail() {
     // Batches of five; the first call fails.
     let table: [(&str, Progress, &[&str], u64, u64); 5] = [
         (
             "whole",
             Progress::Unreported,
-            &["0 1 2 3 4", "5 6 7 8 9"],
-            5,
-            5,
+            &["0 1 2 3 4", "0", "1", "2", "3", "4", "5 6 7 8 9"],
+            10,
+            0,
         ),
         (
             "done0",
@@ -45,9 +45,9 @@ fn best_effort_skips_whole_batch_unless_progress_is_reported() {
         (
             "done2",
             Progress::Done(2),
-            &["0 1 2 3 4", "3 4", "5 6 7 8 9"],
-            9,
-            1,
+            &["0 1 2 3 4", "2", "3 4", "5 6 7 8 9"],
+            10,
+            0,
         ),
         (
             "done5",
@@ -312,7 +312,8 @@ fn ok_without_a_mark_blocks_under_every_policy() {
         let builder = streams.consumer("unmarked").name(format!("c{index}"));
         let consumer = form(builder).start().unwrap();
         let status = wait_for_state(&consumer, 0, consumer::LaneState::Blocked);
-        assert!(status.reason.contains("batch.done_all()"), "{status:?}");
+        let advice = ["only finished", "batch.done(n)", "batch.done_all()"];
+        case::assert_contains(&status.reason, &advice);
         assert_eq!(status.handled, 0);
     }
 }

@@ -155,8 +155,14 @@ fn handler_result_applies_only_to_delivered_messages() {
     const RETRY_DELAY: Duration = Duration::from_millis(1);
 
     let table: [(&str, FirstResult, &[&str], u64, u64); 7] = [
-        // A plain error skips only the delivered messages.
-        ("unsaid", |_| Err(LedgerDown)?, &["0 1", "3 4 5"], 3, 3),
+        // A plain error splits only the delivered messages.
+        (
+            "unsaid",
+            |_| Err(LedgerDown)?,
+            &["0 1", "0", "1", "3 4 5"],
+            5,
+            1,
+        ),
         (
             "done-0",
             |b| {
@@ -205,7 +211,13 @@ fn handler_result_applies_only_to_delivered_messages() {
             5,
             1,
         ),
-        ("panics", |_| panic!("a bug"), &["0 1", "3 4 5"], 3, 3),
+        (
+            "panics",
+            |_| panic!("a bug"),
+            &["0 1", "0", "1", "3 4 5"],
+            5,
+            1,
+        ),
     ];
     let server = server();
     for (topic, first_result, calls, handled, skipped) in table {
@@ -537,5 +549,5 @@ fn handler_is_reused_if_factory_panics() {
         })
     });
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
-    assert_eq!(seen.all(), ["0 1", "2", "4"]);
+    assert_eq!(seen.all(), ["0 1", "0", "1", "2", "4"]);
 }

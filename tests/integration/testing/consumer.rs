@@ -95,17 +95,14 @@ fn settings_apply_and_delays_are_recorded() {
 }
 
 #[test]
-fn batch_fails_as_a_whole_without_progress_marks() {
+fn batch_without_progress_marks_rejects_only_its_bad_message() {
     let configure = |c: ConsumerBuilder| {
         let c = c.batch_size(2).on_error(OnError::DeadLetter).retries(1);
         c.batch_handler(|batch| crate::support::mark_together(batch, obey))
     };
     let mut consumer = TestConsumer::new("t", configure).unwrap();
     let reports = consumer.deliver_all(&messages(&["ok", "fail", "ok"]));
-    assert_eq!(
-        dispositions(&reports),
-        [DeadLettered, DeadLettered, Processed]
-    );
+    assert_eq!(dispositions(&reports), [Processed, DeadLettered, Processed]);
 }
 
 #[test]

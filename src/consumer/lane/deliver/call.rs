@@ -29,7 +29,9 @@ use crate::{
     },
     error::{Error, ErrorKind},
     handler::{Failure, HandlerResult},
-    message::{Batch, BodyLocation, IndexEntry, Message, MessageContext, SeenCancellation},
+    message::{
+        Batch, BodyLocation, Cancellation, IndexEntry, Message, MessageContext, SeenCancellation,
+    },
     services::IsolationGuard,
 };
 
@@ -80,9 +82,18 @@ pub(super) struct CallRange {
     pub(super) delivered: usize,
     /// Number of messages the handler marked as done, if it marked any.
     pub(super) done: Option<usize>,
+    /// Whether one mark has covered several messages.
+    pub(super) is_chunked: bool,
 }
 
 impl CallRange {
+    /// A call for one message.
+    pub(super) const ONE: Self = Self {
+        delivered: 1,
+        done: None,
+        is_chunked: false,
+    };
+
     /// Returns the failed messages: the first unfinished one if progress was marked, otherwise all.
     pub(super) fn failed(self, remaining: &[IndexEntry]) -> &[IndexEntry] {
         match self.done {
@@ -219,7 +230,9 @@ impl Caller {
         let bytes = batch.bytes();
         let records = batch.ready_from(start);
         let context = &self.context;
+        let max_batch = || if start < d.split_end { 1 } else { max_messages };
         let mut joined = 0;
+        let mut is_chunked = false;
         let (result, delivered, done) = match self.handlers.active() {
             _ if records[0].location == BodyLocation::Missing => {
                 control.stats().record_payload_missing();
@@ -231,7 +244,7 @@ impl Caller {
                 (Ok(failure.map_or(Ok(()), Err)), 1, None)
             }
             Handler::Batches(h) => {
-                let records = &records[..batch_len(records, max_messages)];
+                let records = &records[..batch_len(records, max_batch())];
                 let tracker = RefCell::new(tracker);
                 let mark_done = |r: &IndexEntry| {
                     if control.has_signal(LOST) {
@@ -242,6 +255,7 @@ impl Caller {
                 let view = Batch::new(bytes, records, context, &mark_done);
                 context.start_timeout(records[0].id);
                 let result = unwind::catch(|| handle_batch(&mut **h, &view));
+                is_chunked = view.is_chunked.get();
                 (result, view.len(), view.progress())
             }
             Handler::Messages(h) => {
@@ -277,14 +291,19 @@ impl Caller {
                 (Ok(result), delivered, failed.then_some(done.messages))
             }
             Handler::Polled(lender) => {
-                let len = batch_len(records, max_messages);
+                let len = batch_len(records, max_batch());
                 let (arena, records) = batch.arena_with_records(start..start + len);
                 let returned = lender.lend(arena, records, context, INTERRUPTS | PAUSE);
                 if let Some(polled_at) = lender.take_poll_time() {
                     control.stats().record_age(records[0].id, polled_at);
                 }
 
+                let timeout = Cancellation::TimedOut;
                 match returned {
+                    // As in a batch handler, a timeout without progress fails the whole batch.
+                    (0, None) if context.cancellation.get() == Some(timeout) => {
+                        (Ok(Err(timeout.to_error().into())), len, None)
+                    }
                     (processed, None) => (Ok(Ok(())), processed, None),
                     (processed, Some(failure)) => (Ok(Err(failure)), len, Some(processed)),
                 }
@@ -296,7 +315,11 @@ impl Caller {
             self.handlers.recreate(context.partition, control.spec());
             Err(Failure::panicked("handler", panic_message))
         });
-        let range = CallRange { delivered, done };
+        let range = CallRange {
+            delivered,
+            done,
+            is_chunked,
+        };
         CallOutcome {
             result,
             range,

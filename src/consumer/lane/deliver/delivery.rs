@@ -27,6 +27,8 @@ pub(super) struct Delivery<'a, T> {
     pub(super) timer: HandlerTimer,
     /// The index of the first unprocessed message.
     pub(super) next: usize,
+    /// The messages before this index are delivered one at a time, to find out which of them fail.
+    pub(super) split_end: usize,
 }
 
 impl<T: Tracker> Delivery<'_, T> {

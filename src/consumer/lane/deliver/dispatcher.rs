@@ -101,6 +101,7 @@ impl Dispatcher {
             log,
             timer: HandlerTimer::default(),
             next: 0,
+            split_end: 0,
         };
         gates.start_batch(control);
         attempts.resume_rejection(d, &mut caller.context)?;

@@ -46,6 +46,7 @@ impl FailureLog {
             ),
             NextAction::RetryWithBackoff => ("retrying with backoff", "event=message_retrying"),
             NextAction::ScheduleRetry(..) => ("retrying later", "event=message_retrying"),
+            NextAction::Split => ("retrying one message at a time", "event=message_retrying"),
             NextAction::DeadLetter(_) => ("dead-lettering", ""),
             NextAction::Block => ("blocked until a retry succeeds", "event=partition_blocked"),
             NextAction::StopPartition => (
@@ -182,8 +183,9 @@ pub(super) fn record_failure(
         stats.record_skipped(skipped as u64);
     }
 
-    // A block is reported by the lane's state, and ends with the first success.
-    if next != NextAction::Block {
+    // A block is reported by the lane's state, and ends with the first success. After a split, each message counts
+    // if it fails alone.
+    if !matches!(next, NextAction::Block | NextAction::Split) {
         control.spec().failure_rate.record(messages);
     }
 }

@@ -108,10 +108,7 @@ impl RetryState {
         unfinished: u32,
     ) -> Step {
         context.start_call(d.plan().attempt_offset.saturating_add(self.calls + 1));
-        let range = CallRange {
-            delivered: 1,
-            done: None,
-        };
+        let range = CallRange::ONE;
         let mut failure = crashes::refusal(unfinished, "");
         let call = FailedCall {
             cause: FailureCause::Crashes,
@@ -243,6 +240,7 @@ impl RetryState {
             cause,
             delivered: range.delivered,
             done: range.done,
+            is_chunked: range.is_chunked,
             attempts: self.policy_retries,
             max_attempts: own_limits.fold(env.settings.retries, u32::min),
             out_of_order: (env.is_work_queue() || policy == OnError::Retry)
@@ -281,6 +279,12 @@ impl RetryState {
         };
         let delay = match decision.next {
             NextAction::Continue => {
+                control.stats().set_state(LaneState::Running, "");
+                self.reset(control);
+                return Ok(());
+            }
+            NextAction::Split => {
+                d.split_end = d.next + failed.count;
                 control.stats().set_state(LaneState::Running, "");
                 self.reset(control);
                 return Ok(());
@@ -460,10 +464,7 @@ impl Attempts for RetryState {
         // Only the first message has earlier attempts, because a failure that is retried ends the transaction.
         let fresh = Self::default();
         let attempts = if index == first { self } else { &fresh };
-        let range = CallRange {
-            delivered: 1,
-            done: None,
-        };
+        let range = CallRange::ONE;
 
         let call = attempts.describe_at(batch, index, control, context, failure, range);
         let decision = decide(&call);
@@ -514,6 +515,7 @@ fn range_of(call: &FailedCall) -> CallRange {
     CallRange {
         delivered: call.delivered,
         done: call.done,
+        is_chunked: call.is_chunked,
     }
 }
 

@@ -21,7 +21,7 @@ use crate::{
         unwind,
     },
     handler::{Action, Failure, HandlerResult},
-    message::{Batch, Message},
+    message::{Batch, Cancellation, Message},
     metrics::LaneStats,
     services::ConsumerEnv,
 };
@@ -71,6 +71,17 @@ pub(crate) fn on_call_threads(factory: HandlerFactory, env: &Arc<ConsumerEnv>) -
     })
 }
 
+/// The result of a call, and the final state of its copy of the batch.
+struct ReturnedCall {
+    handler: Handler,
+    /// `Err` after a panic.
+    result: Result<HandlerResult, String>,
+    len: usize,
+    done: Option<usize>,
+    is_chunked: bool,
+    cancellation: Option<Cancellation>,
+}
+
 /// Blocks until the call has returned or is abandoned. Moves the handler to `idle` if it can be used again.
 fn call(
     mut handler: Handler,
@@ -103,22 +114,35 @@ fn call(
             Handler::Messages(h) => copy.messages().try_for_each(|m| h.handle(&m)),
             _ => unreachable!("a work queue's pool has no other handlers"),
         });
-        let len = copy.len();
-        let done = copy.progress();
-        let _ = sender.send((handler, result, len, done, context.cancellation.get()));
+        let _ = sender.send(ReturnedCall {
+            handler,
+            result,
+            len: copy.len(),
+            done: copy.progress(),
+            is_chunked: copy.is_chunked.get(),
+            cancellation: context.cancellation.get(),
+        });
     }));
 
     let abandoned = &env.counters.abandoned_calls;
     let max = env.max_abandoned_calls();
     let reserve = || abandoned.fetch_update(Relaxed, Relaxed, |n| (n < max).then_some(n + 1));
-    let (result, done) = loop {
-        if let Ok((handler, result, len, done, cancellation)) = returned.recv_timeout(timeout) {
+    let mark = |done: Option<usize>| {
+        if let Some(n) = done {
+            batch.done(n);
+        }
+    };
+    loop {
+        if let Ok(call) = returned.recv_timeout(timeout) {
             CALL_THREAD.set(Some(thread));
-            batch.truncate(len);
-            batch.context.cancellation.record(cancellation);
-            *idle = result.is_ok().then_some(handler);
+            batch.truncate(call.len);
+            mark(call.done);
+            batch.is_chunked.set(call.is_chunked);
+            batch.context.cancellation.record(call.cancellation);
+
+            *idle = call.result.is_ok().then_some(call.handler);
             let panicked = |cause| Err(Failure::panicked("handler", cause));
-            break (result.unwrap_or_else(panicked), done);
+            return call.result.unwrap_or_else(panicked);
         }
 
         // At the limit, the worker keeps waiting.
@@ -128,15 +152,10 @@ fn call(
                 counters.abandoned_calls.fetch_sub(1, Relaxed);
             };
             let _ = thread.send(Box::new(release));
-            let done = stats.call_timer.overdue_call().and_then(|call| call.done);
-            break (Err("the call has exceeded handler_timeout".into()), done);
+            mark(stats.call_timer.overdue_call().and_then(|call| call.done));
+            return Err("the call has exceeded handler_timeout".into());
         }
-    };
-
-    if let Some(n) = done {
-        batch.done(n);
     }
-    result
 }
 
 fn start_thread(env: &ConsumerEnv) -> HandlerResult<CallThread> {

@@ -61,7 +61,7 @@ fn end_early(batch: &Batch<'_>) -> HandlerResult {
     }
     if done == 0 {
         let reason = "the batch handler returned Ok without marking a message as processed; \
-                      call `batch.done_all()` after its work";
+                      mark only finished messages, with `batch.done(n)`, or `batch.done_all()` if all are finished";
         return Err(Failure::new(Action::Block, reason));
     }
 

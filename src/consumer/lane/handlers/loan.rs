@@ -210,16 +210,12 @@ impl Loan {
         slot.filled.notify_one();
     }
 
-    /// Returns the number of processed messages and the failure of the next one. A timeout that the application has
-    /// seen has the same effect as in a batch handler.
+    /// Returns the number of processed messages and the failure of the next one.
     fn take_result(&mut self) -> (usize, Option<Failure>) {
         let failure = self.failure.take();
         let failure = match self.context.cancellation.get() {
             // Earlier messages have used the time, so the next one gets a new timeout.
             Some(Cancellation::TimedOut) if self.processed > 0 => None,
-            Some(cause @ Cancellation::TimedOut) => {
-                failure.or_else(|| Some(cause.to_error().into()))
-            }
             _ => failure,
         };
         (self.processed, failure)

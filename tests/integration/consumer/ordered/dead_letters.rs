@@ -207,7 +207,7 @@ fn dead_letter_keeps_fields_and_truncates_error() {
 }
 
 #[test]
-fn whole_batch_is_dead_lettered_unless_progress_is_reported() {
+fn whole_batch_is_retried_unless_progress_is_reported() {
     let server = server();
     for (topic, marks) in [("marked", true), ("unmarked", false)] {
         let streams = open(&server.url(), topic, 1);
@@ -233,12 +233,14 @@ fn whole_batch_is_dead_lettered_unless_progress_is_reported() {
         consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
 
         let dead_lettered = last_ids(&read_dead_letters(&streams, topic));
+        assert_eq!(dead_lettered, [ids[1]]);
         if marks {
             assert_eq!(seen.all(), ["0123", "123", "123", "23"]);
-            assert_eq!(dead_lettered, [ids[1]]);
         } else {
-            assert_eq!(seen.all(), ["0123", "0123", "0123"]);
-            assert_eq!(dead_lettered, ids);
+            assert_eq!(
+                seen.all(),
+                ["0123", "0123", "0123", "0", "1", "1", "1", "2", "3"]
+            );
         }
     }
 }
