@@ -29,6 +29,7 @@ use crate::harness::{Stub, StubResponse};
 mod harness;
 mod settings;
 mod sql_outbox;
+mod sql_sink;
 #[path = "../support/tls.rs"]
 #[allow(dead_code)]
 mod tls;

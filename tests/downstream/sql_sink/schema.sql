@@ -1,0 +1,4 @@
+CREATE TABLE readings (
+    event_id TEXT NOT NULL UNIQUE,
+    celsius  REAL NOT NULL CHECK (celsius >= -273.15)
+);
