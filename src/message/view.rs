@@ -251,7 +251,8 @@ impl<'a> Batch<'a> {
     /// The position advances immediately. With `interval` it is committed within
     /// `commit_interval`, even while the handler is still running.
     ///
-    /// A later [failure](crate::handler::BatchHandler::handle) applies to message `n`, and the rest are redelivered.
+    /// A later failure applies to message `n`, and the rest are redelivered. If a mark has covered several messages, message
+    /// `n` is rejected only if it also [fails alone](crate::handler::BatchHandler::handle).
     ///
     /// `n` is clamped to the batch length. A value lower than an earlier one is ignored.
     pub fn done(&self, n: usize) {
@@ -574,7 +575,7 @@ impl<'a> Message<'a> {
     ///
     /// The count increases with each retry and, in the queue modes, when an unacknowledged message
     /// is reclaimed after a crash. Replayed messages start at 1 again. In a batch, this is the count of the first
-    /// message.
+    /// message, so the count can start again when a failed batch is split. A count of 1 does not prove a first delivery.
     pub fn attempt(&self) -> u32 {
         self.context.attempt.load(Ordering::Relaxed)
     }

@@ -204,7 +204,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     ),
     Metric::new(
         Gauge.named("streams.lag.ms", MS),
-        "Age of the oldest unfinished message since it was first due, including retries and \
+        "Age of the oldest unfinished message since it was due, including retries and \
          delayed messages.",
         Lane(|l| l.status.lag.map(nanos)),
     ),

@@ -65,7 +65,7 @@ pub struct PartitionStatus {
     /// The exact number of unprocessed messages (queue modes: undelivered messages). `None` if it
     /// cannot be determined, for example after `XDEL`.
     pub lag_entries: Option<u64>,
-    /// The age of the oldest unfinished message, counted from when it was first due, which `degraded_lag` limits. The
+    /// The age of the oldest unfinished message, counted from when it was due, which `degraded_lag` limits. The
     /// [guide](crate::guide::health#lag) lists the messages that count.
     ///
     /// For unread messages it is an upper bound, and zero if [caught up](Self::caught_up). If the stream's IDs are

@@ -290,7 +290,7 @@ impl Publisher {
     /// Like [`schedule`](Self::schedule), but replaces the topic's delayed message with this `name`, if there is one.
     ///
     /// The new message can have another time, key and partition. A name has 1 to 1024 bytes, and is free again once its
-    /// message is published or cancelled. Messages with the same due time are ordered by name. See [timers](crate::guide::timers).
+    /// message is published or cancelled. Messages with the same future due time are ordered by name. See [timers](crate::guide::timers).
     ///
     /// # Errors
     ///

@@ -182,7 +182,7 @@ pub struct PartitionProgress {
     /// The oldest unprocessed entry; its [timestamp](StreamId::checked_timestamp) gives its age. `None` if
     /// the consumer is caught up, no progress is stored, or Redis rejects the query.
     pub oldest: Option<StreamId>,
-    /// The age of the oldest unfinished retry, replay or delayed message, counted from when it was first due. Partitions
+    /// The age of the oldest unfinished retry, replay or delayed message, counted from when it was due. Partitions
     /// that are co-located share their delayed messages.
     pub overdue: Option<Duration>,
     /// The causes of the partition's problems, sorted. Empty if it has none.

@@ -51,7 +51,7 @@ use crate::{
 ///   dead_letters  dead letters need a replay, or are at their limit
 ///
 /// `oldest age` is the age of the oldest unfinished message, counted from when it
-/// was first due. It includes retries and delayed messages. `backlog` is the
+/// was due. It includes retries and delayed messages. `backlog` is the
 /// used share of the topic's limit. `skipped`, `dead` (dead-lettered) and `lost`
 /// count from when the partition was assigned to its owner. Unless you name a
 /// topic, a consumer with nothing to report takes one line.
