@@ -80,6 +80,23 @@ impl Placement {
     pub(crate) fn for_client(&self) -> BenchResult<()> {
         pin(&self.client)
     }
+
+    /// Returns how long the host of this virtual machine has withheld these cores since boot, in steps of 10 ms.
+    pub(crate) fn steal_ms(&self) -> BenchResult<u64> {
+        let cores = self.server.iter().chain(&self.client);
+        let names: Vec<_> = cores.map(|core| format!("cpu{core} ")).collect();
+
+        let mut ticks = 0;
+        for line in fs::read_to_string("/proc/stat")?.lines() {
+            if names.iter().any(|name| line.starts_with(name)) {
+                let steal = line.split_whitespace().nth(8);
+                ticks += steal
+                    .ok_or("/proc/stat has no steal time")?
+                    .parse::<u64>()?;
+            }
+        }
+        Ok(ticks * 10)
+    }
 }
 
 fn pin(cpus: &[usize]) -> BenchResult<()> {

@@ -7,7 +7,8 @@ use crate::{BenchResult, machine::Cores};
 pub(crate) const HELP: &str = "\
 Compares streamlane with a bare socket on one private server. Usage: cargo bench -- [OPTIONS]
 
-By default, it measures the latency of a publish and to the handler, on an idle and a busy core, in three to four minutes.
+By default, it measures the latency of a publish and to the handler, on an idle and a busy core, in about four minutes.
+It repeats the runs that the host of a virtual machine disturbs, which can take three times as long.
 
   --only TEXT      instead, run the rows whose title and label contain TEXT, such as 'batch handler' or a group below
   --all            run every benchmark, which takes a long time

@@ -76,8 +76,9 @@ impl Load {
         (self.duration.as_millis() as u64 * RATE / 1000) as usize
     }
 
+    /// The first round of housekeeping starts after 5 s. With this warm-up, a run of 5 s includes all of it.
     fn warm_up(self) -> usize {
-        self.measured() / 25
+        self.measured() / 5
     }
 
     fn messages(self) -> usize {

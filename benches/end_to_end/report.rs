@@ -130,10 +130,15 @@ pub(crate) fn print_table(rows: &[Vec<String>]) {
 
 /// Formats `median [min-max]`.
 pub(crate) fn spread(results: &[f64]) -> String {
+    let digits = usize::from(median(results.to_vec()) < 100.0);
+    spread_with_digits(results, digits)
+}
+
+/// Like [`spread`], with this many decimal places.
+pub(crate) fn spread_with_digits(results: &[f64], digits: usize) -> String {
     let min = results.iter().copied().fold(f64::INFINITY, f64::min);
     let max = results.iter().copied().fold(0.0, f64::max);
     let middle = median(results.to_vec());
-    let digits = usize::from(middle < 100.0);
     format!("{middle:.digits$} [{min:.digits$}-{max:.digits$}]")
 }
 
