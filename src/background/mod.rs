@@ -2,7 +2,7 @@
 //!
 //! - `task_pool`: the scheduler. It runs each [`Task`] on few threads, and lends it a connection.
 //! - `service`: a task that serves the whole client. It starts on first use and stops on drop.
-//! - `round`: gives a service one connection per server, and collects its errors.
+//! - `round`: gives a service one connection per server, paces its requests, and collects its errors.
 //! - `lock`: selects one process for work that needs to be done only once.
 
 mod lock;

@@ -4,7 +4,7 @@ use std::{iter, mem, sync::Arc, time::Duration};
 
 use crate::{
     error::{Error, ErrorKind, Result},
-    net::{Connection, PooledConnection, Target},
+    net::{Connection, Pacer, PooledConnection, Target},
 };
 
 /// Connect timeout for a server known to be down, so that it does not delay work on other servers.
@@ -14,6 +14,7 @@ const OUTAGE_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct Round {
     pub(super) connection: PooledConnection,
     pub(super) errors: RoundErrors,
+    pub(super) pacer: Option<Box<Pacer>>,
     timeout: Duration,
 }
 
@@ -56,6 +57,7 @@ impl Round {
         Self {
             connection,
             errors: RoundErrors::default(),
+            pacer: None,
             timeout,
         }
     }
@@ -63,6 +65,18 @@ impl Round {
     /// Returns the timeout for connecting and for each round trip.
     pub(crate) fn timeout(&self) -> Duration {
         self.timeout
+    }
+
+    /// Leaves gaps between the remaining requests of this round, until the service is woken or stopped. `interval` is
+    /// the time between two rounds.
+    pub(crate) fn pace(&mut self, interval: Duration) {
+        let pacer = Pacer::new(interval, self.connection.interrupt());
+        self.pacer = Some(Box::new(pacer));
+    }
+
+    /// Returns the sum of those gaps.
+    pub(crate) fn paused(&self) -> Duration {
+        self.pacer.as_deref().map_or(Duration::ZERO, Pacer::paused)
     }
 
     /// Returns the error that will be logged after this round.
@@ -99,7 +113,15 @@ impl Round {
             let target = self.connection.target().for_slot(server.slot());
             self.connection.set_target(target);
             let connection = self.connection.get_or_connect(timeout);
-            if let Err(e) = connection.and_then(|c| f(c, group, &mut self.errors)) {
+            let result = connection.and_then(|c| {
+                c.set_pacer(self.pacer.take());
+                let result = f(c, group, &mut self.errors);
+                // A renewal of credit can borrow the connection later, and must not pause.
+                self.pacer = c.take_pacer();
+                result
+            });
+
+            if let Err(e) = result {
                 self.connection.on_error(&e);
                 if e.kind() != ErrorKind::Stopped {
                     failed.extend(group);

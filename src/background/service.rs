@@ -180,6 +180,7 @@ impl<S: Service> Task for ServiceTask<S> {
         let is_due = self.has_waited || is_woken;
         self.has_waited = true;
         if is_due {
+            self.round.pacer = None;
             self.service.run_round(&mut self.round, is_woken);
             self.log_result();
         }

@@ -45,7 +45,8 @@ pub use self::handshake::server_bugs::KnownServerBug;
 pub(crate) use self::transport::{check_tls_options, is_certificate_error};
 pub(crate) use self::{
     connection::{
-        Connection, Duplex, HistoryId, IDLE_CHECK_MS, Routing, WriteSocket, add_encoded_context,
+        Connection, Duplex, HistoryId, IDLE_CHECK_MS, Pacer, Routing, WriteSocket,
+        add_encoded_context,
     },
     handshake::ClientId,
     pool::{

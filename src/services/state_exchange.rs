@@ -327,6 +327,9 @@ impl Service for StateExchange {
             self.ping_servers(round); // A new connection may reach a replacement at once.
         }
 
+        if !is_woken {
+            round.pace(self.idle_time());
+        }
         self.sampler.run_round(round, is_woken);
         self.exchange(round);
     }

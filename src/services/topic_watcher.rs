@@ -77,7 +77,12 @@ impl Service for TopicWatcher {
         }
     }
 
-    fn run_round(&mut self, round: &mut Round, _: bool) {
+    fn run_round(&mut self, round: &mut Round, is_woken: bool) {
+        // A publisher, a drain or a stop can be waiting for a requested round.
+        if !is_woken {
+            round.pace(self.interval);
+        }
+
         let topics = self.topics.active().all();
         let mut read_only = self.topics.active().read_only();
 
@@ -113,7 +118,7 @@ impl Service for TopicWatcher {
             pool.close_dead();
             pool.shrink(self.interval.saturating_mul(SURPLUS_REFRESHES));
         }
-        self.next_refresh = clock::after(self.interval);
+        self.next_refresh = clock::after(self.interval.saturating_sub(round.paused()));
     }
 
     fn log_failure(&self, failures: &mut OutageLog, e: &Error) {

@@ -6,13 +6,37 @@ use std::{
     os::unix::net::UnixStream,
     sync::Arc,
     thread,
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
 use streamlane::testing::PrivateServer;
 
-/// The requests of each round trip of one connection. The last one has had no reply yet.
-type Log = Arc<Mutex<Vec<String>>>;
+/// The round trips of one connection. The last one has had no reply yet.
+type Log = Arc<Mutex<Vec<RoundTrip>>>;
+
+#[derive(Clone)]
+struct RoundTrip {
+    requests: String,
+    previous_reply: Instant,
+    /// The time from the previous reply until the requests had arrived.
+    gap: Duration,
+}
+
+impl RoundTrip {
+    fn new() -> Self {
+        Self {
+            requests: String::new(),
+            previous_reply: Instant::now(),
+            gap: Duration::ZERO,
+        }
+    }
+
+    fn add(&mut self, bytes: &[u8]) {
+        self.gap = self.previous_reply.elapsed();
+        self.requests += &String::from_utf8_lossy(bytes);
+    }
+}
 
 pub struct RoundTrips {
     url: String,
@@ -44,10 +68,22 @@ impl RoundTrips {
     /// Returns the requests of each completed round trip of the clients whose name contains `name`, without the
     /// handshake.
     pub fn of(&self, name: &str) -> Vec<String> {
+        let all = self.completed(name).into_iter();
+        all.map(|trip| trip.requests).collect()
+    }
+
+    /// Like [`Self::of`], but returns the idle time before each round trip that contains `request`.
+    pub fn gaps_before(&self, name: &str, request: &str) -> Vec<Duration> {
+        let mut all = self.completed(name);
+        all.retain(|trip| trip.requests.contains(request));
+        all.iter().map(|trip| trip.gap).collect()
+    }
+
+    fn completed(&self, name: &str) -> Vec<RoundTrip> {
         let mut all = Vec::new();
         for log in self.logs.lock().iter() {
             if let [handshake, completed @ .., _] = &log.lock()[..]
-                && handshake.contains(name)
+                && handshake.requests.contains(name)
             {
                 all.extend_from_slice(completed);
             }
@@ -57,14 +93,14 @@ impl RoundTrips {
 }
 
 fn record(client: TcpStream, server: UnixStream) -> Log {
-    let log = Arc::new(Mutex::new(vec![String::new()]));
+    let log = Arc::new(Mutex::new(vec![RoundTrip::new()]));
     client.set_nodelay(true).unwrap();
 
     let (from, to) = (client.try_clone().unwrap(), server.try_clone().unwrap());
     let requests = Arc::clone(&log);
     thread::spawn(move || {
         copy(&from, &to, |bytes| {
-            *requests.lock().last_mut().unwrap() += &String::from_utf8_lossy(bytes);
+            requests.lock().last_mut().unwrap().add(bytes);
         });
         let _ = to.shutdown(Shutdown::Both);
     });
@@ -73,8 +109,8 @@ fn record(client: TcpStream, server: UnixStream) -> Log {
     thread::spawn(move || {
         copy(&server, &client, |_| {
             let mut log = replies.lock();
-            if log.last().is_some_and(|requests| !requests.is_empty()) {
-                log.push(String::new());
+            if log.last().is_some_and(|trip| !trip.requests.is_empty()) {
+                log.push(RoundTrip::new());
             }
         });
         let _ = client.shutdown(Shutdown::Both);

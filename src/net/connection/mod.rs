@@ -6,6 +6,7 @@
 //! - `connector` opens connections, `set` closes them after a failover, and `duplex` shares one between
 //!   a reader and a writer.
 //! - `history_id` identifies the data that a server holds.
+//! - `pacer` leaves gaps between the requests of periodic work.
 
 mod channel;
 mod connector;
@@ -13,6 +14,7 @@ mod duplex;
 mod error_context;
 mod history_id;
 mod node;
+mod pacer;
 mod set;
 
 use std::{
@@ -36,6 +38,7 @@ pub(super) use self::{
 };
 pub(crate) use self::{
     channel::Routing, duplex::Duplex, error_context::add_encoded_context, history_id::HistoryId,
+    pacer::Pacer,
 };
 use super::transport::Interrupt;
 use crate::{
@@ -79,6 +82,8 @@ pub(crate) struct Connection {
     history_id: Option<HistoryId>,
     /// The permissions that the current user of this connection needs, for errors.
     acl: Option<Arc<AclRules>>,
+    /// Boxed, because publishers move their connections and never have one.
+    pacer: Option<Box<Pacer>>,
 }
 
 impl Connection {
@@ -91,6 +96,7 @@ impl Connection {
             reader,
             history_id: None,
             acl: None,
+            pacer: None,
         }
     }
 
@@ -178,6 +184,16 @@ impl Connection {
     /// Call this for work that is retried without end, which would otherwise never finish on a slow link.
     pub(crate) fn time_only_silence(&mut self) {
         self.channel.node.times_only_silence = true;
+    }
+
+    /// Makes each request wait for `pacer`, except those of [`Self::send`]. The pause counts towards its timeout.
+    pub(crate) fn set_pacer(&mut self, pacer: Option<Box<Pacer>>) {
+        self.pacer = pacer;
+    }
+
+    /// Ends the pauses between requests.
+    pub(crate) fn take_pacer(&mut self) -> Option<Box<Pacer>> {
+        self.pacer.take()
     }
 
     /// Has no effect outside a cluster.
@@ -365,6 +381,10 @@ impl Connection {
         deadline: Deadline,
         encode: impl FnOnce(&mut Vec<u8>) -> usize,
     ) -> Result<usize> {
+        if let Some(pacer) = &mut self.pacer {
+            pacer.pause();
+        }
+
         let mut out = mem::take(&mut self.out);
         out.clear();
         out.shrink_to(MAX_RETAINED_BYTES);

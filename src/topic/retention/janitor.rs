@@ -1,6 +1,7 @@
 //! Schedules trims and scans, on the thread of the topic watcher.
 //!
 //! A round has three steps on each server: find the work of each topic, continue the scan for consumers, and delete.
+//! It leaves gaps between its requests, unless a trim is requested or a server is low on memory.
 //!
 //! A process that only consumes trims the partitions that it owns, and the elected member of a work queue trims all. A
 //! client that stops waits briefly for requested trims, so that short-lived processes trim too.
@@ -27,7 +28,7 @@ use crate::{
     base::{LogThrottle, clock, log},
     config::{AckDelete, AclRole, AclRules, Trim, expiry_interval},
     error::Result,
-    metrics::DeadLetterStats,
+    metrics::{Backlog, DeadLetterStats},
     net::{
         Connection,
         commands::{self, StreamInfo, run_each},
@@ -216,6 +217,11 @@ impl Janitor {
         let failed = round.for_each_server(&mut topics, ServedTopic::server, |c, topics, _| {
             let memory_threshold = check_memory(c, topics, &mut self.memory_log, timeout)?;
             is_any_low |= memory_threshold.is_some();
+            if memory_threshold >= Some(Backlog::TRIM_MEMORY_PERCENT) {
+                // The publishers of any process can be waiting for memory.
+                c.set_pacer(None);
+            }
+
             for ServedTopic { topic, state } in &mut *topics {
                 state.find_work(c, topic, memory_threshold, timeout)?;
             }

@@ -2,7 +2,7 @@
 //!
 //! `credentials`, `distance`, `handshakes`, `max_clients` and `tls` test connection setup, `error_replies` and
 //! `reply_formats` unusual replies, and `outages` and `sockets` failed servers and connections.
-//! `work` tests the size of background requests.
+//! `work` tests the size of background requests, and `pacing` the gaps between them.
 
 mod credentials;
 mod distance;
@@ -12,6 +12,7 @@ mod failovers;
 mod handshakes;
 mod max_clients;
 mod outages;
+mod pacing;
 mod reply_formats;
 mod sockets;
 #[cfg(feature = "tls")]
