@@ -1472,7 +1472,8 @@ fn stopped_instance_reports_its_hung_call_until_it_returns() {
 fn hung_handler_of_a_lost_partition_is_stalled_and_not_lagging() {
     let server = server();
     drop(seed_topic(&server, "orders", 1, 5));
-    let [first, second] = ["first", "second"].map(|name| {
+    // The consumer ranks these names in this order, so only the stall moves the partition.
+    let [first, second] = ["first", "next"].map(|name| {
         let settings = Settings::default().url(server.url()).instance_name(name);
         Streams::open(settings.sample_interval(Duration::from_secs(1))).unwrap()
     });

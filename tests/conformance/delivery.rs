@@ -255,14 +255,15 @@ pub fn instances_share_the_messages_without_duplicates(mode: Mode) {
 pub fn other_instance_takes_over_from_a_stopped_one(mode: Mode) {
     let case = Case::new(mode, 1);
     case.publish(0, &["hold"]);
-    let first = case.start(|b| b);
+    let [owner, standby] = leases::owner_and_standby(&case.topic);
+    let first = case.start_as(owner, |b| b, case.handler()).unwrap();
     case.gate.wait_for(0);
     let _second = case
-        .start_as("b", |b| b.lease_renew(SHORT), |_| Ok(()))
+        .start_as(standby, |b| b.lease_renew(SHORT), |_| Ok(()))
         .unwrap();
     let _ = first.stop();
     let call = case.processed.wait_for(1).remove(0);
-    assert_eq!((&*call.pod, &*call.body), ("b", "hold"));
+    assert_eq!((&*call.pod, &*call.body), (standby, "hold"));
 }
 
 pub fn recorded_partition_count_wins_at_start_and_after_growth(mode: Mode) {

@@ -89,11 +89,12 @@ pub fn partition_of_a_lost_call_moves_to_another_instance(mode: Mode) {
             }
         };
         case.settings = case.settings.clone().url(relay.url());
-        let _first = case.start_as("a", configure, hang).unwrap();
+        let [owner, standby] = leases::owner_and_standby(&case.topic);
+        let _first = case.start_as(owner, configure, hang).unwrap();
         case.calls.wait_for(1);
 
         case.settings = case.settings.clone().url(case.server.url());
-        let join = || case.start_as("b", configure, case.handler()).unwrap();
+        let join = || case.start_as(standby, configure, case.handler()).unwrap();
         let second = joins_before_outage.then(join);
 
         let wait_for = |description, condition: &dyn Fn() -> bool| {
@@ -114,7 +115,7 @@ pub fn partition_of_a_lost_call_moves_to_another_instance(mode: Mode) {
         });
 
         let _second = second.unwrap_or_else(join);
-        assert_eq!(case.processed.wait_for(1)[0].pod, "b");
+        assert_eq!(case.processed.wait_for(1)[0].pod, standby);
         is_released.turn_on();
     }
 }

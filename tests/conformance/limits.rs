@@ -122,10 +122,12 @@ pub fn waiting_for_the_rate_limit_is_no_stall_or_delivery(mode: Mode) {
     };
 
     case.publish(0, &["a", "a", "a"]);
-    let mut instance = case.start(configure);
+    let [owner, standby] = leases::owner_and_standby(&case.topic);
+    let start = |pod| case.start_as(pod, configure, case.handler()).unwrap();
+    let mut instance = start(owner);
     case.processed.wait_for(1);
 
-    let other = case.start_as("b", configure, case.handler()).unwrap();
+    let other = start(standby);
     thread::sleep(2 * SECOND);
     assert_eq!(instance.streams.health().cause, Cause::Healthy);
     assert_eq!(instance.metric("streams.in_flight"), 0);
@@ -135,7 +137,7 @@ pub fn waiting_for_the_rate_limit_is_no_stall_or_delivery(mode: Mode) {
     for _ in 0..3 {
         let report = assert_prompt("stop", || instance.stop());
         assert!(report.still_running.is_empty() && report.uncommitted.is_empty());
-        instance = case.start(configure);
+        instance = start(owner);
         instance.wait_for_all(LaneState::Running);
     }
 

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use sha2::{Digest, Sha256};
 use streamlane::{consumer::ConsumerBuilder, testing::PrivateServer, *};
 
 use super::{
@@ -84,6 +85,28 @@ pub fn join_as(
 
 pub fn join(url: &str, pod: &str, topic: &str) -> Member {
     join_as(url, pod, topic, |b| b)
+}
+
+/// Returns the value by which consumer `c` sorts its instances. The first get the partitions that do not divide evenly.
+pub fn rank(topic: &str, pod: &str) -> [u8; 20] {
+    let mut bytes = Sha256::digest(pod);
+    bytes[6] = bytes[6] & 0x0f | 0x80;
+    bytes[8] = bytes[8] & 0x3f | 0x80;
+    for group in [0..4, 4..6, 6..8] {
+        bytes[group].reverse();
+    }
+    let groups = [0..4, 4..6, 6..8, 8..10, 10..16].map(|group| hex::encode(&bytes[group]));
+    let instance_id = groups.join("-");
+
+    let text = format!("re:o:{{{topic}}}:ci:{instance_id}");
+    sha1_smol::Sha1::from(text).digest().bytes()
+}
+
+/// Returns two instance names for consumer `c`. While both run, the first owns a topic's only partition.
+pub fn owner_and_standby(topic: &str) -> [&'static str; 2] {
+    let mut pods = ["a", "b"];
+    pods.sort_by_key(|pod| rank(topic, pod));
+    pods
 }
 
 /// Waits until all eight partitions have one owner and the members' counts differ by at most one.

@@ -213,7 +213,13 @@ fn lost_tail_is_reported_after_the_lease_expired() {
                 });
 
                 let _successor = if has_successor {
-                    let (_, builder) = deployment.builder(&deployment.pair.replica.url(), "0");
+                    // It keeps the partition when the first instance returns.
+                    let rank = |pod: &str| leases::rank(&deployment.topic, pod);
+                    let pod = numbers(0..1000)
+                        .into_iter()
+                        .find(|pod| rank(pod) < rank("a"))
+                        .unwrap();
+                    let (_, builder) = deployment.builder(&deployment.pair.replica.url(), &pod);
                     let successor = recording(builder, &deployment.seen).start().unwrap();
                     deployment.add(&deployment.pair.replica, 100..110, 100);
                     deployment.wait_for(100..110);

@@ -83,8 +83,8 @@ in_modes!(waiting_for_the_leases_of_a_previous_process_is_reported: ordered, lea
 
 fn a_standby_beside_a_live_owner_is_ready_and_drains(mode: Mode) {
     let case = Case::new(mode, 1);
-    let _owner = case.start(|b| b);
-    let standby = case.start_as("b", |b| b, case.handler()).unwrap();
+    let start = |pod| case.start_as(pod, |b| b, case.handler()).unwrap();
+    let [_owner, standby] = leases::owner_and_standby(&case.topic).map(start);
     standby.wait_for_all(LaneState::Running);
     assert_eq!(standby.streams.health().cause, Cause::Healthy);
     standby.finish();

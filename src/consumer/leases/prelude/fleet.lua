@@ -15,10 +15,16 @@ local function limits_field_of(presence) return 'takes:' .. string.sub(presence,
 
 local function stamp_field_of(presence) return 'stamp:' .. string.sub(presence, 3) end
 
--- Returns the members as prelude/plan.lua needs them, with their sorted `tokens` and a `checksum`.
+-- Returns the members as prelude/plan.lua needs them, with their `tokens` and a `checksum`.
+--
+-- Each consumer ranks the instances in its own order (rendezvous hashing), so that the partitions of
+-- small topics do not all go to the same ones. A restart does not change the rank. Beside foreign
+-- members, which do not follow the plan, the `tokens` are sorted and decide the order.
 local function parse_fleet(fields, partitions)
   local fleet = {members = {}, by_token = {}, tokens = {}, checksum = 0, has_foreign = false, foreign_share = 0}
   local none = {}
+  local digests = {}
+  local by_digest = {}
   for name, token in pairs(fields) do
     if string.sub(name, 1, 2) == 'i:' and not fleet.by_token[token] then
       local member = {token = token, incarnation = incarnation_of(token), max = partitions, excluded = none}
@@ -35,11 +41,20 @@ local function parse_fleet(fields, partitions)
       end
       fleet.by_token[token] = member
       table.insert(fleet.tokens, token)
+
+      local digest = redis.sha1hex(owners_key .. name)
+      by_digest[digest] = member
+      table.insert(digests, digest)
     end
   end
 
-  table.sort(fleet.tokens)
-  for i, token in ipairs(fleet.tokens) do fleet.members[i] = fleet.by_token[token] end
+  local keys, by_key = digests, by_digest
+  if fleet.has_foreign then keys, by_key = fleet.tokens, fleet.by_token end
+  table.sort(keys)
+  for rank, key in ipairs(keys) do
+    fleet.members[rank] = by_key[key]
+    fleet.members[rank].rank = rank
+  end
   return fleet
 end
 

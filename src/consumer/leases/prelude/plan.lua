@@ -1,11 +1,13 @@
 -- Decides which member should own each partition. Runs no commands.
 --
 -- Free partitions go to the least loaded member. Partitions then move from the most to the least
--- loaded member until their loads differ by at most one. A balanced assignment is left unchanged.
+-- loaded member until their loads differ by at most one. The partitions that do not divide evenly
+-- go to the first members. Otherwise a new instance would get no partition of a small topic.
 --
 -- `fleet` has:
---   members        each with a `token`, a `max` load and `excluded` partitions; the first wins a tie
+--   members        each with a `token`, a `max` load, `excluded` partitions and its index as `rank`
 --   by_token       the same members
+--   has_foreign    whether a member is foreign, in which case loads that differ by one stay
 --   foreign_share  the load below which no member gives up partitions
 -- `owners` maps partitions to tokens. The member `adopter` takes and keeps the `adopted` partitions.
 -- Returns a map from partitions to members.
@@ -39,7 +41,8 @@ local function compute_plan(fleet, partitions, owners, adopter, adopted)
 
   local function should_move(p, from, to)
     if not to then return false end
-    local is_uneven = loads[from] > fleet.foreign_share and loads[from] >= loads[to] + 2
+    local margin = to.rank < from.rank and not fleet.has_foreign and 1 or 2
+    local is_uneven = loads[from] > fleet.foreign_share and loads[from] >= loads[to] + margin
     return is_uneven or from.excluded[p] or loads[from] > from.max
   end
 
@@ -52,12 +55,18 @@ local function compute_plan(fleet, partitions, owners, adopter, adopted)
     end
   end
 
+  -- Of equally loaded members, the last gives first. An earlier one would take another partition back.
+  local function gives_before(member, earlier)
+    if loads[member] == loads[earlier] then return not fleet.has_foreign end
+    return loads[member] > loads[earlier]
+  end
+
   -- Returns a move from the most loaded member that has one.
   local function find_move()
     local idlest = least_loaded()
     local move
     for _, member in ipairs(fleet.members) do
-      if movable[member] and (not move or loads[member] > loads[move.from]) then
+      if movable[member] and (not move or gives_before(member, move.from)) then
         move = find_move_from(member, idlest) or move
       end
     end

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    plan::FOREIGN_FULL,
+    plan::{FOREIGN_FULL, rank},
     world::{DUMP, Field, MemberProfile, N, SLACK, TIMING, World},
 };
 use crate::{
@@ -111,7 +111,9 @@ impl World {
     /// Asserts that the assignment is complete, stable, and balanced if all members are
     /// unrestricted.
     pub(super) fn assert_converged(&mut self) {
-        let live = self.members.iter().filter(|m| m.alive && !m.superseded);
+        let mut members: Vec<_> = self.members.iter().collect();
+        members.sort_by_key(|m| rank(&self.hash, &m.token.presence()));
+        let live = members.iter().filter(|m| m.alive && !m.superseded);
         let live: Vec<(&MemberProfile, BTreeSet<u32>)> = live
             .map(|m| (&m.profile, self.owned_by(m.token.as_str())))
             .collect();
@@ -141,6 +143,8 @@ impl World {
             .all(|(profile, _)| !profile.foreign && !profile.is_restricted())
         {
             let counts = live.iter().map(|(_, owned)| owned.len());
+            assert!(counts.clone().rev().is_sorted(), "not by rank: {live:?}");
+
             let spread = counts.clone().max().unwrap() - counts.min().unwrap();
             assert!(spread <= 1, "{live:?}");
         }

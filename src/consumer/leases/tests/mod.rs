@@ -12,7 +12,11 @@ use proptest::{collection::btree_set, prelude::*};
 
 use self::world::{Event, MemberProfile, N, Tampering, World};
 use super::{release::RELEASE_LEASES, renew::RENEW_LEASES};
-use crate::{net::scripts::Script, testing::PrivateServer};
+use crate::{
+    net::scripts::Script,
+    testing::PrivateServer,
+    wire::{InstanceId, LeaseHolder},
+};
 
 fn profiles() -> impl Strategy<Value = MemberProfile> {
     let foreign = MemberProfile {
@@ -156,6 +160,41 @@ fn failover_that_loses_a_renewal_restarts_the_takeover_timeout() {
     for expected in [4, 4, 4, 8] {
         world.apply(Event::Silence(0, 1));
         assert_eq!(world.members[1].rebalancer.held().len(), expected);
+    }
+}
+
+/// Lets the members rebalance, and returns the instance that owns each partition.
+fn settle(world: &mut World) -> Vec<InstanceId> {
+    for _ in 0..3 {
+        for i in world.alive().into_iter().rev() {
+            world.renew(i);
+            world.release(i, false);
+        }
+    }
+    world.assert_converged();
+
+    let owner = |p| LeaseHolder::read(world.owner(p).unwrap().as_bytes()).instance();
+    (0..N).map(owner).collect()
+}
+
+#[test]
+fn join_moves_partitions_only_to_the_new_member_and_a_restart_moves_none() {
+    let server = PrivateServer::start().unwrap();
+    let mut world = World::new(&server);
+    let mut before = Vec::new();
+    for id in 0..N + 3 {
+        world.join(id, MemberProfile::plain());
+        let after = settle(&mut world);
+        let joined = world.members.last_mut().unwrap();
+        for (old, new) in before.iter().zip(&after) {
+            assert!(new == old || *new == joined.token.instance());
+        }
+
+        joined.alive = false;
+        joined.rebalancer.clear();
+        world.join(id, MemberProfile::plain());
+        assert_eq!(settle(&mut world), after);
+        before = after;
     }
 }
 

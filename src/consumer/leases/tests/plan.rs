@@ -21,8 +21,20 @@ pub(super) struct PlannedMember<'a> {
     pub(super) movable: Vec<u32>,
 }
 
+/// Returns the value by which the consumer with this ownership `hash` sorts a member.
+pub(super) fn rank(hash: &str, presence: &str) -> [u8; 20] {
+    sha1_smol::Sha1::from(format!("{hash}{presence}"))
+        .digest()
+        .bytes()
+}
+
 /// Returns the planned owner of each assignable partition.
-pub(super) fn plan(fields: &Fields, me: &str, adopted: &BTreeSet<u32>) -> BTreeMap<u32, String> {
+pub(super) fn plan(
+    hash: &str,
+    fields: &Fields,
+    me: &str,
+    adopted: &BTreeSet<u32>,
+) -> BTreeMap<u32, String> {
     let mut living: Vec<_> = fields
         .iter()
         .filter(|(name, _)| name.starts_with(PRESENCE))
@@ -32,6 +44,9 @@ pub(super) fn plan(fields: &Fields, me: &str, adopted: &BTreeSet<u32>) -> BTreeM
     let share = (N as usize).div_ceil(living.len());
     let all_ours = living.iter().all(|(_, field)| is_ours(&field.value));
     let floor = if all_ours { 0 } else { share };
+    if all_ours {
+        living.sort_by_key(|(presence, _)| rank(hash, presence));
+    }
 
     let limits = |presence: &str, field: &Field| {
         let takes = format!("takes:{}", &presence[PRESENCE.len()..]);
@@ -98,12 +113,16 @@ pub(super) fn plan(fields: &Fields, me: &str, adopted: &BTreeSet<u32>) -> BTreeM
     // Move partitions from the most loaded member until no move is possible.
     loop {
         let mut by_load: Vec<usize> = (0..members.len()).collect();
+        if all_ours {
+            by_load.reverse();
+        }
         by_load.sort_by_key(|i| Reverse(members[*i].load));
         let transfer = by_load.into_iter().find_map(|i| {
             let m = &members[i];
             m.movable.iter().enumerate().rev().find_map(|(at, p)| {
                 let to = least_loaded(&members, *p)?;
-                let uneven = m.load > floor && members[to].load + 2 <= m.load;
+                let margin = if all_ours && to < i { 1 } else { 2 };
+                let uneven = m.load > floor && members[to].load + margin <= m.load;
                 (m.excluded.contains(p) || m.load > m.max || uneven).then_some((i, at, to))
             })
         });

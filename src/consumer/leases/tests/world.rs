@@ -601,7 +601,7 @@ impl World {
         }
 
         self.update_foreign_full(adopted);
-        let plan = plan(&self.fields, &me, adopted);
+        let plan = plan(&self.hash, &self.fields, &me, adopted);
         let mut held = self.owned_by(&me);
         let mut acquired: BTreeSet<u32> = (0..N).collect();
         acquired.retain(|p| may_acquire && self.owner(*p).is_none() && plan.get(p) == Some(&me));

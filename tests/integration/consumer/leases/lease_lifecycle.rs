@@ -304,6 +304,7 @@ fn standby_member_is_healthy_and_takes_over() {
         }
     };
 
+    assert_eq!(owner_and_standby("spare"), ["a", "b"]);
     let a = start("a");
     let b = start("b");
     wait_until("both members in the ownership map", || {

@@ -13,7 +13,8 @@ use crate::support::{queue::*, *};
 #[test]
 fn leased_queue_keeps_order_across_takeover() {
     let server = server();
-    let pods = ["a", "b"].map(|pod| open_as_pod(&server, "leased-queue", 1, pod));
+    let pods = leases::owner_and_standby("leased-queue")
+        .map(|pod| open_as_pod(&server, "leased-queue", 1, pod));
     let seen = Seen::<String>::default();
     publish(&pods[0], "leased-queue", 0..50);
 
