@@ -288,6 +288,8 @@ fn topic_without_consumers_recommends_dropping() {
     assert_eq!(alter.apply().unwrap_err().kind(), ErrorKind::Argument);
 
     alter.discard().apply().unwrap();
+    // The discarded messages make room before the publisher has read the new limits.
+    fixture.wait_for_refreshes();
     wait_until("the publisher follows", || fixture.publish(0, "x").is_ok());
     fixture.send_batch(1000, "x").unwrap();
     assert!(fixture.len() <= 110);
