@@ -4,9 +4,10 @@ use std::{fmt::Write, fs, io::Read, net::TcpListener, sync::Arc, thread, time::D
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
 use rustls::{
-    ServerConfig, ServerConnection, StreamOwned, SupportedProtocolVersion,
+    NamedGroup, ServerConfig, ServerConnection, StreamOwned, SupportedProtocolVersion,
     crypto::aws_lc_rs,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    server::Acceptor,
     sign::{CertifiedKey, SingleCertAndKey},
     version::{TLS12, TLS13},
 };
@@ -281,6 +282,29 @@ fn impostor_with_a_copy_of_the_certificate_receives_nothing_over_tls_1_2() {
 #[test]
 fn impostor_with_a_copy_of_the_certificate_receives_nothing_over_tls_1_3() {
     assert_password_needs_the_private_key(&TLS13);
+}
+
+#[test]
+fn post_quantum_group_is_offered_first_and_x25519_next() {
+    use NamedGroup::{X25519, X25519MLKEM768, secp256r1, secp384r1};
+
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("rediss://{}", listener.local_addr().unwrap());
+    let server = thread::spawn(move || {
+        let (mut socket, _) = listener.accept().unwrap();
+        let mut acceptor = Acceptor::default();
+        loop {
+            assert_ne!(acceptor.read_tls(&mut socket).unwrap(), 0);
+            if let Some(accepted) = acceptor.accept().unwrap() {
+                return accepted.client_hello().named_groups().unwrap().to_vec();
+            }
+        }
+    });
+
+    let _ = open_error(Pki::new().trust(Settings::default().url(url)));
+    let groups = server.join().unwrap();
+    assert_eq!(groups[..2], [X25519MLKEM768, X25519]);
+    assert!(groups.contains(&secp256r1) && groups.contains(&secp384r1));
 }
 
 #[test]

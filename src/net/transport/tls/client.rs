@@ -3,7 +3,7 @@
 use std::{error::Error as StdError, fmt, fs, io, sync::Arc, time::Duration};
 
 use rustls::{
-    AlertDescription, CertificateError, ClientConfig, ClientConnection, RootCertStore,
+    AlertDescription, CertificateError, ClientConfig, ClientConnection, NamedGroup, RootCertStore,
     client::Resumption,
     crypto::{CryptoProvider, aws_lc_rs},
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
@@ -31,7 +31,7 @@ pub(super) fn new_connection(options: &TlsOptions, host: &str) -> Result<ClientC
         .map_err(|_| format!("sslHost: {name:?} is not a host name or IP address"))?;
 
     let provider = CryptoProvider::get_default().cloned();
-    let provider = provider.unwrap_or_else(|| Arc::new(aws_lc_rs::default_provider()));
+    let provider = provider.unwrap_or_else(|| Arc::new(default_provider()));
 
     let configured = match &options.ca {
         Some(ca) => load_certificates("tls_ca", ca)?,
@@ -63,6 +63,18 @@ pub(super) fn new_connection(options: &TlsOptions, host: &str) -> Result<ClientC
 
     config.resumption = Resumption::disabled();
     ClientConnection::new(Arc::new(config), name).map_err(|e| describe(&e))
+}
+
+/// Prefers X25519 to P-384, which triples the cost of a handshake for a server without the post-quantum group.
+/// The post-quantum key share contains one for X25519, so neither group needs another round trip.
+fn default_provider() -> CryptoProvider {
+    let mut provider = aws_lc_rs::default_provider();
+    provider.kx_groups.sort_by_key(|group| match group.name() {
+        NamedGroup::X25519MLKEM768 => 0,
+        NamedGroup::X25519 => 1,
+        _ => 2,
+    });
+    provider
 }
 
 fn system_roots() -> Result<Arc<RootCertStore>, String> {
