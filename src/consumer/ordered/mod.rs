@@ -8,7 +8,7 @@
 //! - `crash_counts`: the deliveries that ended in a crash.
 //! - `replays`: delivers replayed dead letters.
 //! - `transactions`: runs a transactional handler. `mark` stores its progress with its effects, and
-//!   `joined_letters` adds the dead letters.
+//!   `joined_letters` adds the dead letters. `contention` decides how it reacts to conflicts.
 //! - `concurrent`: passes messages to worker threads. `window` keeps them in order per key, `look_ahead` adds the
 //!   replays, and `processed` lists those that are processed after the position.
 //!
@@ -18,6 +18,7 @@
 mod checkpoint;
 mod committer;
 mod concurrent;
+mod contention;
 mod crash_counts;
 mod flusher;
 #[cfg(fuzzing)]

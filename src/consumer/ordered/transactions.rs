@@ -1,14 +1,6 @@
 //! Runs a transactional handler: calls it for consecutive messages and commits their effects together.
 //!
-//! After a conflict, the dispatcher delivers the uncommitted messages again. Each conflict halves the number of messages
-//! per transaction, and each success adds one, as in TCP's congestion control. Otherwise a backlog would fill all
-//! transactions, and their conflicts would keep it from shrinking.
-//!
-//! A lane with repeated conflicts takes the consumer's *priority lock*, which blocks the commits of all other partitions.
-//! It also reserves the keys that it reads, which delays their writers in the client's other consumers.
-//!
-//! A lane whose commit is refused by that lock waits for its release, and does not count the first few of these conflicts.
-//! Otherwise all lanes would soon need the lock, and keep each other needing it.
+//! After a conflict, the dispatcher delivers the uncommitted messages again. [`Contention`] decides how.
 
 use std::{
     ops::Range,
@@ -21,6 +13,7 @@ use std::{
 };
 
 use super::{
+    contention::{AttemptResult, CONFLICTS_BEFORE_LOCK, Contention},
     crash_counts::CrashCounts,
     gap_check::ReadPosition,
     joined_letters::JoinedLetters,
@@ -44,25 +37,8 @@ use crate::{
     wire::StreamId,
 };
 
-/// A transaction is committed early once it has this age or size.
-/// A longer one delays its effects and repeats more work after a conflict.
-const MAX_OPEN_MS: u64 = 100;
-/// Replaces that age and the adaptive size in the first attempt with the priority lock. Partitions that share a key must
-/// take turns, and turns of one message would be slow. Longer turns would hold up partitions that share none.
-const LOCKED_OPEN_MS: u64 = 25;
+/// A transaction is committed early once it has this size.
 const MAX_BYTES: usize = 512 * 1024;
-/// The time that Redis needs for `WATCH` grows with the square of the number of keys.
-const MAX_MESSAGES: usize = 1000;
-const CONFLICTS_BEFORE_LOCK: u32 = 3;
-/// Further lockouts count as conflicts, because a slow handler may never finish while the lock is free.
-const UNCOUNTED_LOCKOUTS: u32 = 3;
-/// After this many conflicts, a reservation only delays the other consumers, so the lane releases it.
-const MAX_CONFLICTS_WITH_RESERVATION: u32 = 10;
-/// After this many conflicts, the cause is a writer that ignores the lock. The lane releases it and reports the message.
-const MAX_CONFLICTS: u32 = 20;
-/// The priority lock and the reservation last this long, plus twice the duration of the last attempt.
-/// It is short because a stalled holder blocks other commits until they expire.
-const MIN_LOCK_TTL: Duration = Duration::from_millis(100);
 const KEEPS_CHANGING: &str = "another client keeps changing a value that the handler reads; \
     shorten the handler, or run it with the same Streams as the consumer that writes the value";
 const ENDED: &str = "the transaction has ended, and the message will be delivered again";
@@ -75,15 +51,9 @@ pub(super) struct Transactions {
     reservations: Arc<Reservations>,
     /// Kept between attempts, because a commit that is already in flight can still defeat the first one.
     reservation: Option<Reservation>,
-    /// The number of messages that the next transaction may have.
-    limit: usize,
-    /// Consecutive attempts that ended in a conflict.
-    conflicts: u32,
-    /// The conflicts among those attempts that were not counted, because another lane held the priority lock.
-    lockouts: u32,
+    contention: Contention,
     /// Whether the last commit found the priority lock held by another lane. Set by the commit's condition.
     is_locked_out: Arc<AtomicBool>,
-    last_attempt: Duration,
 }
 
 /// Where the messages of an attempt come from.
@@ -109,11 +79,8 @@ impl Transactions {
             lock_token: hex::encode(random::bytes::<8>()),
             reservations: Arc::clone(&scope.context.reservations),
             reservation: None,
-            limit: MAX_MESSAGES,
-            conflicts: 0,
-            lockouts: 0,
+            contention: Contention::new(),
             is_locked_out: Arc::default(),
-            last_attempt: Duration::ZERO,
         }
     }
 
@@ -126,7 +93,7 @@ impl Transactions {
         control: &Control,
         call: &mut TransactionCall<'_>,
     ) -> (Transacted, HandlerResult) {
-        let needs_lock = self.conflicts >= CONFLICTS_BEFORE_LOCK;
+        let needs_lock = self.contention.needs_lock();
         let was_locked_out = self.is_locked_out.swap(false, Relaxed);
         let ready = if needs_lock {
             self.wait_for_lock(control)
@@ -144,16 +111,13 @@ impl Transactions {
             }
         }
 
-        if self.needs_reservation() {
-            let ttl = self.priority_ttl();
+        if self.contention.needs_reservation() {
+            let ttl = self.contention.priority_ttl();
             let open = || self.reservations.open();
             self.reservation.get_or_insert_with(open).renew(ttl);
         }
 
-        let (limit, open_ms) = match self.conflicts {
-            CONFLICTS_BEFORE_LOCK => (MAX_MESSAGES, LOCKED_OPEN_MS),
-            _ => (self.limit, MAX_OPEN_MS),
-        };
+        let (limit, open_ms) = self.contention.limits();
         let started_ms = clock::coarse_ms();
         let mut attempt = Attempt {
             next: self.marks.mark(),
@@ -174,29 +138,26 @@ impl Transactions {
         let committed = attempt.committed;
         let pending = attempt.pending;
         let mut end = attempt.end;
-        self.last_attempt = Duration::from_millis(clock::coarse_ms() - started_ms);
+        let elapsed = Duration::from_millis(clock::coarse_ms() - started_ms);
 
         let is_stuck = committed.messages == 0 && matches!(end, Some(End::Conflict));
-        let is_locked_out = !needs_lock && self.is_locked_out.load(Relaxed);
-        if !is_stuck {
-            self.conflicts = 0;
-            self.lockouts = 0;
-        } else if is_locked_out && self.lockouts < UNCOUNTED_LOCKOUTS {
-            self.lockouts += 1;
+        let outcome = if !is_stuck {
+            AttemptResult::Settled
+        } else if self.is_locked_out.load(Relaxed) {
+            AttemptResult::LockedOut
         } else {
-            self.conflicts += 1;
-        }
-        if self.conflicts == MAX_CONFLICTS {
-            let e = conflict(KEEPS_CHANGING);
-            self.conflicts = 0;
-            end = Some(End::Failed(block(control, e)));
+            AttemptResult::Conflict
+        };
+        let must_block = self.contention.record(outcome, elapsed);
+        if must_block {
+            end = Some(End::Failed(block(control, conflict(KEEPS_CHANGING))));
         }
 
-        if !self.needs_reservation() {
+        if !self.contention.needs_reservation() {
             self.reservation = None;
         }
         if let Ok(transaction) = self.marks.transaction() {
-            if needs_lock && self.conflicts == 0 {
+            if needs_lock && !self.contention.needs_lock() {
                 let (c, deadline) = transaction.connection();
                 // The lock also expires, and the next commit reports a broken connection.
                 let _ = Lock::new(&self.lock_key, &self.lock_token)
@@ -211,27 +172,19 @@ impl Transactions {
 
         match end {
             None => {
-                self.limit = MAX_MESSAGES.min(self.limit + 1);
+                self.contention.grow();
                 (committed, result)
             }
             Some(End::Failed(failure)) => (committed, Err(failure)),
             Some(End::Interrupted) => (committed, Ok(())),
             Some(End::Conflict | End::Rejected) => {
-                self.limit = (pending / 2).max(1);
-                if self.conflicts > 0 {
-                    control.sleep(conflict_backoff(self.conflicts));
+                self.contention.shrink(pending);
+                if let Some(delay) = self.contention.backoff() {
+                    control.sleep(delay);
                 }
                 (committed, Ok(()))
             }
         }
-    }
-
-    fn needs_reservation(&self) -> bool {
-        (CONFLICTS_BEFORE_LOCK..MAX_CONFLICTS_WITH_RESERVATION).contains(&self.conflicts)
-    }
-
-    fn priority_ttl(&self) -> Duration {
-        MIN_LOCK_TTL + 2 * self.last_attempt
     }
 
     /// Adds a key that the handler is about to read to the reservation, if there is one.
@@ -264,7 +217,7 @@ impl Transactions {
     /// Acquires or renews the priority lock. Returns `false` if the lane is interrupted first.
     #[cold]
     fn wait_for_lock(&mut self, control: &Control) -> Result<bool> {
-        let ttl = self.priority_ttl();
+        let ttl = self.contention.priority_ttl();
         let acquire = Lock::new(&self.lock_key, &self.lock_token).acquire(ttl);
         while control.may_deliver() {
             let (c, deadline) = self.marks.transaction()?.connection();

@@ -222,3 +222,31 @@ fn backlog_of_transfers_is_not_repeated_by_conflicts() {
         );
     }
 }
+
+/// Growing by one message would take 140 commits.
+#[test]
+fn transactions_soon_regain_their_size_after_a_conflict() {
+    let server = server();
+    let bank = Bank::open(&server.url());
+    let fill =
+        "for i = 1, 10000 do redis.call('XADD', KEYS[1], '*', 'b', '', 't', 'T', 'k', '') end";
+    bank.order(&["first"]);
+    run_command(&server, &["EVAL", fill, "1", &stream_key("orders", 0)]);
+
+    let client = parking_lot::Mutex::new(server.client().unwrap());
+    let has_changed = Switch::default();
+    let builder = bank.streams.consumer("orders").name("c").batch_size(1000);
+    let builder = builder.transactional_handler(move |_, tx| {
+        tx.get(BALANCES, "price")?;
+        if !has_changed.is_on() {
+            has_changed.turn_on();
+            client.lock().command(&["INCR", "re:kv:{balances}:price"])?;
+            thread::sleep(2 * SHORT); // The transaction ends with this message.
+        }
+        Ok(tx.set(BALANCES, "total", &1)?)
+    });
+    builder.start().unwrap().drain(TOO_LONG).unwrap();
+
+    let commits = call_count(&server, "exec");
+    assert!((20..110).contains(&commits), "{commits} commits");
+}
