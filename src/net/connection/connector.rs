@@ -155,6 +155,7 @@ impl Connector<'_> {
             login: login.map(Box::new),
             times_only_silence: false,
             upload: None,
+            max_allowance: breaker.uploads.longest(),
         };
         Ok(Connection {
             history_id,

@@ -47,6 +47,9 @@ pub(in crate::net) struct NodeConnection {
     pub(in crate::net) times_only_silence: bool,
     /// The last request, if it was large.
     pub(super) upload: Option<Upload>,
+    /// The upload allowance when this connection was opened. Connections often go silent together, and each would
+    /// otherwise wait twice as long as the previous one.
+    pub(super) max_allowance: Duration,
 }
 
 /// A request that may still be in a buffer after it was written.
@@ -54,7 +57,6 @@ pub(in crate::net) struct NodeConnection {
 pub(super) struct Upload {
     bytes: usize,
     started: Instant,
-    /// Fixed at the start. Otherwise the timeouts of concurrent uploads to a silent server would extend each other.
     allowance: Duration,
 }
 
@@ -95,7 +97,11 @@ impl NodeConnection {
         self.upload = (bytes.len() >= MIN_UPLOAD_BYTES).then(|| Upload {
             bytes: bytes.len(),
             started: clock::now(),
-            allowance: self.breaker.uploads.get(bytes.len()),
+            allowance: self
+                .breaker
+                .uploads
+                .get(bytes.len())
+                .min(self.max_allowance),
         });
 
         let sent = self.socket.send_all(bytes, timeout);

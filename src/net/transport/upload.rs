@@ -1,7 +1,7 @@
 //! The time that large requests get on a slow link.
 //!
 //! The buffers of the kernel and of proxies accept a request long before the server has it, so a slow upload looks like a
-//! silent server. The first attempt therefore has the usual timeout, and each timeout doubles the time of later uploads.
+//! silent server. The first attempt therefore has the usual timeout, and each timeout doubles the time of uploads on later connections.
 
 use std::time::{Duration, Instant};
 
@@ -25,7 +25,12 @@ impl UploadAllowance {
     /// Returns the allowance for an upload of this size.
     pub(in crate::net) fn get(&self, bytes: usize) -> Duration {
         let limit = Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND);
-        self.get_at(clock::now()).min(limit)
+        self.longest().min(limit)
+    }
+
+    /// Returns the allowance for the largest uploads.
+    pub(in crate::net) fn longest(&self) -> Duration {
+        self.get_at(clock::now())
     }
 
     fn get_at(&self, now: Instant) -> Duration {

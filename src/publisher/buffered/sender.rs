@@ -27,9 +27,6 @@ use crate::{
 /// Limits how long buffered messages wait after the server has recovered.
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Each timeout doubles the time for the next attempt, at most this often, in case the link is only slow.
-const MAX_DOUBLINGS: u32 = 4;
-
 /// How long a lookup in a spread topic waits for a node before the sender continues with the others.
 /// Not below `MIN_SILENCE`, because a healthy node can pause briefly.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -55,8 +52,6 @@ pub(super) struct BatchSender {
     /// Scratch buffers, reused between attempts.
     retries: Vec<BoxedMessage>,
     completed: Vec<CompletedRange>,
-    /// The number of chunks in a row that have timed out.
-    timeouts: u32,
     backoff: IdleBackoff,
     retry_log: LogThrottle,
     failure_log: LogThrottle,
@@ -74,7 +69,6 @@ impl BatchSender {
             results: Vec::new(),
             retries: Vec::new(),
             completed: Vec::new(),
-            timeouts: 0,
             backoff: IdleBackoff::new(MAX_BACKOFF),
             retry_log: LogThrottle::default(),
             failure_log: LogThrottle::default(),
@@ -114,6 +108,11 @@ impl BatchSender {
                 self.send_chunk();
             }
         }
+    }
+
+    /// No caller waits for an attempt, so a short `publish_timeout` does not apply.
+    fn timeout(&self) -> Duration {
+        self.shared.context.timeout.max(NODE_TIMEOUT)
     }
 
     fn is_stopped(&self) -> bool {
@@ -172,8 +171,7 @@ impl BatchSender {
     /// Makes one attempt for the next messages of the batch. Those in doubt come first, because they precede the
     /// others of their partition.
     fn send_chunk(&mut self) {
-        // No caller waits for this attempt, so a short `publish_timeout` does not apply.
-        let deadline = Deadline::after(self.shared.context.timeout.max(NODE_TIMEOUT));
+        let deadline = Deadline::after(self.timeout());
         let is_connected = match self.connection.ensure_ready(deadline) {
             Ok(encoder) => {
                 if self.deferred.is_active() {
@@ -247,7 +245,7 @@ impl BatchSender {
         let timeout = if encoder.is_spread() && errors.all(|e| e.kind() != ErrorKind::Connect) {
             NODE_TIMEOUT
         } else {
-            self.shared.context.timeout.max(NODE_TIMEOUT)
+            self.timeout()
         };
         let shared = &self.shared;
         let timeouts = || timeouts(shared, encoder, timeout);
@@ -315,19 +313,9 @@ impl BatchSender {
             connection.time_only_silence();
         }
 
-        let timeout = self.shared.context.timeout * (1 << self.timeouts);
-        let timeouts = timeouts(&self.shared, encoder, timeout);
+        let timeouts = timeouts(&self.shared, encoder, self.timeout());
         self.pipeline
             .run(&mut self.connection, encoder, timeouts, &mut self.results);
-        let mut errors = self
-            .results
-            .iter()
-            .filter_map(|routed| routed.result.error());
-        self.timeouts = if errors.any(|e| e.kind() == ErrorKind::Timeout) {
-            MAX_DOUBLINGS.min(self.timeouts + 1)
-        } else {
-            0
-        };
     }
 
     /// Defers the partitions that accept no messages while others do. The attempt began at `started_ms`.

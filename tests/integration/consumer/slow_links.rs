@@ -230,7 +230,7 @@ fn buffered_publisher_uploads_each_message_once() {
     let link = SlowLink::start(&TopicSettings::default());
     let buffered = link.streams.buffered(TOPIC).unwrap();
     let enqueue = |body: &String| buffered.enqueue_tracked(&Record::new("T", body)).unwrap();
-    let bodies = [("a", 1), ("b", LARGE), ("c", LARGE)].map(|(text, bytes)| text.repeat(bytes));
+    let bodies = [("a", 1), ("b", LARGE), ("c", HUGE)].map(|(text, bytes)| text.repeat(bytes));
     enqueue(&bodies[0]).wait(WAIT_TIMEOUT).unwrap();
 
     link.relay.fault(Direction::Requests, SLOW);
@@ -240,6 +240,60 @@ fn buffered_publisher_uploads_each_message_once() {
 
     link.relay.heal();
     assert_eq!(stored_bodies(&link.server, TOPIC, 0), bodies);
+}
+
+/// Each sender finds its connection silent in turn. If their timeouts doubled, the last would exceed the time limit.
+fn assert_silence_costs_one_timeout_each<S>(
+    open: impl Fn(&Streams) -> S,
+    send: impl Fn(&S, u64, &Record<'_>) -> bool,
+) {
+    const SENDERS: u64 = 4;
+
+    let link = SlowLink::start(&TopicSettings::default());
+    let connect = |n| {
+        let settings = settings(&link.relay.url(), TOPIC, 1).publish_timeout(SECOND);
+        let sender = open(&Streams::open(settings).unwrap());
+        wait_until("a connection", || send(&sender, n, &Record::new("T", "x")));
+        sender
+    };
+    let senders: Vec<_> = (0..SENDERS).map(connect).collect();
+
+    // Small requests still pass, so no check of an idle connection replaces it.
+    let stall = Fault::Trickle(ms(2));
+    link.relay.fault_existing(Direction::Requests, stall);
+    let body = "x".repeat(100_000);
+    let record = Record::new("T", &body);
+    for (sender, n) in senders.iter().zip(SENDERS..) {
+        assert_prompt("the upload", || {
+            wait_until("the upload", || send(sender, n, &record));
+        });
+    }
+
+    let stored = stored_bodies(&link.server, TOPIC, 0);
+    assert_eq!(stored.len(), 2 * senders.len());
+    link.relay.heal();
+}
+
+#[test]
+fn silent_connections_of_buffered_publishers_cost_one_timeout_each() {
+    assert_silence_costs_one_timeout_each(
+        |streams| streams.buffered(TOPIC).unwrap(),
+        |buffered, _, record| {
+            let mut receipt = buffered.enqueue_tracked(record).unwrap();
+            receipt.wait(TOO_LONG).is_ok()
+        },
+    );
+}
+
+#[test]
+fn silent_connections_of_forwarders_cost_one_timeout_each() {
+    assert_silence_costs_one_timeout_each(
+        |streams| streams.forwarder(TOPIC).unwrap(),
+        |forwarder, n, record| {
+            let source = ("source", StreamId::new(PAST_MS, n));
+            __private::forward_at(forwarder, source, std::slice::from_ref(record)).is_ok()
+        },
+    );
 }
 
 fn dead_letter_is_stored(mode: Mode) {
