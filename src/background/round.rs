@@ -92,7 +92,7 @@ impl Round {
             let timeout = if group.len() < count && server.outage().is_some() {
                 self.timeout.min(OUTAGE_CONNECT_TIMEOUT)
             } else {
-                self.timeout
+                server.options().add_turn_wait(self.timeout)
             };
 
             // The service's own target has its ACL rules.

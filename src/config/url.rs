@@ -222,6 +222,15 @@ impl ConnectOptions {
         self.connect_timeout.unwrap_or(Self::DEFAULT_TIMEOUT)
     }
 
+    /// Returns the total time for a connection attempt whose `timeout` starts with its turn for a TLS handshake.
+    /// Use it unless a caller's own timeout applies.
+    pub(crate) fn add_turn_wait(&self, timeout: Duration) -> Duration {
+        match self.tls {
+            Some(_) => timeout.saturating_mul(2),
+            None => timeout,
+        }
+    }
+
     /// Parses a `redis://`, `rediss://`, `unix://` or `redis+unix://` URL (`valkey` also works), or a connection
     /// string such as `host:6379,password=…,defaultDatabase=2`.
     ///

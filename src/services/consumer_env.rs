@@ -167,6 +167,11 @@ impl ConsumerEnv {
         self.key_names.stream(&self.topic, partition, co_located)
     }
 
+    /// Returns the time limit for connecting, including the wait for a turn.
+    pub(crate) fn dial_timeout(&self) -> Duration {
+        self.target.options().add_turn_wait(self.timeout)
+    }
+
     /// Returns the `BLOCK` timeout, or `None` if the lanes poll.
     pub(crate) fn block(&self) -> Option<Duration> {
         let settings = &self.settings;

@@ -243,7 +243,7 @@ impl Listener {
 
     /// Blocks until there are entries or new subscribers, and passes the entries on.
     fn listen(&mut self, env: &ConsumerEnv, interrupt: &Interrupt) -> Result<()> {
-        let connection = self.connection.get_or_connect(env.timeout)?;
+        let connection = self.connection.get_or_connect(env.dial_timeout())?;
         if !interrupt.begin_idle(RESUBSCRIBE) {
             return Ok(());
         }

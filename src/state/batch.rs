@@ -210,7 +210,8 @@ impl BatchTransaction {
         let target = scope.target();
         let name = client_name(&[CLIENT_NAME, &scope.topic, &context.pod]);
         let timeout = context.settings.effective_connect_timeout();
-        let mut connection = target.with_history().connect(&name, None, timeout)?;
+        let dial_timeout = target.options().add_turn_wait(timeout);
+        let mut connection = target.with_history().connect(&name, None, dial_timeout)?;
         connection.time_only_silence();
 
         Ok(Self {

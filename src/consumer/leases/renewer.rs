@@ -506,7 +506,7 @@ impl Renewer {
         }
 
         // A handshake takes several round trips, so it may never fit into the timeout of one request.
-        let connect_timeout = self.until_expiry(self.lease.env.timeout);
+        let connect_timeout = self.until_expiry(self.lease.env.dial_timeout());
         let server_ms = self.client.connect(connect_timeout, self.timeout())?;
 
         let ttl_ms = clock::ceil_ms(self.lease.ttl());

@@ -44,6 +44,7 @@ pub(crate) struct Flusher {
     poll_throttle: LogThrottle,
     stale_throttle: LogThrottle,
     timeout: Duration,
+    dial_timeout: Duration,
 }
 
 impl Flusher {
@@ -69,6 +70,7 @@ impl Flusher {
             poll_throttle: LogThrottle::default(),
             stale_throttle: LogThrottle::default(),
             timeout: env.timeout.min(env.settings.shutdown_timeout),
+            dial_timeout: env.dial_timeout().min(env.settings.shutdown_timeout),
             resets: Arc::clone(&positions.resets),
             table,
             histories,
@@ -93,7 +95,7 @@ impl Flusher {
             }
         } else {
             // Connect early so that the first commit is fast. A failure is reported when a commit fails.
-            let _ = self.connection.get_or_connect(self.timeout);
+            let _ = self.connection.get_or_connect(self.dial_timeout);
         }
 
         self.next_group.get_or_insert(0);
@@ -324,7 +326,7 @@ impl Flusher {
         run: impl FnOnce(&mut Self, &mut Connection) -> Result<()>,
     ) -> Result<()> {
         // Servers close idle connections. Reconnecting is safe because nothing was sent yet.
-        let mut connection = self.connection.take_or_connect(self.timeout)?;
+        let mut connection = self.connection.take_or_connect(self.dial_timeout)?;
         let done = run(self, &mut connection);
         self.connection.restore(connection);
         done.map_err(|e| {

@@ -21,7 +21,7 @@ use crate::{
     wire::resp::ReplyReader,
 };
 
-/// The timeout divided by this is reserved for connecting after waiting at the circuit breaker and for a turn.
+/// Without TLS, the timeout divided by this is reserved for connecting after waiting at the circuit breaker.
 const DIAL_RESERVE_DIVISOR: u32 = 4;
 
 /// The parameters of a connection attempt that are the same for every server.
@@ -42,6 +42,9 @@ pub(in crate::net) struct Connector<'a> {
 
 impl Connector<'_> {
     /// Connects to exactly this server. `timeout` covers all steps.
+    ///
+    /// With TLS, the wait for a turn takes at most half of it, because the server also works for a handshake that is
+    /// abandoned. See [`ConnectOptions::add_turn_wait`].
     pub(in crate::net) fn connect(
         &self,
         address: &Address,
@@ -55,17 +58,24 @@ impl Connector<'_> {
         };
         let deadline = clock::after(timeout);
 
-        let reserve = (timeout / DIAL_RESERVE_DIVISOR).min(Duration::from_secs(1));
+        let needs_turn = self.options.tls.is_some();
+        let reserve = if needs_turn {
+            timeout / 2
+        } else {
+            (timeout / DIAL_RESERVE_DIVISOR).min(Duration::from_secs(1))
+        };
         let interrupt = self.interrupt;
         let start_by = clock::after(timeout.saturating_sub(reserve));
         let mut permit = breaker.acquire(interrupt, start_by)?;
 
-        let needs_turn = self.options.tls.is_some();
         let turn = needs_turn.then(|| permit.wait_for_turn(interrupt, start_by));
         if matches!(turn, Some(None)) {
             permit.abandoned();
             if interrupt.is_aborted() {
                 return Err(circuit_breaker::stopped(breaker.endpoint()));
+            }
+            if let Some(e) = breaker.outage_error() {
+                return Err(e);
             }
 
             let description = "timed out behind other TLS handshakes of this process; retry";
@@ -80,6 +90,14 @@ impl Connector<'_> {
             let e = Error::new(ErrorKind::Connect, "connect", description);
             return Err(e.with_endpoint(breaker.endpoint()));
         }
+
+        // Other attempts wait for this turn, so the unused part of the wait does not extend it.
+        let timeout = if needs_turn {
+            timeout.min(self.options.effective_connect_timeout())
+        } else {
+            timeout
+        };
+        let deadline = deadline.min(clock::after(timeout));
 
         match self.open(address, required_role, &breaker, deadline, timeout) {
             Ok(connection) => {

@@ -247,6 +247,7 @@ impl KeyRouter {
             let address = node.clone();
             let name = self.client_name.clone();
             let interrupt = self.interrupt.child();
+            let connect_timeout = router.options().add_turn_wait(connect_timeout);
             let connect: Connect = Arc::new(move || {
                 let connection = router.connect_node(&address, &name, &interrupt, connect_timeout);
                 interrupt.detach_all(); // The connection may later be lent to a thread with another interrupt.

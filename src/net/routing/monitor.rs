@@ -338,6 +338,7 @@ impl<D: Discovery> HostPoller<D> {
             self.connection = None;
         }
         let timeout = connector.options.effective_connect_timeout();
+        let timeout = connector.options.add_turn_wait(timeout);
         let connection = match &mut self.connection {
             Some(connection) => connection,
             none => none.insert(connector.connect(address, D::ROLE, timeout)?),

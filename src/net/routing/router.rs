@@ -90,7 +90,7 @@ impl Router {
         let node = self.cluster.owner(slot);
         let mut queues = self.lane_queues.lock();
         queues.retain(|_, queue| Arc::strong_count(queue) > 1);
-        Arc::clone(queues.entry(node).or_insert_with(DialQueue::for_lanes))
+        Arc::clone(queues.entry(node).or_default())
     }
 
     /// Connects to the primary that serves `slot`.

@@ -215,7 +215,7 @@ impl Target {
 
     /// Waits until a lane may [connect](Self::connect). Keep the ticket until then. Without TLS, lanes need no turn.
     ///
-    /// The wait has no timeout of its own, because each turn before this one lasts at most a second.
+    /// The wait has no timeout of its own, because each turn before this one ends with the timeout of its attempt.
     ///
     /// # Errors
     ///
@@ -244,7 +244,7 @@ impl Target {
 
     /// Opens a connection. In a cluster, it routes each command by its key.
     ///
-    /// `timeout` covers the circuit breaker, DNS, connecting, the handshake and cluster discovery.
+    /// `timeout` covers the circuit breaker, the turn for TLS, DNS, connecting, the handshake and cluster discovery.
     /// `interrupt` can abort each step and stays attached to the socket.
     ///
     /// # Errors
@@ -303,7 +303,8 @@ impl Target {
 
         let target = self.clone();
         let name = client_name.to_owned();
-        let connect: Connect = Arc::new(move || target.connect(&name, None, connect_timeout));
+        let timeout = self.options().add_turn_wait(connect_timeout);
+        let connect: Connect = Arc::new(move || target.connect(&name, None, timeout));
 
         // A request that is sent too late times out, which could close each new connection in turn.
         let divisor = if deadline.is_short() { 2 } else { 8 };
@@ -345,6 +346,7 @@ impl Target {
         connect_timeout: Duration,
         deadline: Deadline,
     ) -> Result<Connection> {
+        let connect_timeout = self.options().add_turn_wait(connect_timeout);
         let mut last_error: Option<Error> = None;
         loop {
             let has_failed = last_error.is_some();

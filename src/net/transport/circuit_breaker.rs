@@ -242,7 +242,7 @@ impl CircuitBreaker {
             awaits_reply: AtomicBool::new(false),
             may_be_down: AtomicBool::new(false),
             connections: Arc::default(),
-            handshakes: DialQueue::for_server(),
+            handshakes: Arc::default(),
         }
     }
 

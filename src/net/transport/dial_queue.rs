@@ -3,31 +3,30 @@
 //! A TLS handshake takes milliseconds of the server's only thread. If hundreds start at once, they and the requests on
 //! open connections time out behind each other, and each timeout causes another handshake.
 //!
-//! Every attempt with TLS passes the queue of its server. Lanes first pass a narrower queue of their own, so that
-//! publishers and leases wait for few of them.
+//! Every attempt with TLS passes the queue of its server. Lanes first pass a queue of their own, so that publishers and
+//! leases wait for few of them. A lane that waits there keeps its lease while the server accepts connections.
+//!
+//! A turn lasts as long as its attempt, at most `connect_timeout`. A slow handshake cannot be distinguished from one that
+//! hangs, and starting another beside it would slow the server further.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Instant};
 
 use super::interrupt::Interrupt;
-use crate::base::{MIN_SILENCE, clock, sync::Mutex};
+use crate::base::{clock, sync::Mutex};
 
-/// An attempt that takes longer continues, but no longer counts, because it may hang until its timeout.
-const MAX_TURN: Duration = MIN_SILENCE;
+/// The number of simultaneous turns. With one, a single hanging attempt would block all others. With more, a smaller
+/// fleet would overload its server. Lanes have as many turns as the server's queue, so that they can use all of it.
+const WIDTH: usize = 2;
 
 /// Gives turns to connection attempts in the order of their arrival.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::net) struct DialQueue {
-    /// The number of simultaneous turns.
-    width: usize,
     state: Mutex<QueueState>,
 }
 
 #[derive(Debug, Default)]
 struct QueueState {
-    /// Oldest first. The first `width` entries may connect.
+    /// Oldest first. The first [`WIDTH`] entries may connect.
     entries: Vec<Entry>,
     last_id: u64,
 }
@@ -36,26 +35,9 @@ struct QueueState {
 struct Entry {
     id: u64,
     interrupt: Arc<Interrupt>,
-    /// `None` until the turn starts.
-    turn_ends_at: Option<Instant>,
 }
 
 impl DialQueue {
-    /// Returns a queue for all attempts of this process to one server.
-    pub(in crate::net) fn for_server() -> Arc<Self> {
-        Self::new(4)
-    }
-
-    /// Returns a queue for the lanes of one client on one server.
-    pub(in crate::net) fn for_lanes() -> Arc<Self> {
-        Self::new(2)
-    }
-
-    fn new(width: usize) -> Arc<Self> {
-        let state = Mutex::new(QueueState::default());
-        Arc::new(Self { width, state })
-    }
-
     /// Takes the last place in the queue.
     pub(in crate::net) fn join(self: &Arc<Self>, interrupt: &Arc<Interrupt>) -> DialTicket {
         let mut state = self.state.lock();
@@ -64,7 +46,6 @@ impl DialQueue {
         state.entries.push(Entry {
             id,
             interrupt: Arc::clone(interrupt),
-            turn_ends_at: None,
         });
 
         DialTicket {
@@ -74,31 +55,19 @@ impl DialQueue {
         }
     }
 
-    /// Starts the turn of an entry, or returns the time to check again.
-    fn try_start(&self, id: u64, now: Instant) -> Result<(), Instant> {
-        let entries = &mut self.state.lock().entries;
-        entries.retain(|entry| entry.turn_ends_at.is_none_or(|end| now < end));
-
-        let mut next_check = now + MAX_TURN;
-        for entry in entries.iter_mut().take(self.width) {
-            if entry.id == id {
-                entry.turn_ends_at = Some(now + MAX_TURN);
-                return Ok(());
-            }
-            next_check = next_check.min(entry.turn_ends_at.unwrap_or(next_check));
-        }
-        Err(next_check)
+    fn has_turn(&self, id: u64) -> bool {
+        let state = self.state.lock();
+        state.entries.iter().take(WIDTH).any(|entry| entry.id == id)
     }
 
     fn leave(&self, id: u64) {
         let mut state = self.state.lock();
+        let first_waiting = state.entries.get(WIDTH);
+        let first_waiting = first_waiting.map(|entry| Arc::clone(&entry.interrupt));
         state.entries.retain(|entry| entry.id != id);
-        let first = state.entries.iter().take(self.width);
-        let waiting = first.filter(|entry| entry.turn_ends_at.is_none());
-        let next: Vec<_> = waiting.map(|entry| Arc::clone(&entry.interrupt)).collect();
         drop(state);
 
-        for interrupt in next {
+        if let Some(interrupt) = first_waiting {
             interrupt.wake();
         }
     }
@@ -122,12 +91,13 @@ impl DialTicket {
                 return false;
             }
 
-            let now = clock::now();
-            match self.queue.try_start(self.id, now) {
-                Ok(()) => return true,
-                Err(_) if now >= deadline => return false,
-                Err(next_check) => self.interrupt.wait(seen, next_check.min(deadline)),
+            if self.queue.has_turn(self.id) {
+                return true;
             }
+            if clock::now() >= deadline {
+                return false;
+            }
+            self.interrupt.wait(seen, deadline);
         }
     }
 }

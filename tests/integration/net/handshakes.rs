@@ -1,12 +1,9 @@
 //! The number and order of TLS handshakes.
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::{thread, time::Duration};
 
 use streamlane::{
-    Consumer, Settings, Streams,
+    Consumer, ErrorKind, Settings, Streams,
     config::Delivery,
     consumer::LaneState,
     testing::{Direction, Fault, PrivateServer, Relay},
@@ -16,8 +13,10 @@ use crate::support::{tls::Pki, *};
 
 const PARTITIONS: u32 = 40;
 const LANE: &str = "streams-rd";
-/// Above the limit, because a handshake that takes a second on a busy machine no longer counts towards it.
-const FEW: usize = 12;
+/// The handshakes of a process with one server at a time.
+const LIMIT: u64 = 2;
+/// Above the limit, because the relay and the server cannot be queried at the same time.
+const FEW: usize = 6;
 
 /// A TLS server behind a relay, which counts the handshakes.
 struct Link {
@@ -131,7 +130,6 @@ in_modes!(recovery_makes_few_handshakes_at_a_time_and_one_per_connection: ordere
 #[test]
 fn clients_of_a_process_share_the_limit() {
     const CLIENTS: u64 = 16;
-    const LIMIT: u64 = 4;
 
     let link = Link::new();
     let open = || Streams::open(link.settings().connect_timeout(TOO_LONG)).unwrap();
@@ -140,21 +138,44 @@ fn clients_of_a_process_share_the_limit() {
     let before = link.relay.accepted();
     let handshakes = || link.relay.accepted() - before;
     link.relay.fault_new(Direction::Replies, Fault::BlackHole);
-    let start = Instant::now();
     thread::scope(|scope| {
         for _ in 0..CLIENTS {
             scope.spawn(open);
         }
         wait_until("the handshakes", || handshakes() >= LIMIT);
-        thread::sleep(SCHEDULING_SLACK);
+        thread::sleep(2 * SECOND);
 
-        // Handshakes that hang stop counting after a second.
         let started = handshakes();
-        let allowed = LIMIT * (1 + start.elapsed().as_secs());
         link.relay.heal();
-        assert!(started <= allowed, "{started} handshakes at a time");
+        assert_eq!(started, LIMIT);
     });
 }
+
+/// A handshake fits into `connect_timeout`, but not together with the wait for its turn.
+fn slow_handshakes_are_not_abandoned(Mode { delivery, .. }: Mode) {
+    const CLIENTS: usize = 5;
+
+    let link = Link::new();
+    let start = |_| {
+        let topic = unique_topic();
+        let settings = link.pki.trust(settings(&link.relay.url(), &topic, 2));
+        let streams = Streams::open(settings).unwrap();
+        let builder = streams.consumer(topic).name("c").delivery(delivery);
+        recording(builder, &Seen::default()).start().unwrap()
+    };
+    let _consumers: Vec<_> = (0..CLIENTS).map(start).collect();
+    link.wait_for_lanes(CLIENTS * total_lanes(delivery, 2));
+
+    link.delay_new_connections(ms(950));
+    link.kill_lanes();
+    let peak = link.wait_for_lanes(2 * CLIENTS);
+    link.relay.heal();
+
+    let server = link.relay.addr().to_string();
+    assert_eq!(logged(&["event=connect_failed", &server]), [""; 0]);
+    assert!(peak <= FEW, "{peak} handshakes at a time");
+}
+in_modes!(slow_handshakes_are_not_abandoned: ordered, work_queue);
 
 #[test]
 fn lanes_wait_for_longer_than_the_connect_timeout_without_failing() {
@@ -242,26 +263,37 @@ fn publisher_and_stop_do_not_wait_for_the_lanes() {
     assert!(handshakes < u64::from(PARTITIONS) - 2, "{handshakes}");
 }
 
-#[test]
-fn hanging_handshakes_do_not_hold_up_the_others() {
-    const HANGING: u64 = 6;
-
-    let link = Link::new();
-    let open = || Streams::open(link.settings().connect_timeout(TOO_LONG)).unwrap();
-    let _first = open();
-
-    let before = link.relay.accepted();
+/// Makes two handshakes of lanes hang, as in a silent failover behind one address. Later connections work.
+fn hold_all_turns(link: &Link) {
+    link.wait_for_lanes(PARTITIONS as usize);
     link.relay.fault_new(Direction::Replies, Fault::BlackHole);
-    thread::scope(|scope| {
-        let hanging: Vec<_> = (0..HANGING).map(|_| scope.spawn(open)).collect();
-        wait_until("the handshakes", || {
-            link.relay.accepted() >= before + HANGING
-        });
+    let before = link.relay.accepted();
+    link.kill_lanes();
+    wait_until("the handshakes", || link.relay.accepted() >= before + LIMIT);
 
-        link.relay.fault_new(Direction::Replies, Fault::Pass);
-        let _other = open();
-        let is_hanging = hanging.iter().any(|thread| !thread.is_finished());
-        link.relay.heal();
-        assert!(is_hanging);
-    });
+    thread::sleep(SCHEDULING_SLACK);
+    link.relay.fault_new(Direction::Replies, Fault::Pass);
+}
+
+#[test]
+fn hanging_handshakes_hold_up_the_others_only_until_their_timeout() {
+    let link = Link::new();
+    let streams = Streams::open(link.settings().connect_timeout(3 * SECOND)).unwrap();
+    let _consumer = link.consume(&streams, Delivery::Ordered);
+
+    hold_all_turns(&link);
+    link.wait_for_lanes(PARTITIONS as usize);
+}
+
+#[test]
+fn timeout_of_a_caller_includes_the_wait_for_a_turn() {
+    let link = Link::new();
+    let streams = Streams::open(link.settings().connect_timeout(TOO_LONG)).unwrap();
+    let _consumer = link.consume(&streams, Delivery::Ordered);
+
+    hold_all_turns(&link);
+    let settings = link.settings().connect_timeout(SECOND);
+    let e = assert_prompt("the call", || open_error(settings));
+    assert_eq!(e.kind(), ErrorKind::Connect);
+    link.relay.heal();
 }

@@ -25,7 +25,8 @@ impl ReclaimerClient {
     }
 
     pub(super) fn connection(&mut self) -> Result<&mut Connection> {
-        self.connection.get_or_connect(self.group.env.timeout)
+        self.connection
+            .get_or_connect(self.group.env.dial_timeout())
     }
 
     /// Returns `true` if any member may claim entries of this stream. Otherwise only the partition
