@@ -303,12 +303,33 @@ impl Control {
     pub(crate) fn connect(&self, io: &mut LaneIo) -> Result<bool> {
         io.disconnect_if_replica();
         if self.spec.history.take_reconnect_request() {
+            io.discard_suspended();
             io.disconnect();
         }
         if io.is_connected() {
             return Ok(false);
         }
 
+        let has_resumed = io.resume();
+        if !has_resumed {
+            self.dial(io)?;
+        }
+
+        let timeout = self.env.settings.read_timeout.max(self.env.timeout);
+        let Err(e) = self.verify_history(io.connection("connect")?, timeout) else {
+            return Ok(true);
+        };
+
+        let must_rewind = !self.is_worker() && self.spec.history.divergence().is_some();
+        if must_rewind {
+            io.suspend();
+        } else {
+            io.disconnect();
+        }
+        Err(e)
+    }
+
+    fn dial(&self, io: &mut LaneIo) -> Result<()> {
         self.stats().set_waiting_for_turn(true);
         let turn = io.wait_for_turn();
         self.stats().set_waiting_for_turn(false);
@@ -319,11 +340,7 @@ impl Control {
         drop(turn);
         self.stats().set_connecting(false);
         self.stats().add(LaneCounter::Connects, 1);
-
-        let timeout = self.env.settings.read_timeout.max(self.env.timeout);
-        self.verify_history(io.connection("connect")?, timeout)
-            .inspect_err(|_| io.disconnect())?;
-        Ok(true)
+        Ok(())
     }
 
     /// Opens a connection that signals do not interrupt. Fails if the lane's progress is invalid on its server.

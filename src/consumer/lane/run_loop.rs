@@ -84,7 +84,7 @@ impl<R: Reader> Lane<R> {
         let env = &resources.env;
         let control = Control::new(resources, spec.clone());
         Self {
-            fetcher: new_fetcher(&control),
+            fetcher: new_fetcher(&control, new_io(&control)),
             batch: FetchedBatch::new(env, &resources.arenas),
             dispatcher: Dispatcher::new(&control),
             rebalance: resources.rebalance_notifier(),
@@ -148,12 +148,14 @@ impl<R: Reader> Lane<R> {
     }
 
     /// Discards the connection, the cursor and the reader's session. The next fetch resumes from the state in Redis.
+    /// A [suspended](LaneIo::suspend) connection is kept.
     #[cold]
     fn rebuild(&mut self) {
         let control = &self.control;
         let history = &self.control.spec().history;
         let divergence = history.divergence();
-        self.fetcher = new_fetcher(control);
+        self.fetcher.io.disconnect();
+        self.fetcher = new_fetcher(control, self.fetcher.io.take());
         self.reader
             .rebuild(&self.batch, control, divergence.map(|d| d.common));
         if let Some(divergence) = divergence {
@@ -281,12 +283,17 @@ impl<R: Reader> Lane<R> {
     }
 }
 
-fn new_fetcher(control: &Control) -> Fetcher {
+fn new_io(control: &Control) -> LaneIo {
     let env = &control.resources().env;
     let spec = control.spec();
     let target = env.target.for_key(&spec.key).with_history();
     let name = spec.client_name.clone();
-    let io = LaneIo::new(env, target, name, Arc::clone(&spec.interrupt));
+    LaneIo::new(env, target, name, Arc::clone(&spec.interrupt))
+}
+
+fn new_fetcher(control: &Control, io: LaneIo) -> Fetcher {
+    let env = &control.resources().env;
+    let spec = control.spec();
     let skips = Arc::clone(&control.resources().skips);
     Fetcher::new(env, io, spec.key.clone(), spec.id.partition(), skips)
 }

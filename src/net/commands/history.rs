@@ -20,10 +20,19 @@ pub(crate) fn history_id(c: &mut Connection, timeout: Duration) -> Result<Histor
         return Ok(id);
     }
 
-    let info = if_available(request::<String>("INFO", &HISTORY_SECTIONS[..]).run(c, timeout))?;
-    let id = HistoryId::from_info(&info.unwrap_or_default());
+    let id = query_history_id(c, timeout)?;
     c.set_history_id(id);
     Ok(id)
+}
+
+/// Returns `true` if the server confirms that it still has the connection's history ID. Takes one round trip.
+pub(crate) fn has_same_history(c: &mut Connection, timeout: Duration) -> bool {
+    query_history_id(c, timeout).is_ok_and(|id| c.history_id() == Some(id))
+}
+
+fn query_history_id(c: &mut Connection, timeout: Duration) -> Result<HistoryId> {
+    let info = if_available(request::<String>("INFO", &HISTORY_SECTIONS[..]).run(c, timeout))?;
+    Ok(HistoryId::from_info(&info.unwrap_or_default()))
 }
 
 /// Returns `true` if the `INFO replication` of a connection shows that its server has been a replica since it had the

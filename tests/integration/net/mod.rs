@@ -2,7 +2,7 @@
 //!
 //! `credentials`, `distance`, `handshakes`, `max_clients` and `tls` test connection setup, `error_replies` and
 //! `reply_formats` unusual replies, and `outages` and `sockets` failed servers and connections.
-//! `work` tests the size of background requests.
+//! `work` tests the size of background requests, and `rewinds` the connection of a lane after a failover.
 
 mod credentials;
 mod distance;
@@ -13,6 +13,7 @@ mod handshakes;
 mod max_clients;
 mod outages;
 mod reply_formats;
+mod rewinds;
 mod sockets;
 #[cfg(feature = "tls")]
 mod tls;

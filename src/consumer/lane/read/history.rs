@@ -103,6 +103,8 @@ struct HistoryState {
     divergence: Option<Divergence>,
     /// Without `INFO`: the flusher connection that was last checked.
     flusher: Option<HistoryId>,
+    /// The server that last caused `must_reconnect`.
+    requested: Option<HistoryId>,
     /// Keeps the topic watcher checking while the partition has no lane.
     watched: Option<Arc<PartitionTail>>,
     /// The server and the position at which this process created the high-water mark.
@@ -263,11 +265,29 @@ impl ReadHistory {
         if divergence.is_some() {
             state.divergence = divergence;
         } else {
-            state.server = Some(server);
-            state.flusher = None;
+            self.set_server(&mut state, server);
         }
 
         Ok(divergence.is_none())
+    }
+
+    fn set_server(&self, state: &mut HistoryState, server: HistoryId) {
+        state.server = Some(server);
+        state.flusher = None;
+
+        // The flusher often reaches a new primary while the lane is still connecting to it.
+        if state.requested == Some(server) {
+            self.must_reconnect.store(false, Relaxed);
+        }
+    }
+
+    /// Makes the lane reconnect, unless it has reached `server` meanwhile.
+    fn request_reconnect(&self, server: HistoryId) {
+        let mut state = self.state.lock();
+        if state.server != Some(server) {
+            state.requested = Some(server);
+            self.must_reconnect.store(true, Relaxed);
+        }
     }
 
     /// Lets the topic watcher check the last entry read, because no other owner can detect its loss.
@@ -293,8 +313,7 @@ impl ReadHistory {
     pub(crate) fn accept(&self, divergence: Divergence) {
         let mut state = self.state.lock();
         state.truncate(divergence.common);
-        state.server = Some(divergence.server);
-        state.flusher = None;
+        self.set_server(&mut state, divergence.server);
         self.generation.fetch_add(1, Relaxed);
         self.has_effects.store(false, Relaxed);
         state.divergence = None;
@@ -320,7 +339,7 @@ impl ReadHistory {
         drop(state);
         let is_valid = self.compare(c, earlier, &anchors, None, timeout)?.is_none();
         if !is_valid || server.has_changed_from(earlier) {
-            self.must_reconnect.store(true, Relaxed);
+            self.request_reconnect(server);
         } else {
             self.state.lock().flusher = Some(server);
         }

@@ -9,7 +9,7 @@ use crate::{
     consumer::lane::signals::{PAUSE, WAKE},
     error::{Error, ErrorKind, Result},
     message::Arena,
-    net::{Connection, DialTicket, Interrupt, Target},
+    net::{Connection, DialTicket, Interrupt, Target, commands},
     services::ConsumerEnv,
 };
 
@@ -24,6 +24,8 @@ pub(crate) struct LaneIo {
     client_name: String,
     interrupt: Arc<Interrupt>,
     connection: Option<Connection>,
+    /// See [`Self::suspend`].
+    suspended: Option<Box<Connection>>,
     is_outstanding: bool,
     is_idle: bool,
 }
@@ -42,6 +44,7 @@ impl LaneIo {
             client_name,
             interrupt,
             connection: None,
+            suspended: None,
             is_outstanding: false,
             is_idle: false,
         }
@@ -116,11 +119,34 @@ impl LaneIo {
 
     pub(crate) fn connect(&mut self) -> Result<()> {
         let name = &self.client_name;
-        let timeout = self.env.timeout;
+        let timeout = self.env.dial_timeout();
         let mut connection = self.target.connect(name, Some(&self.interrupt), timeout)?;
         connection.time_only_silence();
         self.connection = Some(connection);
         Ok(())
+    }
+
+    /// Keeps a new connection open during a rewind. The lane counts as disconnected, so that it cannot commit its old
+    /// progress there.
+    pub(crate) fn suspend(&mut self) {
+        self.suspended = self.connection.take().map(Box::new);
+    }
+
+    pub(crate) fn discard_suspended(&mut self) {
+        self.suspended = None;
+    }
+
+    /// Uses the suspended connection in place of a new one. Returns `false` if there is none, or if its server may have
+    /// changed, because user code can delay a rewind for any time.
+    pub(crate) fn resume(&mut self) -> bool {
+        let Some(mut connection) = self.suspended.take() else {
+            return false;
+        };
+
+        let is_usable = connection.check_idle().is_ok()
+            && commands::has_same_history(&mut connection, self.env.timeout);
+        self.connection = is_usable.then_some(*connection);
+        is_usable
     }
 
     /// Opens a separate connection that the lane's signals do not interrupt.
