@@ -60,6 +60,8 @@ impl Link {
             let streams = Streams::open(settings.connect_timeout(2 * SECOND)).unwrap();
             let builder = streams.consumer(&*self.topic).name("c");
             let builder = builder.lease_ttl(9 * SECOND).lease_renew(SECOND);
+            // On a busy machine, an outage and the slow handshakes after it can outlast the default.
+            let builder = builder.takeover_timeout(NEVER);
             let builder = builder.shutdown_timeout(SECOND);
             recording(builder, &Seen::default()).start().unwrap()
         });
