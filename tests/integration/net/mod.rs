@@ -3,6 +3,7 @@
 //! `credentials`, `distance`, `handshakes`, `max_clients` and `tls` test connection setup, `error_replies` and
 //! `reply_formats` unusual replies, and `outages` and `sockets` failed servers and connections.
 //! `work` tests the size of background requests, and `pacing` the gaps between them.
+//! `rewinds` tests the connection of a lane after a failover.
 
 mod credentials;
 mod distance;
@@ -14,6 +15,7 @@ mod max_clients;
 mod outages;
 mod pacing;
 mod reply_formats;
+mod rewinds;
 mod sockets;
 #[cfg(feature = "tls")]
 mod tls;
