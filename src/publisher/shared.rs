@@ -243,10 +243,11 @@ impl Publisher {
     /// Blocks for one round trip, or two if the script is not cached. Requires permission to run scripts. In a transactional
     /// handler, use [`HandlerTransaction::schedule`](crate::state::HandlerTransaction::schedule) instead.
     ///
-    /// - Every process that uses the topic polls for due messages about once per second. The holder
+    /// - Every process that runs a consumer of the topic, or keeps a publisher for it, polls for due
+    ///   messages about once per second. A live reader does not. The holder
     ///   of a 3 s lock publishes them; scheduling the next due message takes the lock. Delivery
     ///   is accurate to milliseconds while the scheduling process runs, and to about 4 s if it
-    ///   crashes. If no process is running, the message waits until one starts.
+    ///   crashes. If no such process is running, the message waits until one starts.
     /// - The stream ID is assigned on delivery. Messages with the same key are ordered by due time,
     ///   then by scheduling order.
     /// - If the topic grows, the message goes to its key's new partition. It keeps its partition if it has no key or an
@@ -257,7 +258,7 @@ impl Publisher {
     /// - If a due message cannot be published, for example because the stream key has the wrong
     ///   type, an error is logged and it is retried every minute. Other messages are unaffected.
     ///
-    /// A running process must publish the message when it is due. That process needs the
+    /// The process that publishes the due message needs the
     /// [ACL permissions](crate::guide::security) for delayed messages. This process logs a warning if it lacks them.
     ///
     /// ```no_run

@@ -129,6 +129,8 @@ impl MemoryPublisher {
     }
 
     /// Returns the stored messages of all partitions, oldest first.
+    ///
+    /// A message from [`enqueue`](Enqueue::enqueue) appears only after [`flush`](Enqueue::flush).
     pub fn messages(&self) -> Vec<TestMessage> {
         self.0.lock().stored.clone()
     }

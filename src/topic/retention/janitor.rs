@@ -252,7 +252,7 @@ impl Janitor {
     }
 }
 
-/// Returns the highest memory threshold that the server of `topics` has reached, and warns before history is deleted.
+/// Returns the highest memory threshold that the server of `topics` has reached, and warns before processed messages are deleted.
 fn check_memory(
     c: &mut Connection,
     topics: &[ServedTopic<'_, TopicState>],

@@ -41,7 +41,7 @@ pub(super) struct Memory {
 impl Memory {
     /// Resend windows may fill the server up to this share, which is below the warning.
     pub(super) const WINDOW_PERCENT: u64 = 65;
-    /// History is deleted down to this share. It is above the warning, so that the problem stays visible.
+    /// Processed messages are deleted down to this share. It is above the warning, so that the problem stays visible.
     pub(super) const TARGET_PERCENT: u64 = 72;
 
     pub(super) fn new(used: u64, limit: u64, evicts: bool, partitions: u64) -> Self {

@@ -14,6 +14,7 @@
 //!    background service that trims, also checks the partitions periodically.
 //! 6. The janitor plans and applies *cuts*. A cut deletes the messages before an ID, but keeps a minimum number of
 //!    messages. It deletes no message after the low watermark, so a full backlog shrinks only as consumers process it.
+//! 7. A cut by length also keeps the *resend window*: the recent messages that a publisher searches after a lost reply.
 //!
 //! A `drop_oldest` topic needs no credit, because `XADD` trims it to `max_len`. Its cuts by age can also delete
 //! unprocessed messages.

@@ -289,7 +289,8 @@ impl Partition {
             |after: &Self| deleted > 0 || after.usage.stored.messages < self.usage.stored.messages;
         let mut after = Self::measure(c, topic, partition, timeout.into())?;
 
-        if last_cut.reason == Reason::Memory && after.is_full_of_history() && !has_shrunk(&after) {
+        if last_cut.reason == Reason::Memory && after.is_full_of_processed() && !has_shrunk(&after)
+        {
             // The kept messages are larger than the average, and would block the partition forever.
             let all_processed = Cut {
                 keep: 0,
@@ -300,7 +301,7 @@ impl Partition {
             after = Self::measure(c, topic, partition, timeout.into())?;
         }
 
-        if after.is_full_of_history() && has_shrunk(&after) {
+        if after.is_full_of_processed() && has_shrunk(&after) {
             topic.credit(partition).request_renewal(); // It continues the trim.
         } else {
             after.grant(topic);
@@ -309,7 +310,7 @@ impl Partition {
     }
 
     /// Returns whether the partition has used up its reserve, although its backlog alone would fit.
-    fn is_full_of_history(&self) -> bool {
+    fn is_full_of_processed(&self) -> bool {
         let memory = self.usage.memory;
         self.lacks_memory() && memory.is_some_and(|m| self.backlog.bytes < m.reserve())
     }

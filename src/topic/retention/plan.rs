@@ -101,20 +101,20 @@ pub(super) fn plan(facts: &Facts) -> Vec<Cut> {
         return cuts;
     }
 
-    let history = if knows_consumers {
-        history_len(&usage, &limits)
+    let retained = if knows_consumers {
+        retained_len(&usage, &limits)
     } else {
         limits.max_len
     };
     let window = window_len(&usage, &limits);
-    if window > history {
+    if window > retained {
         cut(
             low.min(expiry_cutoff(now_ms, RESEND_WINDOW)),
-            history,
+            retained,
             Reason::Length,
         );
     }
-    cut(low, history.max(window), Reason::Length);
+    cut(low, retained.max(window), Reason::Length);
 
     if let Some(bytes) = bytes_that_fit(&usage).filter(|_| knows_consumers) {
         cut(low.next(), bytes / usage.stored.mean(), Reason::Memory);
@@ -125,14 +125,14 @@ pub(super) fn plan(facts: &Facts) -> Vec<Cut> {
 /// Returns whether the partition holds more than it keeps in the long run. If not, only `retention` and
 /// `ack_delete` delete.
 pub(super) fn has_surplus(usage: &Usage, limits: &RetentionLimits) -> bool {
-    let is_too_long = usage.stored.messages > history_len(usage, limits);
+    let is_too_long = usage.stored.messages > retained_len(usage, limits);
     limits.trim != Trim::None && (is_too_long || bytes_that_fit(usage).is_some())
 }
 
 /// Returns whether a surplus must not wait for the janitor's next round.
 ///
-/// A trim makes the server copy two entries. Each large message renews the credit and exceeds the default size of the
-/// history, so that limit has a margin.
+/// A trim makes the server copy two entries. Each large message renews the credit and exceeds the default of
+/// `max_history_bytes`, so that limit has a margin.
 pub(super) fn needs_trim_now(usage: &Usage, limits: &RetentionLimits) -> bool {
     let can_wait = usage.stored.messages <= limits.max_len
         && usage.stored.bytes < TopicSettings::DEFAULT_MAX_HISTORY_BYTES / 2 * 3
@@ -156,7 +156,7 @@ pub(crate) fn expiry_cutoff(server_ms: u64, age: Duration) -> StreamId {
 }
 
 /// Returns the number of messages that the topic's limits keep.
-fn history_len(usage: &Usage, limits: &RetentionLimits) -> u64 {
+fn retained_len(usage: &Usage, limits: &RetentionLimits) -> u64 {
     match limits.max_history_bytes {
         Some(bytes) => limits.max_len.min(bytes / usage.stored.mean()),
         None => limits.max_len,

@@ -1,4 +1,4 @@
-//! Delayed messages are published exactly once, in order and never early, by any running process.
+//! Delayed messages are published exactly once, in order and never early, by any running consumer or publisher.
 
 use std::{
     collections::BTreeSet,
