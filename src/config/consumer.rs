@@ -40,14 +40,22 @@ section! {
         /// The delivery mode. `ordered`: each partition's owner processes it in order. `work_queue`:
         /// each message goes to any available instance. `leased_queue`: each partition's owner
         /// acknowledges messages individually.
+        ///
+        /// All instances must use the same mode. A consumer cannot change between ordered and queue, or to
+        /// `commit = "never"`, until you delete it.
         delivery: Delivery = Delivery::Ordered, Delivery::CODEC;
         /// The message types to handle, compared bytewise. Other messages are skipped and count as
         /// processed. If empty, all types are handled.
+        ///
+        /// A skipped message reaches no other instance of the consumer, so health is Degraded while their filters
+        /// differ.
         filter: Vec<String> = Vec::new(), StringList,
             set(types: impl IntoIterator<Item = impl Into<String>>)
                 types.into_iter().map(Into::into).collect();
         /// Where to start reading if no progress is stored, like Kafka's `auto.offset.reset`. A restart resumes at the
         /// stored position. To move that, use a reset. Unset: `beginning`, or `now` for a live reader.
+        ///
+        /// Starting fails if the time is more than a minute in the future.
         start_from: Option<StartFrom> = None, Opt(StartFrom::CODEC),
             set(from: StartFrom) Some(from);
         /// When positions are committed: in the background (`interval`), before the next batch
@@ -59,6 +67,10 @@ section! {
         /// about this time (at most 8 s).
         commit_interval: Duration = SECOND, duration(MILLISECOND, HOUR);
         /// Maximum number of messages per batch.
+        ///
+        /// A work queue reads only about 100 ms of work at a time, so that slow jobs stay in Redis for idle instances.
+        /// A whole batch can still wait in a busy instance if slow jobs follow many fast ones. With a batch handler or
+        /// polling, only this setting limits the reads.
         batch_size: u32 = 100, integer(1, 1_000_000);
         /// Target size of one read. With large messages, fewer than `batch_size` are read. A single
         /// message may exceed this size.
@@ -75,18 +87,35 @@ section! {
         read_timeout: Duration = 3 * SECOND, duration(MILLISECOND, 10 * MINUTE);
         /// If set, reads do not block, and an idle lane backs off up to this interval. Blocking reads have the lower
         /// latency.
+        ///
+        /// With this setting, a handover takes up to a second longer.
         poll_interval: Option<Duration> = None, Opt(duration(ZERO, MINUTE)), set(max: Duration) Some(max);
         /// How long a lane busy-polls for the reply to a blocking read before it sleeps. Reduces latency
         /// at the cost of a full core. 0 disables it.
         spin: Duration = ZERO, duration(ZERO, SECOND);
         /// Number of worker threads that run the handler for all partitions and retries. An ordered
         /// consumer keeps the order per key. If unset, each partition runs one call at a time.
+        ///
+        /// A [work queue](crate::guide::work_queues#worker-pool) has no order. A handler factory is called for each
+        /// worker and partition. See the [guide](crate::guide::concurrency).
+        ///
+        /// In an ordered consumer, the position cannot pass a waiting message, so each commit also records which later
+        /// messages are processed. Those count as lag and cannot be trimmed. An instance without `concurrency` runs
+        /// them again.
+        ///
+        /// Starting fails with a `commit` of `batch` or `message`, `max_in_flight`, polling, a transactional handler or
+        /// a leased queue.
         concurrency: Option<u32> = None, Opt(integer(1, 1024)), set(workers: u32) Some(workers);
         /// Maximum number of concurrent handler calls for this consumer in this process. Defaults
         /// to one per partition, plus one for retries in the queue modes.
         max_in_flight: Option<u32> = None, Opt(integer(1, 65_536)), set(calls: u32) Some(calls);
         /// Maximum handler calls per period across all instances, such as `"20/1s"`. Retries count,
         /// and a batch counts as one call. Unlimited by default.
+        ///
+        /// The calls are evenly spaced. See the [guide](crate::guide::concurrency#rate-limit).
+        ///
+        /// Waiting uses no attempt. No calls start while Redis is unreachable, and a transactional handler commits each
+        /// message separately.
         rate_limit: Option<(u32, Duration)> = None, Opt(Rate),
             set(calls: u32, period: Duration) Some((calls, period));
         /// Queue modes only. How long a pending message must be idle before another member can
@@ -96,15 +125,24 @@ section! {
         /// Queue modes only. When processed messages are deleted. `none` leaves them until the
         /// topic is trimmed. `immediate` deletes them on acknowledgement; use it only if the topic
         /// has no other consumers. `all_groups` deletes them once every consumer has processed them.
+        ///
+        /// One instance of a work queue trims for all the others, so a new value may take effect only when all
+        /// instances have it.
         ack_delete: AckDelete = AckDelete::None, AckDelete::CODEC;
         /// The policy for ordinary handler errors. `dead_letter` retries the message in
         /// order, then dead-letters it. `retry` (queue modes only, and their default) retries it later, out of order,
         /// then dead-letters it. `discard` logs and discards it. `stop_partition` stops its partition. `fail`
-        /// stops all consumers. Unset: `dead_letter` for an ordered consumer.
+        /// stops all consumers. Unset: `dead_letter` for an ordered consumer, and `discard` for a live reader.
         on_error: Option<OnError> = None, Opt(OnError::CODEC),
             set(policy: OnError) Some(policy);
         /// Number of retries before a message is dead-lettered. The `streamlane-max-attempts` header can lower the
         /// limit. Unset: 5 under `retry`, and 0 under `dead_letter`.
+        ///
+        /// See `Admin::dead_letters` to inspect and replay dead letters.
+        ///
+        /// In a queue, each instance has one more lane for the retries of all partitions. A retry that blocks or stops
+        /// that lane holds up the other retries. While 100,000 retries are waiting, the queue reads no new jobs and its
+        /// partitions are reported as blocked. Retries continue.
         retries: Option<u32> = None, Opt(integer(0, 1_000_000)),
             set(retries: u32) Some(retries);
         /// The delay before the first retry. It doubles with each retry, and up to 25% of jitter is added. Unset: 1 s under
@@ -116,12 +154,33 @@ section! {
             set(delay: Duration) Some(delay);
         /// The time after which a handler call is cancelled and reported. Its failure then uses an attempt. A work queue
         /// with `concurrency` also fails the job without waiting for the call. Unlimited by default.
+        ///
+        /// A thread cannot be killed, so the handler must call [`check_cancelled`](crate::Message::check_cancelled). Only a
+        /// work queue with [`concurrency`](field@Self::concurrency) and a rebalance continue without the call. See
+        /// [error handling](crate::guide::error_handling#handler-timeout).
+        ///
+        /// A batch is one call. If it has recorded progress, its remaining messages do not fail, and get a new call.
+        ///
+        /// A work queue's pool fails the job and starts a new thread, so **the retry can overlap with the old call**.
+        /// It abandons at most four calls per worker, or 16 if that is more. At that limit, a hung call keeps its
+        /// worker, and the liveness probe fails. Also set [`rate_limit`](field@Self::rate_limit), or the new calls can keep a slow
+        /// service overloaded.
+        ///
+        /// A rebalance of a leased queue waits for the call of a scheduled retry, even after its timeout.
         handler_timeout: Option<Duration> = None, Opt(duration(MILLISECOND, DAY)),
             set(timeout: Duration) Some(timeout);
         /// Maximum deliveries of a message that crashes the process or hangs its handler. After
         /// that, the message fails without calling the handler and `on_error` applies. Shutdowns
         /// that interrupt the handler also count, so allow a margin. 0 means no limit.
         /// Failed reads do not count. The queue modes treat 1 as 2. Unset: 5, or no limit if `commit` is `never`.
+        ///
+        /// If the policy stops the partition, run `streamlane resume` to allow one more call, and restart with the fixed
+        /// handler.
+        ///
+        /// After a second crash, or the first with a limit below 5, each call for a message that was already read costs
+        /// two more round trips. The messages whose calls are running in a further crash then run one at a time. A good
+        /// message can still reach the limit if it keeps running beside poison messages. With a limit below 4, any
+        /// poison message of an ordered consumer can cause that.
         max_deliveries: Option<u32> = None, Opt(integer(0, 1_000_000)),
             set(max: u32) Some(max);
         /// Maximum number of dead letters. At the limit, a failed message blocks its partition until
@@ -137,6 +196,8 @@ section! {
         /// How partitions are assigned to instances. With `lease`, instances can join and leave. `static 1/3` is
         /// instance 1 of a fixed set of 3, counted from 0. `stateful_set 3` takes that index from the end of
         /// `instance_name`.
+        ///
+        /// With a static assignment, the partitions of a missing instance stay unassigned.
         assignment: Assignment = Assignment::Lease, Assignment::CODEC;
         /// Lease lifetime. An instance that cannot renew its leases for this long gives up its partitions, and a work
         /// queue its jobs. A Redis outage of up to about two thirds of it moves nothing.
@@ -145,6 +206,13 @@ section! {
         /// of more than two thirds of it can have that effect. A call that uses `check_cancelled` restarts after a
         /// Redis outage of that length, without using an attempt. It has no effect from `lease_ttl` upwards. Not for a
         /// `work_queue`. Unset: 6 s, or `lease_ttl` with RedisEvents settings.
+        ///
+        /// The calls of a silent instance are [cancelled](crate::Message::check_cancelled) before its partitions move.
+        /// See [deployment](crate::guide::deployment).
+        ///
+        /// No call starts after this time without a renewal, even if no other instance exists. A lower value needs more
+        /// renewals, and gives each a third of it to complete. Below 1 s, mild packet loss moves partitions. Below 2 s,
+        /// the last read of a frozen owner can reorder the jobs of a leased queue.
         takeover_timeout: Option<Duration> = None, Opt(duration(200 * MILLISECOND, DAY)),
             set(timeout: Duration) Some(timeout);
         /// Maximum number of partitions this instance leases. Other instances may
@@ -156,6 +224,9 @@ section! {
         /// How long a stop waits for handlers to return, and retries its commits and the release of its leases.
         shutdown_timeout: Duration = 10 * SECOND, duration(MILLISECOND, DAY);
         /// A partition is Degraded if its messages have waited longer than this.
+        ///
+        /// The lag is the age of the [oldest unfinished message](crate::guide::health#lag), including retries, replays and
+        /// delayed messages that are due.
         degraded_lag: Duration = 2 * MINUTE, duration(ZERO, TEN_YEARS);
         /// A partition is Degraded if a handler call runs for this long. 0 disables the check.
         degraded_stalled: Duration = 5 * MINUTE, duration(ZERO, TEN_YEARS);

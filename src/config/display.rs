@@ -107,13 +107,16 @@ fn rows<S: Section>() -> Vec<String> {
             allowed = format!("one of `{}`", choices.replace(", ", "`, `"));
         }
 
+        let lines = key.description.iter().copied();
+        let first_paragraph: String = lines.take_while(|line| !line.is_empty()).collect();
+
         format!(
             "| `{}{}` | {} | {} | {} |\n",
             S::PATH,
             key.name,
             allowed,
             default,
-            key.description.trim()
+            first_paragraph.trim()
         )
     });
     rows.collect()

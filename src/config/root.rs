@@ -43,6 +43,8 @@ section! {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
+    /// The fields of [`ConsumerSettings`] have more details than these tables.
+    ///
     #[doc = include_str!("keys.md")]
     pub struct Settings in "" {
         /// The server address: a URL (`redis://user:password@host:6379/0`) or `host:port,password=...`.

@@ -5,7 +5,8 @@
 pub(crate) struct SettingKey<S> {
     /// The name of the key, the field and the setter.
     pub(crate) name: &'static str,
-    pub(crate) description: &'static str,
+    /// The lines of the doc comment.
+    pub(crate) description: &'static [&'static str],
     pub(crate) allowed: fn() -> String,
     /// Sets the value from one string, or a list from its items. Returns `false` if the value is invalid.
     pub(crate) put: fn(&mut S, &[String]) -> bool,
@@ -38,9 +39,9 @@ pub(crate) trait Section: Default + 'static {
 
 /// Declares a settings struct.
 ///
-/// Each row is `field: Type = default, codec, set(argument: Type) conversion;`, where `set` is optional. A row's
-/// doc comment also appears in the settings table. Rows under `internal` have a hidden setter and cannot be loaded.
-/// Fields under `plus` have neither a key nor a setter.
+/// Each row is `field: Type = default, codec, set(argument: Type) conversion;`, where `set` is optional. The first
+/// paragraph of its doc comment also appears in the settings table. Rows under `internal` have a hidden setter and cannot
+/// be loaded. Fields under `plus` have neither a key nor a setter.
 macro_rules! section {
     (
         $(#[$attr:meta])*
@@ -95,7 +96,7 @@ macro_rules! section {
     (@key $field:ident, $codec:expr, $($doc:literal)+) => {
         super::section::SettingKey {
             name: stringify!($field),
-            description: concat!($($doc),+),
+            description: &[$($doc),+],
             allowed: || $codec.allowed(),
             put: |s, values| $codec.read_all(values).map(|value| s.$field = value).is_some(),
             get: |s| $codec.write(&s.$field),

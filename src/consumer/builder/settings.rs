@@ -12,9 +12,15 @@ use crate::{
 };
 
 /// Declares builder methods that call the [`ConsumerSettings`] setter of the same name.
+///
+/// Document a method only with a summary and the default. The field has the full description.
 macro_rules! setters {
     ($($(#[$doc:meta])+ pub fn $name:ident($($arg:ident: $ty:ty),+);)+) => {$(
         $(#[$doc])+
+        ///
+        #[doc = concat!(
+            "See [`ConsumerSettings::", stringify!($name), "`](field@ConsumerSettings::", stringify!($name), ") for details."
+        )]
         pub fn $name(self, $($arg: $ty),+) -> Self {
             self.with(move |settings| settings.$name($($arg),+))
         }
@@ -22,7 +28,7 @@ macro_rules! setters {
 }
 
 /// Settings. Each method overrides the field of [`ConsumerSettings`] with the same name, and no other, so the order of
-/// the calls does not matter. The [reference](crate::Settings) has the details and ranges.
+/// the calls does not matter. The [reference](crate::Settings) has the ranges.
 impl ConsumerBuilder {
     /// Sets the consumer name, under which positions are stored, and selects the `consumers` entry with that name.
     ///
@@ -36,7 +42,7 @@ impl ConsumerBuilder {
 
     /// Delivers only messages of these types and skips the rest. Default: all types.
     ///
-    /// A skipped message reaches no other instance of the consumer, so health is Degraded while their filters differ.
+    /// See [`ConsumerSettings::filter`](field@ConsumerSettings::filter) for details.
     ///
     /// Each item is one type, even if it has a comma. Starting fails if an item has brackets, quotes or spaces around it,
     /// or if this is called twice.
@@ -91,17 +97,10 @@ impl ConsumerBuilder {
 
     setters! {
         /// Sets how messages are distributed to the consumer's instances. Default: [`Delivery::Ordered`].
-        ///
-        /// All instances must use the same mode. A consumer cannot change between ordered and queue, or to
-        /// `commit = "never"`, until you delete it.
         pub fn delivery(delivery: Delivery);
 
         /// Sets where to start reading if no progress is stored. Default: [`StartFrom::Beginning`], or
         /// [`StartFrom::Now`] for a live reader.
-        ///
-        /// A restart resumes at the stored position, and delivers the backlog even with [`StartFrom::Now`].
-        ///
-        /// Starting fails if the time is more than a minute in the future.
         pub fn start_from(from: StartFrom);
 
         /// Sets when positions are committed. Default: [`Commit::Interval`].
@@ -111,68 +110,41 @@ impl ConsumerBuilder {
         pub fn commit_interval(interval: Duration);
 
         /// Sets the maximum number of messages per batch. Default: 100.
-        ///
-        /// A work queue reads only about 100 ms of work at a time, so that slow jobs stay in Redis for idle instances.
-        /// A whole batch can still wait in a busy instance if slow jobs follow many fast ones. With a batch handler or
-        /// polling, only this setting limits the reads.
         pub fn batch_size(messages: u32);
 
         /// Sets the target size of one read, in bytes. Default: 256 KiB.
         pub fn batch_bytes(bytes: u32);
 
-        /// Sets whether the next batch is prefetched while the handler runs. Default: `true`.
+        /// Sets whether the next batch may be prefetched while the handler runs. Default: `true`.
         pub fn read_ahead(on: bool);
 
-        /// Sets the `BLOCK` timeout of an idle lane. It does not delay messages, pauses or shutdown. Default: 10 s.
+        /// Sets the `BLOCK` timeout of an idle lane. Default: 10 s.
         pub fn block_timeout(timeout: Duration);
 
         /// Sets how long to wait for a reply beyond `block_timeout` before reconnecting. Default: 3 s.
         pub fn read_timeout(timeout: Duration);
 
         /// Selects reads that do not block, with at most this delay between them. Default: blocking reads.
-        ///
-        /// A handover then takes up to a second longer.
         pub fn poll_interval(max: Duration);
 
         /// Sets how long to busy-wait for a reply before sleeping. Default: zero.
         pub fn spin(spin: Duration);
 
-        /// Runs the handler on a pool of `workers` threads (1 to 1024), which all partitions and retries share.
-        /// Default: no pool, and one handler call at a time per partition.
-        ///
-        /// An ordered consumer keeps the [order per key](crate::guide::concurrency), and a
-        /// [work queue](crate::guide::work_queues#worker-pool) has no order. A handler factory is called for each
-        /// worker and partition.
-        ///
-        /// In an ordered consumer, the position cannot pass a waiting message, so each commit also records which later
-        /// messages are processed. Those count as lag and cannot be trimmed. An instance without `concurrency` runs
-        /// them again.
-        ///
-        /// Starting fails with a `commit` of `batch` or `message`, `max_in_flight`, polling, a transactional handler or
-        /// a leased queue.
+        /// Runs the handler on a pool of `workers` threads. Default: no pool, and one handler call at a time per
+        /// partition.
         pub fn concurrency(workers: u32);
 
         /// Limits the consumer's concurrent handler calls in this process. Default: one per partition,
         /// plus one for retries in the queue modes.
         pub fn max_in_flight(calls: u32);
 
-        /// Limits the consumer to `calls` evenly spaced handler calls per `period` (1 ms to 1 day), across all its
-        /// instances. Default: no limit.
-        ///
-        /// Retries count, and a batch counts as one call. See the [guide](crate::guide::concurrency#rate-limit).
-        ///
-        /// Waiting uses no attempt. No calls start while Redis is unreachable, and a transactional handler commits each
-        /// message separately.
+        /// Limits the consumer to `calls` handler calls per `period`, across all its instances. Default: no limit.
         pub fn rate_limit(calls: u32, period: Duration);
 
-        /// Sets how long a pending message must be idle before another member claims it (queue modes).
-        /// A message is not idle while its handler runs. Default: 5 min.
+        /// Sets how long a pending message must be idle before another member claims it (queue modes). Default: 5 min.
         pub fn claim_idle(idle: Duration);
 
         /// Sets whether acknowledged messages are deleted (queue modes). Default: [`AckDelete::None`].
-        ///
-        /// One instance of a work queue trims for all the others, so a new value may take effect only when all
-        /// instances have it.
         pub fn ack_delete(policy: AckDelete);
 
         /// Sets the policy for handler errors that do not request an action. By default, an ordered
@@ -182,12 +154,6 @@ impl ConsumerBuilder {
 
         /// Sets how often a failed message is retried before it is dead-lettered. Default: 5 under
         /// [`OnError::Retry`], and 0 under [`OnError::DeadLetter`].
-        ///
-        /// See `Admin::dead_letters` to inspect and replay dead letters.
-        ///
-        /// In a queue, each instance has one more lane for the retries of all partitions. A retry that blocks or stops
-        /// that lane holds up the other retries. While 100,000 retries are waiting, the queue reads no new jobs and its
-        /// partitions are reported as blocked. Retries continue.
         pub fn retries(retries: u32);
 
         /// Sets the delay before the first retry, which doubles with each retry. Default: 1 s under
@@ -198,34 +164,12 @@ impl ConsumerBuilder {
         /// [`OnError::DeadLetter`].
         pub fn retry_backoff_max(max: Duration);
 
-        /// Cancels and reports a handler call that runs for longer than `timeout` (1 ms to 1 day). Default: no limit.
-        ///
-        /// A thread cannot be killed, so the handler must call [`check_cancelled`](crate::Message::check_cancelled). Only a
-        /// work queue with [`concurrency`](Self::concurrency) and a rebalance continue without the call. See
-        /// [error handling](crate::guide::error_handling#handler-timeout).
-        ///
-        /// A batch is one call. If it has recorded progress, its remaining messages do not fail, and get a new call.
-        ///
-        /// A work queue's pool fails the job and starts a new thread, so **the retry can overlap with the old call**.
-        /// It abandons at most four calls per worker, or 16 if that is more. At that limit, a hung call keeps its
-        /// worker, and the liveness probe fails. Also set [`rate_limit`](Self::rate_limit), or the new calls can keep a slow
-        /// service overloaded.
-        ///
-        /// A rebalance of a leased queue waits for the call of a scheduled retry, even after its timeout.
+        /// Cancels and reports a handler call that runs for longer than `timeout`. The handler must call
+        /// [`check_cancelled`](crate::Message::check_cancelled). Default: no limit.
         pub fn handler_timeout(timeout: Duration);
 
-        /// Limits the deliveries of a message that crashes the process or hangs the handler.
-        ///
-        /// Beyond the limit, the message fails without a handler call and [`OnError`] applies. Zero
-        /// means no limit. Default: 5, but there is no limit with [`Commit::Never`].
-        ///
-        /// If the policy stops the partition, run `streamlane resume` to allow one more call, and restart with the fixed
-        /// handler.
-        ///
-        /// After a second crash, or the first with a limit below 5, each call for a message that was already read costs
-        /// two more round trips. The messages whose calls are running in a further crash then run one at a time. A good
-        /// message can still reach the limit if it keeps running beside poison messages. With a limit below 4, any
-        /// poison message of an ordered consumer can cause that.
+        /// Limits the deliveries of a message that crashes the process or hangs the handler. Default: 5, or no limit
+        /// with [`Commit::Never`].
         pub fn max_deliveries(max: u32);
 
         /// Sets the number of dead letters at which a failed message blocks its partition. Default: 100,000.
@@ -239,23 +183,12 @@ impl ConsumerBuilder {
         pub fn dead_letters_max_age(age: Duration);
 
         /// Sets how partitions are assigned to instances. Default: [`Assignment::Lease`].
-        ///
-        /// With a static assignment, the partitions of a missing instance stay unassigned.
         pub fn assignment(assignment: Assignment);
 
-        /// Sets the lease lifetime. An instance that cannot renew its leases for this long gives up its partitions, and
-        /// a work queue its jobs. Default: 30 s.
+        /// Sets the lease lifetime. Default: 30 s.
         pub fn lease_ttl(ttl: Duration);
 
-        /// Sets how long this instance may be silent, while Redis is available, before other instances take its
-        /// partitions. See [deployment](crate::guide::deployment). Default: 6 s.
-        ///
-        /// Its calls are [cancelled](crate::Message::check_cancelled) before that. A call that checks therefore also
-        /// restarts after a Redis outage of about this length, without using an attempt.
-        ///
-        /// No call starts after this time without a renewal, even if no other instance exists. A lower value needs more
-        /// renewals, and gives each a third of it to complete. Below 1 s, mild packet loss moves partitions. Below 2 s,
-        /// the last read of a frozen owner can reorder the jobs of a leased queue.
+        /// Sets how long this instance may be silent before other instances take its partitions. Default: 6 s.
         pub fn takeover_timeout(timeout: Duration);
 
         /// Sets the maximum number of partitions this instance owns. Default: no limit.
@@ -269,13 +202,9 @@ impl ConsumerBuilder {
         pub fn shutdown_timeout(timeout: Duration);
 
         /// Sets the lag above which a partition is degraded. Default: 2 min.
-        ///
-        /// The lag is the age of the [oldest unfinished message](crate::guide::health#lag), including retries, replays and
-        /// delayed messages that are due.
         pub fn degraded_lag(max: Duration);
 
-        /// Sets how long a handler call may run before its partition is degraded. Zero disables the
-        /// check. Default: 5 min.
+        /// Sets how long a handler call may run before its partition is degraded. Default: 5 min.
         pub fn degraded_stalled(after: Duration);
 
         /// Sets how long a caught-up consumer may receive no messages before it is degraded. Default:
