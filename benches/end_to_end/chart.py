@@ -1,13 +1,17 @@
-"""Draws the guide's charts from the output of this benchmark. `cargo bench -- --save` runs it.
+"""Draws the charts in src/docs from the output of this benchmark. `cargo bench -- --save` runs it.
 
-Usage: python3 benches/end_to_end/chart.py latency < benches/end_to_end/results.md > src/docs/latency.svg
-       python3 benches/end_to_end/chart.py pauses < benches/end_to_end/results.md > src/docs/pauses.svg
+Usage: python3 benches/end_to_end/chart.py latency < benches/end_to_end/results.md
+       python3 benches/end_to_end/chart.py pauses < benches/end_to_end/results.md
 """
 
 import math
 import re
 import sys
 from html import escape
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from chart_files import print_to_chart
 
 COLORS = {"bare socket": "#8c959f", "bare socket again": "#c4cbd3", "streamlane": "#0969da"}
 LEFT, TOP, PLOT_WIDTH, PLOT_HEIGHT, PANEL_WIDTH, PANEL_HEIGHT = 60, 136, 170, 150, 205, 230
@@ -133,8 +137,10 @@ def draw_pauses(timelines):
 
 if __name__ == "__main__":
     if sys.argv[1:] == ["latency"]:
-        draw_latency(parse_percentiles(sys.stdin) or sys.exit("no percentile tables in the input"))
+        with print_to_chart("latency"):
+            draw_latency(parse_percentiles(sys.stdin) or sys.exit("no percentile tables in the input"))
     elif sys.argv[1:] == ["pauses"]:
-        draw_pauses(parse_timelines(sys.stdin) or sys.exit("no timelines in the input"))
+        with print_to_chart("pauses"):
+            draw_pauses(parse_timelines(sys.stdin) or sys.exit("no timelines in the input"))
     else:
         sys.exit(__doc__)

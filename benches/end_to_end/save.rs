@@ -94,18 +94,14 @@ fn draw(chart: &str) -> BenchResult<()> {
         .arg(root.join("benches/end_to_end/chart.py"))
         .arg(chart)
         .stdin(File::open(root.join(RESULTS))?)
-        .stderr(Stdio::inherit())
-        .output();
+        .status();
 
     match drawn {
         Err(e) if e.kind() == ErrorKind::NotFound => {
             eprintln!("skipped: cannot draw {name} (requires python3)");
         }
         Err(e) => return Err(e.into()),
-        Ok(output) if output.status.success() => {
-            fs::write(root.join(&name), output.stdout)?;
-            eprintln!("wrote {name}");
-        }
+        Ok(status) if status.success() => eprintln!("wrote {name}"),
         Ok(_) => return Err(format!("cannot draw {name}").into()),
     }
     Ok(())

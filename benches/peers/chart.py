@@ -1,11 +1,15 @@
-"""Draws the guide's throughput chart from the output of this benchmark.
+"""Draws the throughput chart in src/docs from the output of this benchmark.
 
-Usage: python3 benches/peers/chart.py < benches/peers/results.md > src/docs/throughput.svg
+Usage: python3 benches/peers/chart.py < benches/peers/results.md
 """
 
 import re
 import sys
 from html import escape
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from chart_files import print_to_chart
 
 TITLE = re.compile(r"\*\*drain: ([^,]+)(?=.*\btcp\b)(?=.* 100 B).*batches of 1000\*\*", re.I)
 ROW = re.compile(r"\| ([^|]+) \| ([\d.]+)")
@@ -63,4 +67,5 @@ def draw(servers, nats):
 if __name__ == "__main__":
     results = sys.stdin.read()
     servers = parse(results.splitlines()) or sys.exit("no results for 100 B messages in batches of 1000 over TCP")
-    draw(servers, NATS.search(results))
+    with print_to_chart("throughput"):
+        draw(servers, NATS.search(results))

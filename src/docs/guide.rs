@@ -121,6 +121,10 @@ pages! {
     operations: "operations.md",
     runbooks: "runbooks.md",
     changes: "changes.md",
+    // Rustdoc copies no images, so the page contains them.
+    #[doc = concat!("[latency chart]: data:image/svg+xml;base64,", include_str!("latency.svg.base64"))]
+    #[doc = concat!("[pauses chart]: data:image/svg+xml;base64,", include_str!("pauses.svg.base64"))]
+    #[doc = concat!("[throughput chart]: data:image/svg+xml;base64,", include_str!("throughput.svg.base64"))]
     performance: "performance.md",
     sizing: "sizing.md",
     other_languages: "other-languages.md",
