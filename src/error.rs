@@ -433,6 +433,10 @@ impl Error {
             ServerErrorKind::Migrating => {
                 " (the cluster slot is migrating to another node; let the resharding finish)"
             }
+            _ if text.starts_with("CROSSSLOT") => {
+                "; the server is sharded, so put a hash tag into key_prefix, such as \"{bank}:\" \
+                 (a new prefix starts empty), and start your own keys with that prefix"
+            }
             _ => "",
         };
 

@@ -235,7 +235,7 @@ const INCIDENTS: &[Incident] = &[
             s.redis("DEL re:o:{orders}:billing");
             s.restart();
         },
-        first: "error: orders[0] / billing: unassigned: the owner has crashed",
+        first: "error: orders[0] / billing: unassigned: the owner has stopped reporting: it has crashed",
         words: &["the ledger is down"],
         ..BLOCKED
     },
@@ -1466,6 +1466,41 @@ fn stopped_instance_reports_its_hung_call_until_it_returns() {
         reports() == 0
     };
     assert!(eventually(TIMEOUT, stays_deleted));
+}
+
+#[test]
+fn status_mentions_a_hung_call_that_outlives_its_client() {
+    let (_release, released) = crossbeam_channel::bounded::<()>(0);
+    let servers = [Delivery::Ordered, Delivery::LeasedQueue].map(|delivery| {
+        let server = server();
+        let streams = seed_topic(&server, "orders", 1, 1);
+        let released = released.clone();
+        let consumer = streams
+            .consumer("orders")
+            .name("billing")
+            .delivery(delivery)
+            .shutdown_timeout(Duration::from_secs(1))
+            .handler(move |_| Ok(released.recv()?))
+            .start()
+            .unwrap();
+        let reports = || number(&server, &format!("HLEN {REPORTS}"));
+        assert!(eventually(TIMEOUT, || consumer.in_flight() == 1 && reports() == 1));
+
+        // The call keeps its lease, but the reports end with the client.
+        drop(consumer);
+        drop(streams);
+        server
+    });
+
+    for server in servers {
+        let mut text = String::new();
+        let is_shown = eventually(PATIENCE, || {
+            thread::sleep(POLL_INTERVAL);
+            text = run(&server, &["status"]).out;
+            text.contains(": unassigned: ")
+        });
+        assert!(is_shown && text.contains("hung handler call"), "{text}");
+    }
 }
 
 #[test]

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 pub(super) use self::credentials::{CredentialsCache, Login};
 use super::transport::Socket;
 use crate::{
-    base::{clock, log},
+    base::{clock, escape::Escaped, log},
     config::{Address, ConnectOptions},
     error::{Error, ErrorKind, Result, ServerErrorKind},
     wire::{
@@ -29,6 +29,8 @@ pub(super) const HISTORY_SECTIONS: [&str; 3] = ["server", "stats", "replication"
 pub(super) struct HelloReply {
     /// Such as `7.0.15`; `None` where `HELLO` is unknown or refused.
     pub(super) version: Option<Box<str>>,
+    /// Such as `redis`. A proxy that replies itself reports its own name and version.
+    product: Option<Box<str>>,
     role: Option<Box<str>>,
     mode: Option<Box<str>>,
     /// `None` unless the server has reported the ID and accepted the name.
@@ -127,8 +129,13 @@ impl Handshake<'_> {
             && self.required_role != RequiredRole::Sentinel
             && server_bugs::is_unsupported(version)
         {
+            let (product, hint) = match server.product.as_deref() {
+                None | Some("redis") => ("Redis", ""),
+                Some(other) => (other, "; a proxy must forward TCP unchanged"),
+            };
             let message = format!(
-                "Redis {version} is not supported: Redis 7.0 or later, or Valkey, is required"
+                "{} {version} is not supported: Redis 7.0 or later, or Valkey, is required{hint}",
+                Escaped(product)
             );
             return Err(Error::new(ErrorKind::Config, "connect", message));
         }
@@ -395,6 +402,7 @@ pub(super) fn parse_hello(reply: &[u8], client_name: &str) -> Option<HelloReply>
         let name = cursor.text().ok()??;
         let value = match name.of(reply) {
             b"version" => &mut server.version,
+            b"server" => &mut server.product,
             b"role" => &mut server.role,
             b"mode" => &mut server.mode,
             b"id" => {

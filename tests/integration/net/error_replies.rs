@@ -575,20 +575,28 @@ fn fetch_size_shrinks_to_fit_output_buffer_limit(Mode { delivery, .. }: Mode) {
 in_modes!(fetch_size_shrinks_to_fit_output_buffer_limit: ordered, work_queue, leased_queue);
 
 #[test]
-fn redis_6_is_refused_with_the_found_and_required_versions() {
-    let stub = Stub::start(|args, _| match &args[0][..] {
-        b"HELLO" => {
-            StubResponse::Reply(Reply::Array(["version", "6.2.14"].map(Reply::bulk).into()))
-        }
-        _ => StubResponse::Default,
-    })
-    .unwrap();
-    let error = Streams::open(settings(&stub.url(), "old", 1)).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Config, "{error}");
+fn old_server_or_proxy_is_refused_with_its_name_and_the_required_version() {
+    let cases: [(&[&str], &str); 4] = [
+        (&["version", "6.2.14"], "Redis 6.2.14"),
+        (&["server", "redis", "version", "6.0.0"], "Redis 6.0.0"),
+        (&["server", "envoy", "version", "6.0.0"], "envoy 6.0.0"),
+        (&["version", "1.2.0", "server", "a\nb"], "a\\nb 1.2.0"),
+    ];
+    for (hello, expected) in cases {
+        let stub = Stub::start(move |args, _| match &args[0][..] {
+            b"HELLO" => StubResponse::Reply(Reply::Array(
+                hello.iter().copied().map(Reply::bulk).collect(),
+            )),
+            _ => StubResponse::Default,
+        })
+        .unwrap();
+        let error = Streams::open(settings(&stub.url(), "old", 1)).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Config, "{error}");
 
-    let message = error.to_string();
-    assert!(
-        message.contains("Redis 6.2.14") && message.contains("Redis 7.0"),
-        "{message}"
-    );
+        let message = error.to_string();
+        assert!(
+            message.contains(expected) && message.contains("Redis 7.0"),
+            "{message}"
+        );
+    }
 }

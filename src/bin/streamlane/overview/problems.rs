@@ -617,7 +617,8 @@ fn unassigned(progress: &ConsumerProgress, p: &PartitionProgress) -> Problem {
     let silent = progress.silent.iter().find(is_owner);
     let mut summary = match (silent, &p.owner) {
         _ if progress.members.is_empty() => "no instance is running; start one".into(),
-        (Some(_), _) => "the owner has crashed or cannot reach Redis".into(),
+        (Some(_), _) => "the owner has stopped reporting: it has crashed, cannot reach Redis, or is stopping during a \
+                         hung handler call; if this lasts, restart it".into(),
         (None, Some(owner)) => {
             format!(
                 "{owner} has left without releasing the partition, which moves when the lease expires"

@@ -10,6 +10,7 @@ use streamlane::{
 };
 
 use super::*;
+use crate::support::proxy::{RefusingProxy, is_command};
 use crate::support::{
     cluster::single_node_cluster, harness::PrivateCluster, replication::Replicated,
 };
@@ -493,6 +494,29 @@ fn anything_in_another_slot_blocks_or_is_refused() {
         assert!(!exists(&server, "re:c:{source}"), "it must not register");
         let e = settings.key_prefix("{b}:").check().unwrap_err();
         assert!(e.to_string().contains("key_prefix"), "{e}");
+    }
+}
+
+#[test]
+fn sharded_server_that_appears_standalone_blocks_with_a_hint_about_the_prefix() {
+    type Call = fn(&mut HandlerTransaction<'_>) -> streamlane::Result<()>;
+
+    // The proxy replies to `HELLO` itself.
+    let server = single_node_cluster();
+    let proxy = RefusingProxy::start(&server, |args, _| is_command(args, "CLUSTER"));
+    let bank = Bank::open(&proxy.url());
+    bank.order(&["a"]);
+
+    let calls: [Call; 3] = [
+        |tx| tx.delete(BALANCES, "ann"),
+        |tx| tx.send("payments", &Record::new("T", "")),
+        |tx| tx.read(&Command::new("MGET").key("a").key("b")).map(drop),
+    ];
+    for call in calls {
+        let _consumer = bank.start(move |_, tx| Ok(call(tx)?));
+        let reason = bank.wait_for_state(LaneState::Blocked);
+        assert!(reason.contains("CROSSSLOT"), "{reason}");
+        assert!(reason.contains("hash tag into key_prefix"), "{reason}");
     }
 }
 
