@@ -83,7 +83,7 @@ pub mod consumer;
 mod error;
 #[cfg(feature = "event-sourcing")]
 pub mod event_sourcing;
-#[cfg(fuzzing)]
+#[cfg(all(fuzzing, feature = "fuzz-targets"))]
 mod fuzzing;
 #[cfg(any(doc, doctest))]
 #[path = "docs/guide.rs"]
@@ -123,7 +123,7 @@ pub use crate::{
 /// Neither are the methods and fields that are marked `#[doc(hidden)]`.
 #[doc(hidden)]
 pub mod __private {
-    #[cfg(fuzzing)]
+    #[cfg(all(fuzzing, feature = "fuzz-targets"))]
     pub use crate::fuzzing::{
         messages::{entry, header_block, json, packed_entry, stream_id},
         replies::{reply_reader, resp_value, server_reply, xread_index},

@@ -22,7 +22,7 @@ pub mod consumers;
 mod context;
 pub mod dead_letters;
 pub mod entries;
-#[cfg(fuzzing)]
+#[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
 pub mod groups;
 mod members;

@@ -12,18 +12,18 @@ use std::{
 };
 
 use jiff::{Timestamp, tz::Offset};
-#[cfg(not(loom))]
+#[cfg(not(all(test, loom)))]
 use rustix::time::clock_gettime;
 
 /// Reads the monotonic clock.
-#[cfg(not(loom))]
+#[cfg(not(all(test, loom)))]
 #[allow(clippy::disallowed_methods)]
 pub(crate) fn now() -> Instant {
     Instant::now()
 }
 
 /// Returns a constant, because loom models must be deterministic.
-#[cfg(loom)]
+#[cfg(all(test, loom))]
 #[allow(clippy::disallowed_methods)]
 pub(crate) fn now() -> Instant {
     static STILL: std::sync::LazyLock<Instant> = std::sync::LazyLock::new(Instant::now);
@@ -31,40 +31,40 @@ pub(crate) fn now() -> Instant {
 }
 
 /// Reads the coarse monotonic clock, in milliseconds from an arbitrary origin.
-#[cfg(not(loom))]
+#[cfg(not(all(test, loom)))]
 pub(crate) fn coarse_ms() -> u64 {
     let t = clock_gettime(super::os::COARSE_CLOCK);
     t.tv_sec.cast_unsigned() * 1000 + t.tv_nsec.cast_unsigned() / 1_000_000
 }
 
 /// Reads the monotonic clock, in microseconds from an arbitrary origin.
-#[cfg(not(loom))]
+#[cfg(not(all(test, loom)))]
 pub(crate) fn precise_us() -> u64 {
     let t = clock_gettime(rustix::time::ClockId::Monotonic);
     t.tv_sec.cast_unsigned() * 1_000_000 + t.tv_nsec.cast_unsigned() / 1000
 }
 
 /// Constant under loom, like [`now`].
-#[cfg(loom)]
+#[cfg(all(test, loom))]
 pub(crate) fn precise_us() -> u64 {
     coarse_ms() * 1000
 }
 
 /// Returns the milliseconds since boot, including time spent suspended.
-#[cfg(not(loom))]
+#[cfg(not(all(test, loom)))]
 pub(crate) fn boot_ms() -> u64 {
     let t = clock_gettime(super::os::BOOT_CLOCK);
     t.tv_sec.cast_unsigned() * 1000 + t.tv_nsec.cast_unsigned() / 1_000_000
 }
 
 /// Constant under loom, like [`now`].
-#[cfg(loom)]
+#[cfg(all(test, loom))]
 pub(crate) fn boot_ms() -> u64 {
     coarse_ms()
 }
 
 /// Constant under loom, like [`now`].
-#[cfg(loom)]
+#[cfg(all(test, loom))]
 pub(crate) fn coarse_ms() -> u64 {
     1 << 32
 }

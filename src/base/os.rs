@@ -3,14 +3,14 @@
 #[cfg(not(any(target_os = "linux", target_os = "macos")))]
 compile_error!("streamlane supports only Linux and macOS; on Windows, build it under WSL");
 
-#[cfg(not(loom))]
+#[cfg(not(all(test, loom)))]
 pub(super) use self::imp::{BOOT_CLOCK, COARSE_CLOCK};
 pub(crate) use self::imp::{
     MAX_SOCKET_PATH, SEND_FLAGS, configure_socket, has_exited, pid_scope, start_time,
 };
 
 #[cfg(target_os = "linux")]
-#[cfg_attr(loom, allow(dead_code))]
+#[cfg_attr(all(test, loom), allow(dead_code))]
 mod imp {
     use std::{fs, io, time::Duration};
 
@@ -91,7 +91,7 @@ mod imp {
 
 // Also compiled on unsupported systems, so that missing items do not bury the error above.
 #[cfg(not(target_os = "linux"))]
-#[cfg_attr(loom, allow(dead_code))]
+#[cfg_attr(all(test, loom), allow(dead_code))]
 mod imp {
     use std::{io, time::Duration};
 

@@ -1,7 +1,7 @@
-//! Synchronization primitives. Under `cfg(loom)` they are loom's, so the models check the
-//! production code.
+//! Synchronization primitives. In unit tests under `cfg(loom)` they are loom's, so the models check the
+//! production code. The cfg alone must change nothing, because other projects set it for their own models.
 
-#[cfg(not(loom))]
+#[cfg(not(all(test, loom)))]
 pub(crate) use {
     super::lock::{Condvar, Mutex, MutexGuard},
     std::sync::{
@@ -10,7 +10,7 @@ pub(crate) use {
     },
 };
 
-#[cfg(loom)]
+#[cfg(all(test, loom))]
 pub(crate) use {
     loom::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence},
     modelled::{Condvar, Mutex, MutexGuard, OnceLock},
@@ -18,16 +18,16 @@ pub(crate) use {
 
 /// Spin-loop hint for very short waits.
 pub(crate) fn spin() {
-    #[cfg(loom)]
+    #[cfg(all(test, loom))]
     loom::thread::yield_now();
-    #[cfg(not(loom))]
+    #[cfg(not(all(test, loom)))]
     std::hint::spin_loop();
 }
 
 /// Loom-backed versions of `Mutex`, `Condvar` and `OnceLock`.
 ///
 /// Waits never time out, so code that relies on a timeout is reported as a deadlock.
-#[cfg(loom)]
+#[cfg(all(test, loom))]
 mod modelled {
     use std::{
         ops::{Deref, DerefMut},

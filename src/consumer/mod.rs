@@ -16,7 +16,7 @@
 
 mod builder;
 mod drain;
-#[cfg(fuzzing)]
+#[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
 pub(crate) mod handle;
 pub(crate) mod lane;

@@ -21,9 +21,9 @@ use crate::{
 const UNKNOWN: u64 = u64::MAX;
 
 /// The size of the first segment. Small under loom to keep the models fast.
-const FIRST_SEGMENT_LEN: u64 = if cfg!(loom) { 1 } else { 16 };
+const FIRST_SEGMENT_LEN: u64 = if cfg!(all(test, loom)) { 1 } else { 16 };
 /// Enough segments for any `u32` partition number.
-const SEGMENTS: usize = if cfg!(loom) {
+const SEGMENTS: usize = if cfg!(all(test, loom)) {
     2
 } else {
     33 - FIRST_SEGMENT_LEN.ilog2() as usize

@@ -16,7 +16,7 @@
 
 mod diagnosis;
 mod failure_rate;
-#[cfg(fuzzing)]
+#[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
 mod group_lag;
 #[cfg(feature = "http")]

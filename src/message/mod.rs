@@ -58,7 +58,7 @@ pub use self::{
 };
 pub use crate::wire::{DecodeError, HeaderIter, Headers};
 
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, all(fuzzing, feature = "fuzz-targets")))]
 pub(crate) mod json_differential;
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, all(fuzzing, feature = "fuzz-targets")))]
 pub(crate) mod packed_differential;

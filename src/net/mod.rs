@@ -32,7 +32,7 @@
 
 pub(crate) mod commands;
 mod connection;
-#[cfg(fuzzing)]
+#[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
 mod handshake;
 mod pool;

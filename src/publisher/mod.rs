@@ -36,7 +36,7 @@ mod delay_changes;
 pub(crate) mod delayed;
 mod durability;
 mod encoder;
-#[cfg(fuzzing)]
+#[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
 mod marker;
 mod multiplexer;

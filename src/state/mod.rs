@@ -21,7 +21,7 @@ mod commit_result;
 mod condition;
 mod event_store;
 mod exec_reply;
-#[cfg(fuzzing)]
+#[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
 mod handler_transaction;
 mod keyed_state;

@@ -22,7 +22,7 @@ pub(crate) mod delay;
 mod existing;
 mod extra_partitions;
 mod future;
-#[cfg(fuzzing)]
+#[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
 mod limits;
 mod metadata;

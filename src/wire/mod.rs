@@ -23,7 +23,7 @@ mod dead_letter;
 pub(crate) mod decimal;
 mod entry;
 mod existing;
-#[cfg(fuzzing)]
+#[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
 mod headers;
 mod id;

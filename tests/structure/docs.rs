@@ -21,7 +21,7 @@ const OTHER_LANGUAGES: &str = include_str!("../../src/docs/other-languages.md");
 const PREFORMATTED: [&str; 1] = [r#"log::warn!("{warning}")"#];
 
 /// Returns the path and contents of every file in `src` with the extension `kind`.
-fn sources(kind: &str) -> Vec<(PathBuf, String)> {
+pub(crate) fn sources(kind: &str) -> Vec<(PathBuf, String)> {
     let mut pending = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("src")];
     let mut files = Vec::new();
     while let Some(path) = pending.pop() {

@@ -100,7 +100,6 @@ fn library_uses_no_wait_that_yields() {
             let yields = match path[0].as_str() {
                 "parking_lot" => name != "base::lock",
                 "crossbeam_channel" => !WITH_CHANNELS.iter().any(|m| name.starts_with(m)),
-                "loom" => false,
                 _ => path.iter().any(|segment| segment == "yield_now"),
             };
             if yields && !name.starts_with("testing") {
@@ -414,4 +413,24 @@ fn glob_imports(tree: &SourceTree) -> Vec<String> {
     }
 
     violations
+}
+
+/// Other projects set `fuzzing` and `loom` for their own code, and cargo passes them to every dependency.
+#[test]
+fn cfg_of_another_project_changes_no_code() {
+    const GUARDED: [&str; 2] = ["all(test, ", r#"all(fuzzing, feature = "fuzz-targets")"#];
+
+    let mut violations = Vec::new();
+    for (path, code) in crate::docs::sources("rs") {
+        for line in code.lines().map(str::trim) {
+            let is_condition = line.contains("cfg") && !line.starts_with("//");
+            let has_shared_cfg = line.contains("fuzzing") || line.contains("loom");
+            let is_guarded = GUARDED.iter().any(|guard| line.contains(guard));
+            if is_condition && has_shared_cfg && !is_guarded {
+                violations.push(format!("{}: {line}", path.display()));
+            }
+        }
+    }
+
+    assert_none(&violations);
 }

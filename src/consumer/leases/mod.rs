@@ -77,7 +77,7 @@ mod change_poll;
 mod client;
 mod driver;
 mod faults;
-#[cfg(fuzzing)]
+#[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
 mod instance_slot;
 mod lease;

@@ -20,7 +20,7 @@ mod committer;
 mod concurrent;
 mod crash_counts;
 mod flusher;
-#[cfg(fuzzing)]
+#[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
 mod gap_check;
 mod gap_detector;

@@ -22,7 +22,7 @@ mod acks;
 mod checkpoint;
 mod context;
 mod deliveries;
-#[cfg(fuzzing)]
+#[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
 mod gap_check;
 mod in_flight;

@@ -129,7 +129,7 @@ impl<T: 'static> Request<T> {
         self.cmd
     }
 
-    #[cfg(fuzzing)]
+    #[cfg(all(fuzzing, feature = "fuzz-targets"))]
     pub(crate) fn parse(&self, reply: Value) -> Option<T> {
         (self.parse)(reply).ok()
     }

@@ -15,7 +15,7 @@
 mod cluster;
 mod cluster_monitor;
 mod dialer;
-#[cfg(fuzzing)]
+#[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
 mod key_router;
 mod link;

@@ -11,7 +11,7 @@ mod reply;
 #[cfg(test)]
 mod tests;
 
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, all(fuzzing, feature = "fuzz-targets")))]
 pub(crate) use self::parser::value_end;
 pub(crate) use self::{
     encoder::{arg, arg_joined, arg_number, command, encode_command, number_pair, pair, wrap_arg},

@@ -297,7 +297,7 @@ fn size(text: &[u8]) -> ParseResult<Option<usize>> {
 }
 
 /// Returns the end offset of the first value, or `None` if it is incomplete.
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, all(fuzzing, feature = "fuzz-targets")))]
 pub(crate) fn value_end(bytes: &[u8]) -> Result<Option<usize>, &'static str> {
     let mut c = Cursor::new(bytes, 0);
     match c.skip() {
