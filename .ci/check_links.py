@@ -1,0 +1,75 @@
+"""Fails if an image, a link or an anchor is missing. Links to other sites are not checked.
+
+Usage: python3 .ci/check_links.py target/doc/streamlane
+Checks the pages in that directory, and the repository's Markdown files.
+"""
+
+import base64
+import re
+import sys
+from functools import cache
+from html import unescape
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+
+@cache
+def read(page):
+    """Returns a page without the parts whose links are not ours."""
+    text = page.read_text(encoding="utf-8")
+    if page.suffix == ".md":
+        return re.sub(r"(?ms)^ *```.*?^ *```", "", text)
+    return re.sub(r"(?s)<script>.*?</script>", "", text)
+
+
+def links(page):
+    text = read(page)
+    if page.suffix == ".md":
+        prose = re.sub(r"`[^`]*`", "", text)
+        return re.findall(r"\]\(([^)\s]+)", prose) + re.findall(r"(?m)^\[[^]]*\]: (\S+)", prose)
+
+    # Blanket implementations show the documentation of other crates.
+    text = text.partition('id="blanket-implementations"')[0]
+    return map(unescape, re.findall(r'<(?:a|img)\b[^>]* (?:href|src)="([^"]*)"', text))
+
+
+@cache
+def anchors(page):
+    if page.suffix == ".md":
+        headings = re.findall(r"(?m)^#+ (.+)", read(page))
+        return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return {unquote(unescape(name)) for name in re.findall(r' id="([^"]*)"', read(page))}
+
+
+def is_broken(page, link):
+    url = urlsplit(link)
+    if url.scheme in ("http", "https", "data"):
+        return False
+
+    target = (page.parent / unquote(url.path)).resolve() if url.path else page
+    if not target.exists():
+        return True
+
+    # The fragment of a source page is a range of lines.
+    if not url.fragment or target.name.endswith(".rs.html"):
+        return False
+    return unquote(url.fragment) not in anchors(target)
+
+
+def problems(source, doc):
+    markdown = [*source.glob("*.md"), *source.glob("fuzz/*.md"), *source.glob("src/**/*.md")]
+    for page in [*markdown, *doc.rglob("*.html")]:
+        for link in sorted(set(links(page))):
+            if is_broken(page, link):
+                yield f"{page}: {link} does not exist"
+
+    performance = read(doc / "guide/performance/index.html")
+    for chart in source.glob("src/docs/*.svg"):
+        if base64.b64encode(chart.read_bytes()).decode() not in performance:
+            yield f"{chart}: rustdoc does not show this version; draw it with chart.py"
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 2:
+        sys.exit(__doc__)
+    sys.exit("\n".join(problems(Path(__file__).resolve().parents[1], Path(sys.argv[1]))) or None)
