@@ -21,7 +21,7 @@ mod concurrent;
 mod contention;
 mod crash_counts;
 mod flusher;
-#[cfg(fuzzing)]
+#[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
 mod gap_check;
 mod gap_detector;
