@@ -891,11 +891,13 @@ fn order_per_key_holds_through_rebalances_and_kills() {
         let log = log.unwrap();
         let epochs = Arc::<[AtomicU32; 4]>::default();
         let assigned = Arc::clone(&epochs);
+        let has_joined = format!("{}.{name}", env::var("LOG").unwrap());
         let consumer = builder
             .lease_ttl(2 * leases::TTL)
             .lease_renew(SHORT)
             .on_assigned(move |p| {
                 assigned[p as usize].fetch_add(1, SeqCst);
+                fs::write(&has_joined, "").unwrap();
             })
             .handler(move |m| {
                 let p = m.partition();
@@ -927,12 +929,8 @@ fn order_per_key_holds_through_rebalances_and_kills() {
     let record =
         |n: u32| Record::new("T", (n / KEYS + 1).to_string()).key(format!("k{}", n % KEYS));
     let records: Vec<_> = (0..KEYS * PER_KEY).map(record).collect();
-    let acks = case
-        .streams
-        .publisher(&case.topic)
-        .unwrap()
-        .send_batch(&records);
-    assert!(acks.iter().all(Result::is_ok));
+    let publisher = case.streams.publisher(&case.topic).unwrap();
+    let mut parts = records.chunks(records.len() / 3);
 
     let log = || fs::read_to_string(case.server.dir().join("calls")).unwrap_or_default();
     let wait_for_calls = |name: &str| {
@@ -940,7 +938,14 @@ fn order_per_key_holds_through_rebalances_and_kills() {
         wait_until(name, || log().matches(&done).count() > 100);
     };
     let [a, mut b, _c] = ["a", "b", "c"].map(|name| {
+        // Each instance joins during the previous part. On a busy machine, that part can end first.
         let child = start_child(&case, name);
+        wait_until("its first partition", || {
+            case.server.dir().join(format!("calls.{name}")).exists()
+        });
+
+        let acks = publisher.send_batch(parts.next().unwrap());
+        assert!(acks.iter().all(Result::is_ok));
         wait_for_calls(name);
         child
     });
