@@ -61,6 +61,7 @@ impl ConsumerScan {
         timeout: Duration,
     ) -> Result<Vec<(String, String)>> {
         let began = clock::now();
+        let paused_before = connection.paused();
         let mut found = Vec::new();
         for _ in 0..MAX_CALLS_PER_STEP {
             let request = commands::scan_page(self.cursor, &self.pattern);
@@ -75,13 +76,21 @@ impl ConsumerScan {
         }
 
         let now = clock::now();
-        self.next = now + (now.duration_since(began) * DELAY_FACTOR).max(MIN_DELAY);
+        let paused = connection.paused().saturating_sub(paused_before);
+        self.next = now + delay_after(now.duration_since(began), paused);
+
         let named = found.iter().filter_map(|key| {
             let (topic, consumer) = position_owner(keys, str::from_utf8(key).ok()?)?;
             Some((topic.to_owned(), consumer.to_owned()))
         });
         Ok(named.collect())
     }
+}
+
+/// Returns the delay after a step. The gaps between its requests count towards the delay, and not as work.
+fn delay_after(elapsed: Duration, paused: Duration) -> Duration {
+    let work = elapsed.saturating_sub(paused);
+    (work * DELAY_FACTOR).saturating_sub(paused).max(MIN_DELAY)
 }
 
 /// The scans of a topic by any process. Times are Unix milliseconds.
@@ -162,5 +171,22 @@ impl ScanRecord {
         let now_ms = clock::unix_ms(clock::wall());
         let is_recent = |ms| now_ms.abs_diff(ms) < clock::ceil_ms(Self::MAX_AGE);
         !self.is_shared || self.scanned_ms.is_some_and(is_recent)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gaps_within_a_step_do_not_slow_the_scan() {
+        let work = Duration::from_millis(20);
+        for paused in [0, 2, 40].map(Duration::from_millis) {
+            assert_eq!(
+                paused + delay_after(work + paused, paused),
+                work * DELAY_FACTOR
+            );
+        }
+        assert_eq!(delay_after(work, work), MIN_DELAY);
     }
 }

@@ -191,6 +191,11 @@ impl Connection {
         self.pacer = pacer;
     }
 
+    /// Returns the sum of the pacer's gaps so far.
+    pub(crate) fn paused(&self) -> Duration {
+        self.pacer.as_deref().map_or(Duration::ZERO, Pacer::paused)
+    }
+
     /// Ends the pauses between requests.
     pub(crate) fn take_pacer(&mut self) -> Option<Box<Pacer>> {
         self.pacer.take()
