@@ -113,6 +113,7 @@ impl AdminContext {
         deadline: Deadline,
     ) -> Result<Connection> {
         let limit = self.settings.effective_connect_timeout();
+        let limit = target.options().add_turn_wait(limit);
         let timeout = || deadline.remaining().min(limit);
         let Some(cache) = &self.cache else {
             return target.connect(&self.client_name, None, timeout());

@@ -231,6 +231,14 @@ impl ConnectOptions {
         }
     }
 
+    /// Returns the part of a `total` time that is not reserved for the wait for a turn.
+    pub(crate) fn without_turn_wait(&self, total: Duration) -> Duration {
+        match self.tls {
+            Some(_) => total.min(self.effective_connect_timeout()),
+            None => total,
+        }
+    }
+
     /// Parses a `redis://`, `rediss://`, `unix://` or `redis+unix://` URL (`valkey` also works), or a connection
     /// string such as `host:6379,password=…,defaultDatabase=2`.
     ///

@@ -319,11 +319,9 @@ impl Context {
         timeout: Duration,
     ) -> Result<Connection> {
         let name = client_name(&[role, &self.pod]);
-        target.connect(
-            &name,
-            None,
-            timeout.min(self.settings.effective_connect_timeout()),
-        )
+        let limit = self.settings.effective_connect_timeout();
+        let limit = target.options().add_turn_wait(limit);
+        target.connect(&name, None, timeout.min(limit))
     }
 
     /// Connects to any primary, so that startup does not depend on an unrelated cluster node.

@@ -92,11 +92,7 @@ impl Connector<'_> {
         }
 
         // Other attempts wait for this turn, so the unused part of the wait does not extend it.
-        let timeout = if needs_turn {
-            timeout.min(self.options.effective_connect_timeout())
-        } else {
-            timeout
-        };
+        let timeout = self.options.without_turn_wait(timeout);
         let deadline = deadline.min(clock::after(timeout));
 
         match self.open(address, required_role, &breaker, deadline, timeout) {

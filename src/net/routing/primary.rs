@@ -130,7 +130,9 @@ impl Primary {
             }
 
             // A command sent just before the deadline would time out with an unknown outcome.
-            if !should_retry || deadline.remaining() <= deadline.timeout() / 8 {
+            let limit = connector.options.without_turn_wait(deadline.timeout());
+            let elapsed = deadline.timeout().saturating_sub(deadline.remaining());
+            if !should_retry || elapsed >= limit / 8 * 7 {
                 return Err(e);
             }
         }
@@ -145,7 +147,7 @@ impl Primary {
 }
 
 fn timeout_error(connector: &Connector<'_>, deadline: Deadline) -> Error {
-    let ms = clock::ceil_ms(deadline.timeout());
+    let ms = clock::ceil_ms(connector.options.without_turn_wait(deadline.timeout()));
     let message = format!("no primary was found within {ms} ms");
     Error::new(ErrorKind::Connect, "connect", message).with_endpoint(connector.options.endpoint())
 }

@@ -240,7 +240,8 @@ fn renew(
     }
 
     if !large.is_empty() {
-        let c = connection.get_or_connect(timeout)?;
+        let dial_timeout = connection.target().options().add_turn_wait(timeout);
+        let c = connection.get_or_connect(dial_timeout)?;
         match renew_large(c, topic, &large, &mut failures, timeout) {
             Ok(()) => {}
             Err(e) if e.is_connection_reusable() => {
@@ -268,7 +269,8 @@ fn measure(
         }
     }
 
-    let c = connection.get_or_connect(timeout)?;
+    let dial_timeout = connection.target().options().add_turn_wait(timeout);
+    let c = connection.get_or_connect(dial_timeout)?;
     Usage::read(c, topic, partitions, timeout)
 }
 
