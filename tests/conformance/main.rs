@@ -115,7 +115,7 @@ exceptions! { $
     POLLED_COMMIT: polling_queue,
         "docs/work-queues.md", "The jobs of a polled batch are completed together, when you commit it.";
     RETRIES_CONTINUE: retry_lane pool_retry_lane leased_retry_lane,
-        "consumer/builder/settings.rs", "are reported as blocked. Retries continue.";
+        "config/consumer.rs", "are reported as blocked. Retries continue.";
     POOL_CONTINUES: pool pool_retry_lane double_pool,
         "docs/work-queues.md", "A job that blocks or is retried in place occupies one worker.";
     NO_WINDOW: ordered transactional polling batch packed leased_queue leased_retry_lane double double_transactional double_leased_batch,
@@ -125,7 +125,7 @@ exceptions! { $
     BATCHES_OF_ONE: keyed double_keyed,
         "docs/concurrency.md", "A batch handler receives one message at a time.";
     BATCHES_ARE_FULL: polling polling_queue batch batch_queue,
-        "consumer/builder/settings.rs", "With a batch handler or polling, only this setting limits the reads.";
+        "config/consumer.rs", "With a batch handler or polling, only this setting limits the reads.";
     MARKS_DECIDE: batch batch_queue double_leased_batch,
         "docs/consuming.md", "**Only the messages that a batch handler marks are processed.**";
     ONE_POLLING_THREAD: polling polling_queue,
@@ -137,13 +137,13 @@ exceptions! { $
     STOP_WAITS_FOR_A_BATCH: polling polling_queue,
         "docs/polling.md", "`Streams::stop` waits for a batch that you hold";
     SHARED_RETRY_LANE: retry_lane pool_retry_lane leased_retry_lane,
-        "consumer/builder/settings.rs", "A retry that blocks or stops that lane holds up the other retries";
+        "config/consumer.rs", "A retry that blocks or stops that lane holds up the other retries";
     RETRIES_PAUSE_TOGETHER: retry_lane pool_retry_lane,
         "consumer/handle.rs", "In a `work_queue`, the partition's retries continue";
     ONE_RETRY_LANE: retry_lane leased_retry_lane,
-        "consumer/builder/settings.rs", "each instance has one more lane for the retries of all partitions";
+        "config/consumer.rs", "each instance has one more lane for the retries of all partitions";
     RETRY_DELAYS_HANDOVER: leased_retry_lane,
-        "consumer/builder/settings.rs", "A rebalance of a leased queue waits for the call of a scheduled retry, even after its timeout.";
+        "config/consumer.rs", "A rebalance of a leased queue waits for the call of a scheduled retry, even after its timeout.";
     RETRIES_ARE_NOT_RESET: retry_lane pool_retry_lane leased_retry_lane,
         "admin/reset/mod.rs", "Scheduled retries are not affected.";
     RETRIES_ARE_NOT_COPIED: retry_lane pool_retry_lane leased_retry_lane,

@@ -7,7 +7,7 @@ use std::{
     collections::BTreeMap,
     io::{Read, Write},
     net::TcpStream,
-    sync::mpsc,
+    sync::{Arc, mpsc},
     time::Duration,
 };
 
@@ -103,10 +103,15 @@ fn tls_works_before_and_after_the_application_installs_a_provider() {
     let pki = tls::Pki::new();
     let server = pki.server().start().unwrap();
     let settings = pki.trust(Settings::default().url(server.tcp_url()));
-    assert_round_trip(&Streams::open(settings.clone()).unwrap(), "ring");
+    assert_round_trip(&Streams::open(settings.clone()).unwrap(), "default");
     assert!(CryptoProvider::get_default().is_none());
+
     aws_lc_rs::default_provider().install_default().unwrap();
-    assert_round_trip(&Streams::open(settings).unwrap(), "aws");
+    let streams = Streams::open(settings).unwrap();
+    let _session = streams.admin().session().unwrap();
+    let references = Arc::strong_count(CryptoProvider::get_default().unwrap());
+    assert!(references > 1, "no connection uses the installed provider");
+    assert_round_trip(&streams, "installed");
 }
 
 #[test]
