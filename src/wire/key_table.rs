@@ -131,7 +131,7 @@ key_table! {
          publisher sets the TTL. Other calls that schedule or cancel leave a marker for twice \
          `publish_timeout` or a handle's longer timeout, and for at least 2 s.";
     Delays: "dl:{T*}", "zset", Persistent, TopicOrPartition,
-        "IDs of delayed messages, scored by due time (server clock, milliseconds). \
+        "IDs of delayed messages, scored by due time (server clock, milliseconds, possibly with a fraction). \
          Written by publishers and transactions.";
     DelayItems: "di:{T*}", "hash", Persistent, TopicOrPartition,
         "Delayed messages, by ID. The ID of a named message is its name.";
