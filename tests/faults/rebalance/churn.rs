@@ -12,6 +12,7 @@ use super::{
     allowed_duplicates::AllowedDuplicates,
     aof, exclusive_ownership,
     fleet::{Fleet, INTERVAL, TTL, WINDOW},
+    leases::LeaseTable,
     serial_guard,
 };
 use crate::{
@@ -168,13 +169,28 @@ impl Churn {
             worker.await_ready();
         }
 
+        // The loads can be balanced while a partition is still moving to a member with an earlier rank.
         let n = self.fleet.workers.len();
-        let took = self.fleet.await_balanced(n);
-        eprintln!("{n} members balanced after {took:?}");
-        assert!(took < REBALANCE_LIMIT, "{took:?}");
-        let moved = eventually(Duration::from_millis(300), || {
-            !super::leases::LeaseTable::read(&self.fleet.server).is_balanced(n)
-        });
-        assert!(!moved, "a balanced assignment must be stable");
+        let begun = Instant::now();
+        loop {
+            self.fleet.await_balanced(n);
+            let took = begun.elapsed();
+            eprintln!("{n} members balanced after {took:?}");
+            assert!(took < REBALANCE_LIMIT, "{took:?}");
+            if self.stays_balanced(n) {
+                break;
+            }
+        }
+
+        assert!(self.stays_balanced(n), "the assignment must be stable");
+    }
+
+    /// Returns whether the assignment is balanced, and no partition changes its owner for 300 ms.
+    fn stays_balanced(&self, members: usize) -> bool {
+        let first = LeaseTable::read(&self.fleet.server);
+        !eventually(Duration::from_millis(300), || {
+            let table = LeaseTable::read(&self.fleet.server);
+            !table.is_balanced(members) || table.owners != first.owners
+        })
     }
 }
