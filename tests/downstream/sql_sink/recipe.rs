@@ -1,6 +1,6 @@
-use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use rusqlite::{Connection, ErrorCode};
+use postgres::{Client, Config, Error, NoTls, error::SqlState};
 use streamlane::handler::{Schema, typed_batch};
 use streamlane::{Consumer, MessageType, OrAction, Streams, message::Json};
 
@@ -19,34 +19,62 @@ impl Schema for Reading {
     type Of<'a> = Reading;
 }
 
-pub fn archive(streams: &Streams, database: PathBuf) -> streamlane::Result<Consumer> {
+/// `database` is, for example, `"postgres://app@localhost/weather".parse()?`.
+pub fn archive(streams: &Streams, mut database: Config) -> streamlane::Result<Consumer> {
+    database.connect_timeout(Duration::from_secs(5));
+    database.tcp_user_timeout(Duration::from_secs(10));
+    database.keepalives_idle(Duration::from_secs(5));
+    database.keepalives_interval(Duration::from_secs(5));
+
     let consumer = streams.consumer("readings").name("archive");
+    // Reports a frozen server, which triggers none of the other timeouts.
+    let consumer = consumer.handler_timeout(Duration::from_secs(20));
     let consumer = consumer.batch_handler_factory(move |_partition| {
         let database = database.clone();
+        let mut connection = None;
         typed_batch::<Reading>(Json::default(), move |readings, batch| {
-            match insert(&database, readings) {
-                Err(e) if is_bad_row(&e) => Err(e).or_dead_letter()?,
-                result => result.or_block()?, // Retries until the database is back.
+            let client = match &mut connection {
+                Some(client) => client,
+                None => connection.insert(connect(&database).or_block()?),
+            };
+
+            match insert(client, readings) {
+                Ok(_) => batch.done_all(),
+                Err(e) if is_bad_row(&e) => return Err(e).or_dead_letter(),
+                Err(e) => {
+                    connection = None; // The retry reconnects.
+                    return Err(e).or_block();
+                }
             }
-            batch.done_all();
             Ok(())
         })
     });
     consumer.start()
 }
 
-fn insert(database: &Path, readings: &[Reading]) -> rusqlite::Result<()> {
-    // `INSERT OR IGNORE` would also drop a row that violates another constraint.
-    let sql = "INSERT INTO readings VALUES (?1, ?2) ON CONFLICT (event_id) DO NOTHING";
-
-    let mut db = Connection::open(database)?; // Or take a connection from a pool.
-    let tx = db.transaction()?;
-    for reading in readings {
-        tx.execute(sql, (&reading.event_id, reading.celsius))?;
-    }
-    tx.commit()
+fn connect(database: &Config) -> Result<Client, Error> {
+    let mut client = database.connect(NoTls)?;
+    client.batch_execute("SET statement_timeout = '10s'")?; // Also ends the wait for a lock.
+    Ok(client)
 }
 
-fn is_bad_row(error: &rusqlite::Error) -> bool {
-    error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation)
+fn insert(client: &mut Client, readings: &[Reading]) -> Result<u64, Error> {
+    let event_ids: Vec<&str> = readings.iter().map(|r| r.event_id.as_str()).collect();
+    let celsius: Vec<f64> = readings.iter().map(|r| r.celsius).collect();
+
+    // A cast to `varchar(64)[]` would silently truncate a long ID.
+    let sql = "INSERT INTO readings (event_id, celsius)
+               SELECT * FROM unnest($1::text[], $2::float8[])
+               ON CONFLICT (event_id) DO NOTHING";
+    client.execute(sql, &[&event_ids, &celsius])
+}
+
+fn is_bad_row(error: &Error) -> bool {
+    error.as_db_error().is_some_and(|e| match *e.code() {
+        SqlState::STRING_DATA_RIGHT_TRUNCATION => true, // Too long.
+        SqlState::CHARACTER_NOT_IN_REPERTOIRE => true,  // A NUL byte.
+        // A missing table partition has this code too, but names no constraint.
+        SqlState::CHECK_VIOLATION => e.constraint().is_some(),
+        _ => false,
+    })
 }

@@ -1,4 +1,4 @@
 CREATE TABLE readings (
-    event_id TEXT NOT NULL UNIQUE,
-    celsius  REAL NOT NULL CHECK (celsius >= -273.15)
+    event_id varchar(64) NOT NULL UNIQUE,
+    celsius  float8 NOT NULL CHECK (celsius >= -273.15)
 );
