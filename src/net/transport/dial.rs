@@ -1,19 +1,21 @@
 //! Opens a TCP or Unix socket to an address.
 
 use std::{
-    fmt::Write as _,
     io,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use rustix::{event::PollFlags, io::Errno};
+use rustix::{
+    event::{PollFd, PollFlags},
+    io::Errno,
+};
 use socket2::{Domain, SockAddr, TcpKeepalive, Type};
 
 use super::{
     interrupt::Interrupt,
     resolver,
-    socket::{Socket, poll_for},
+    socket::{Socket, poll_any},
 };
 use crate::{
     base::{clock, os},
@@ -21,6 +23,8 @@ use crate::{
     error::{Error, ErrorKind, Result},
 };
 
+/// How long a pending connect delays the next address. RFC 8305 recommends this value.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// How often a pending connect checks for interruption. It limits how long the connect delays a stop.
 const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Keepalive detects a dead peer of an idle connection within 25 s. The system default is over two hours.
@@ -79,47 +83,96 @@ pub(in crate::net) fn start_tls(
     started.map_err(|e| handshake_error(e, timeout))
 }
 
-/// Connects to the first address that accepts. The remaining time is split evenly, so that an
-/// unresponsive address cannot use it all.
+/// Connects to the first address that accepts.
+///
+/// The attempts overlap, as in RFC 8305: each starts when the previous one has failed or taken [`ATTEMPT_DELAY`], and
+/// lasts until `deadline`. A silent address therefore costs little, and a slow one still connects.
 fn connect_any(
     addresses: &[SockAddr],
     deadline: Instant,
     interrupt: &Interrupt,
 ) -> io::Result<Socket> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "there is no address to connect to");
-    let mut failures = String::new();
-    for (tried, address) in addresses.iter().enumerate() {
-        let now = clock::now();
-        let share = deadline.saturating_duration_since(now) / (addresses.len() - tried) as u32;
-        match connect_one(address, now + share, interrupt) {
-            Ok(socket) => return Ok(socket),
-            Err(e) if interrupt.is_aborted() => return Err(e),
-            Err(e) => {
-                let comma = if failures.is_empty() { "" } else { ", " };
-                let _ = write!(failures, "{comma}{}: {e}", format_address(address));
-                last = e;
+    // Even a short timeout must reach every address.
+    let share = clock::until(deadline) / addresses.len().max(1) as u32;
+    let delay = share.min(ATTEMPT_DELAY);
+
+    let mut attempts = Vec::new();
+    for (index, address) in addresses.iter().enumerate() {
+        attempts.push(start_connect(address, deadline, interrupt));
+
+        let is_last = index + 1 == addresses.len();
+        let (awaited, until) = if is_last {
+            (0..=index, deadline)
+        } else {
+            (index..=index, deadline.min(clock::after(delay)))
+        };
+        while attempts[awaited.clone()].iter().any(Attempt::is_ok) {
+            if interrupt.is_aborted() {
+                return Err(io::Error::other("interrupted"));
+            }
+
+            let left = clock::until(until);
+            if let Some(socket) = poll_attempts(&mut attempts, left.min(INTERRUPT_POLL_INTERVAL))? {
+                return Ok(socket);
+            }
+            if left.is_zero() {
+                break;
             }
         }
     }
 
-    if addresses.len() > 1 {
-        return Err(io::Error::new(last.kind(), failures));
-    }
-    Err(last)
+    Err(combine_errors(addresses, attempts))
 }
 
-fn connect_one(address: &SockAddr, deadline: Instant, interrupt: &Interrupt) -> io::Result<Socket> {
+/// A socket whose connect is pending, or the reason that it failed.
+type Attempt = io::Result<socket2::Socket>;
+
+/// Waits up to `time` for a pending attempt to end. Records its error, or removes and returns its socket.
+fn poll_attempts(attempts: &mut Vec<Attempt>, time: Duration) -> io::Result<Option<Socket>> {
+    let indexed = attempts.iter().enumerate();
+    let pending = indexed.filter_map(|(index, attempt)| Some((index, attempt.as_ref().ok()?)));
+    let mut fds: Vec<_> = pending
+        .clone()
+        .map(|(_, socket)| PollFd::new(socket, PollFlags::OUT))
+        .collect();
+    poll_any(&mut fds, time)?;
+
+    let ended = pending.zip(&fds).find(|(_, fd)| !fd.revents().is_empty());
+    let Some(((index, socket), _)) = ended else {
+        return Ok(None);
+    };
+    if let Err(e) = finish_connect(socket) {
+        attempts[index] = Err(e);
+        return Ok(None);
+    }
+    attempts.remove(index).map(Socket::new).map(Some)
+}
+
+/// Returns an error that lists each address, and has the kind of the last. Pending attempts have timed out.
+fn combine_errors(addresses: &[SockAddr], attempts: Vec<Attempt>) -> io::Error {
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "there is no address to connect to");
+    let mut failures = Vec::new();
+    for (address, attempt) in addresses.iter().zip(attempts) {
+        last = attempt.err().unwrap_or(io::ErrorKind::TimedOut.into());
+        failures.push(format!("{}: {last}", format_address(address)));
+    }
+
+    if addresses.len() > 1 {
+        return io::Error::new(last.kind(), failures.join(", "));
+    }
+    last
+}
+
+/// Blocks only for a Unix socket, which is never one of several addresses.
+fn start_connect(address: &SockAddr, deadline: Instant, interrupt: &Interrupt) -> Attempt {
     let inner = socket2::Socket::new(address.domain(), Type::STREAM, None)?;
     inner.set_nonblocking(true)?;
     let is = |e: &io::Error, errno: Errno| e.raw_os_error() == Some(errno.raw_os_error());
     loop {
         match inner.connect(address) {
-            Ok(()) => break,
+            Ok(()) => return Ok(inner),
             // The connect continues asynchronously after `EINTR`.
-            Err(e) if is(&e, Errno::INPROGRESS) || is(&e, Errno::INTR) => {
-                await_connected(&inner, deadline, interrupt)?;
-                break;
-            }
+            Err(e) if is(&e, Errno::INPROGRESS) || is(&e, Errno::INTR) => return Ok(inner),
             // The Unix listener's backlog is full, so the connect must be retried.
             Err(e) if is(&e, Errno::AGAIN) => {
                 if clock::now() >= deadline || interrupt.is_aborted() {
@@ -130,12 +183,20 @@ fn connect_one(address: &SockAddr, deadline: Instant, interrupt: &Interrupt) -> 
             Err(e) => return Err(e),
         }
     }
+}
+
+/// Checks the result of a connect that has ended, and configures its socket.
+fn finish_connect(inner: &socket2::Socket) -> io::Result<()> {
+    if let Some(e) = inner.take_error()? {
+        return Err(e);
+    }
 
     inner.set_nonblocking(false)?;
-    if address.domain() != Domain::UNIX {
+    let local = inner.local_addr()?;
+    if local.domain() != Domain::UNIX {
         // Reject a TCP self-connect, where the ephemeral port equals the closed target port. It
         // would also prevent the server from rebinding.
-        if inner.local_addr()?.as_socket() == inner.peer_addr()?.as_socket() {
+        if local.as_socket() == inner.peer_addr()?.as_socket() {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
         inner.set_tcp_nodelay(true)?;
@@ -146,27 +207,7 @@ fn connect_one(address: &SockAddr, deadline: Instant, interrupt: &Interrupt) -> 
         inner.set_tcp_keepalive(&keepalive)?;
     }
 
-    os::configure_socket(&inner, address.domain())?;
-    Ok(Socket::new(inner))
-}
-
-fn await_connected(
-    socket: &socket2::Socket,
-    deadline: Instant,
-    interrupt: &Interrupt,
-) -> io::Result<()> {
-    loop {
-        if interrupt.is_aborted() {
-            return Err(io::Error::other("interrupted"));
-        }
-        let left = clock::until(deadline);
-        if poll_for(socket, PollFlags::OUT, left.min(INTERRUPT_POLL_INTERVAL))? {
-            return socket.take_error()?.map_or(Ok(()), Err);
-        }
-        if left.is_zero() {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-    }
+    os::configure_socket(inner, local.domain())
 }
 
 fn format_address(address: &SockAddr) -> String {
@@ -185,7 +226,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::net::transport::STOP;
+    use crate::net::transport::{STOP, socket::poll_for};
 
     const LONG: Duration = Duration::from_secs(20);
     const SHORT: Duration = Duration::from_millis(30);
@@ -201,6 +242,97 @@ mod tests {
     /// another test is spawning.
     fn dead_address() -> SockAddr {
         std::net::SocketAddr::from(([127, 0, 0, 1], 1)).into()
+    }
+
+    /// A listener whose backlog is full. Linux drops the packets of further connects until it accepts.
+    struct Silent {
+        listener: socket2::Socket,
+        address: SockAddr,
+        _queued: TcpStream,
+    }
+
+    impl Silent {
+        fn new() -> Self {
+            let listener = socket2::Socket::from(TcpListener::bind("127.0.0.1:0").unwrap());
+            listener.listen(0).unwrap();
+            let address = listener.local_addr().unwrap();
+            let queued = TcpStream::connect(address.as_socket().unwrap()).unwrap();
+            assert!(poll_for(&listener, PollFlags::IN, LONG).unwrap());
+            Self {
+                listener,
+                address,
+                _queued: queued,
+            }
+        }
+    }
+
+    fn reached(addresses: &[&SockAddr], timeout: Duration) -> io::Result<SockAddr> {
+        let addresses: Vec<_> = addresses.iter().copied().cloned().collect();
+        let socket = connect_any(&addresses, clock::after(timeout), &Interrupt::default())?;
+        socket.inner().peer_addr()
+    }
+
+    #[test]
+    fn silent_address_does_not_hold_up_the_next() {
+        let silent = &Silent::new().address;
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let good = &listener.local_addr().unwrap().into();
+        for (addresses, timeout) in [
+            (&[silent, good][..], 3 * LONG),
+            (&[silent, silent, good], 3 * LONG),
+            (&[silent, &dead_address(), good], 3 * LONG),
+            (&[silent, good], Duration::from_millis(200)),
+        ] {
+            let started = clock::now();
+            assert_eq!(reached(addresses, timeout).unwrap(), *good);
+            assert!(started.elapsed() < LONG);
+        }
+    }
+
+    #[test]
+    fn slow_address_connects_after_the_next_has_started() {
+        let silent = Silent::new();
+        for next in [&silent.address, &dead_address()] {
+            let slow = Silent::new();
+            thread::scope(|s| {
+                let dialler = s.spawn(|| reached(&[&slow.address, next], LONG));
+                Interrupt::default().pause(2 * ATTEMPT_DELAY);
+                slow.listener.accept().unwrap();
+                assert_eq!(dialler.join().unwrap().unwrap(), slow.address);
+            });
+        }
+    }
+
+    #[test]
+    fn next_address_is_not_dialled_if_the_first_accepts() {
+        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let [first, next] = listeners.each_ref().map(|l| l.local_addr().unwrap().into());
+        assert_eq!(reached(&[&first, &next], LONG).unwrap(), first);
+
+        listeners[1].set_nonblocking(true).unwrap();
+        listeners[1].accept().unwrap_err();
+    }
+
+    #[test]
+    fn silent_addresses_fail_on_deadline_or_stop() {
+        let silent = &Silent::new().address;
+        for (addresses, kind) in [
+            (&[silent][..], io::ErrorKind::TimedOut),
+            (&[silent, silent], io::ErrorKind::TimedOut),
+            (&[silent, &dead_address()], io::ErrorKind::ConnectionRefused),
+        ] {
+            assert_eq!(reached(addresses, SHORT).unwrap_err().kind(), kind);
+        }
+
+        let addresses = [silent.clone(), silent.clone()];
+        let interrupt = Interrupt::default();
+        thread::scope(|s| {
+            let dialler = s.spawn(|| connect_any(&addresses, clock::after(LONG), &interrupt));
+            interrupt.pause(ATTEMPT_DELAY + SHORT);
+            interrupt.set(STOP);
+            let e = dialler.join().unwrap().unwrap_err();
+            assert_eq!(e.to_string(), "interrupted");
+        });
     }
 
     #[test]

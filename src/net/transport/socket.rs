@@ -336,8 +336,13 @@ pub(super) fn poll_for(
     flags: PollFlags,
     time: Duration,
 ) -> io::Result<bool> {
+    poll_any(&mut [PollFd::new(socket, flags)], time)
+}
+
+/// Like [`poll_for`], for any of several sockets.
+pub(super) fn poll_any(fds: &mut [PollFd<'_>], time: Duration) -> io::Result<bool> {
     let time = Timespec::try_from(time).ok();
-    match poll(&mut [PollFd::new(socket, flags)], time.as_ref()) {
+    match poll(fds, time.as_ref()) {
         Ok(n) => Ok(n > 0),
         Err(Errno::INTR) => Ok(false),
         Err(e) => Err(e.into()),
