@@ -1,8 +1,8 @@
 //! `streamlane status`.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use streamlane::{
     HandlerResult, Message, OrAction, Record, Settings, Streams,
     config::{Delivery, TopicSettings},
@@ -555,5 +555,92 @@ fn status_warns_of_different_filters() {
         let is_named = || output().out.contains("only b handles types other than");
         assert!(eventually(TIMEOUT, is_named), "{:?}", output());
         assert_eq!(causes(&status(&server, "t", 0)[0]), ["misconfigured"]);
+    }
+}
+
+/// Stores the report of an instance that owns both partitions of `orders`.
+fn report(server: &PrivateServer, lanes: &Value) {
+    let instance = "11111111-1111-1111-1111-111111111111";
+    let member = format!("{instance}|pod#00000001");
+    let at = (UNIX_EPOCH.elapsed().unwrap() + Duration::from_hours(1)).as_millis();
+    let report = json!({ "at": at, "lanes": lanes });
+    for command in [
+        format!("HSET re:o:{{orders}}:billing i:{instance} {member} 0 {member} 1 {member}"),
+        format!("HSET re:st:{{orders}}:billing {member} {report}"),
+    ] {
+        query(server, &command);
+    }
+}
+
+#[test]
+fn merged_line_names_the_partition_whose_report_it_shows() {
+    let server = server();
+    drop(seed_topic(&server, "orders", 2, 0));
+    query(&server, "HSET re:c:{orders} billing positions");
+
+    for cause in [
+        "unreachable",
+        "migrating",
+        "refused",
+        "unassigned",
+        "conflict",
+        "blocked",
+        "stopped",
+        "stalled",
+        "failing",
+        "lagging",
+        "full",
+        "misconfigured",
+        "lost",
+        "dead_letters",
+    ] {
+        let lane =
+            |n, reason| json!({ "partition": n, "cause": cause, "since": 1, "reason": reason });
+        report(&server, &json!([lane(0, "first"), lane(1, "second")]));
+
+        let text = run(&server, &["status"]).out;
+        let line = format!("orders[0,1] / billing: {cause}: in partition 0: first");
+        assert!(text.contains(&line), "{text}");
+        assert_eq!(text.matches("/ billing: ").count(), 1, "{text}");
+
+        let output = run(&server, &["status", "--json"]);
+        assert!(output.out.contains(r#""reason":"second""#), "{output:?}");
+
+        report(&server, &json!([lane(1, "second")]));
+        let text = run(&server, &["status"]).out;
+        let line = format!("orders[1] / billing: {cause}: second");
+        assert!(text.contains(&line), "{text}");
+    }
+}
+
+#[test]
+fn full_topic_names_the_partition_that_it_describes() {
+    for (max_backlog, maxmemory, summary) in [
+        ("2", 0, "the backlog is 200% full"),
+        ("100", 1_000_000, "publishes are rejected"),
+    ] {
+        let server = server();
+        let streams = seed_topic(&server, "orders", 2, 0);
+        let publisher = streams.publisher("orders").unwrap();
+        let body = "x".repeat(300_000);
+        for partition in [0, 0, 0, 1, 1, 1, 1] {
+            let record = Record::new("T", &body).partition(partition);
+            publisher.send(&record).unwrap();
+        }
+
+        let alter = [
+            "topics",
+            "alter",
+            "orders",
+            "--max-backlog",
+            max_backlog,
+            "--yes",
+        ];
+        run(&server, &alter).stdout(0);
+        query(&server, &format!("CONFIG SET maxmemory {maxmemory}"));
+
+        let text = run(&server, &["status"]).stdout(1);
+        let line = format!("orders[0,1]: full: in partition 1: {summary}");
+        assert!(text.contains(&line), "{text}");
     }
 }

@@ -51,7 +51,7 @@ pub(crate) struct Problem {
     /// The topics of the server, if the problem does not concern all.
     server_topics: Option<Vec<String>>,
     pub(crate) consumer: Option<String>,
-    /// The affected partitions, or empty if all are affected. The summary and the commands apply to the first.
+    /// The affected partitions, or empty if all are affected. The summary names a partition unless it is true of all.
     pub(crate) partitions: Vec<u32>,
     /// Contains stored text, which is not escaped.
     pub(crate) summary: String,
@@ -93,6 +93,15 @@ impl Problem {
     fn warning_if(mut self, is_warning: bool) -> Self {
         if is_warning {
             self.severity = Severity::Warning;
+        }
+        self
+    }
+
+    /// Extends the problem of the `described` partition to all that have its cause.
+    fn merged(mut self, described: u32, all: impl Iterator<Item = u32>) -> Self {
+        self.partitions = all.collect();
+        if self.partitions.len() > 1 {
+            self.summary = format!("in partition {described}: {}", self.summary);
         }
         self
     }
@@ -291,7 +300,7 @@ fn rejection_by_server(topic: &TopicStatus) -> Option<Problem> {
         .backlogs
         .iter()
         .filter(|b| b.is_full() && b.percent < 100);
-    let backlog = rejected.max_by_key(|b| b.bytes)?;
+    let backlog = rejected.clone().max_by_key(|b| b.bytes)?;
     let summary = if backlog.keeps_processed {
         "publishes are rejected; processed messages are kept because trim is none".into()
     } else if backlog.is_negligible() {
@@ -299,7 +308,9 @@ fn rejection_by_server(topic: &TopicStatus) -> Option<Problem> {
     } else {
         format!("publishes are rejected; {}", slowest(topic, backlog))
     };
-    Some(Problem::new(&topic.name, None, Cause::Full, summary))
+
+    let problem = Problem::new(&topic.name, None, Cause::Full, summary);
+    Some(problem.merged(backlog.partition, rejected.map(|b| b.partition)))
 }
 
 fn topic_problems(topic: &TopicStatus) -> Vec<Problem> {
@@ -438,10 +449,10 @@ fn backlog_problem(topic: &TopicStatus, b: &Backlog) -> Problem {
     let template = "consumers delete {T} {C} --dry-run";
 
     Problem {
-        partitions: high.map(|b| b.partition).collect(),
         preview: abandoned.map(|c| command_line(template, &c.topic, &c.consumer)),
         ..Problem::new(&topic.name, None, Cause::Full, summary)
     }
+    .merged(b.partition, high.map(|b| b.partition))
     .warning_if(!b.is_full())
     .suggest(&format!(
         "topics alter {{T}} {option} {}",
@@ -483,23 +494,10 @@ fn consumer_problems(topic: &TopicStatus, progress: &ConsumerProgress) -> Vec<Pr
         }
     }
 
-    // The first partition decides the severity, and dead letters are an error only where they block.
-    if let Some(partitions) = by_cause.get_mut(&Cause::DeadLetters) {
-        partitions.sort_by_key(|p| {
-            Reverse(worst(&p.lanes, Cause::DeadLetters).map(|(_, found)| found.status))
-        });
-    }
-
-    let explain = |(cause, partitions): (&Cause, &Vec<&PartitionProgress>)| Problem {
-        partitions: partitions.iter().map(|p| p.partition).collect(),
-        ..match cause {
-            Cause::Unassigned => unassigned(progress, partitions[0]),
-            Cause::Paused => paused(progress, partitions),
-            Cause::Lost => lost(topic, progress, partitions),
-            _ => lane_problem(progress, partitions[0], *cause),
-        }
-    };
-    let mut problems: Vec<_> = by_cause.iter().map(explain).collect();
+    let mut problems: Vec<_> = by_cause
+        .iter()
+        .map(|(cause, partitions)| explain(topic, progress, *cause, partitions))
+        .collect();
     problems.extend(
         progress
             .partitions
@@ -552,6 +550,43 @@ fn consumer_problems(topic: &TopicStatus, progress: &ConsumerProgress) -> Vec<Pr
     problems
 }
 
+/// Returns one problem for all `partitions` with this cause, so that an outage takes one line.
+fn explain(
+    topic: &TopicStatus,
+    progress: &ConsumerProgress,
+    cause: Cause,
+    partitions: &[&PartitionProgress],
+) -> Problem {
+    // The described partition decides the severity and the remedy.
+    let is_decisive = |p: &&PartitionProgress| match cause {
+        Cause::Paused => p.paused.is_some(),
+        Cause::Lost => p.has_gap,
+        _ => worst(&p.lanes, cause).is_some_and(|(_, found)| found.status == Status::Unhealthy),
+    };
+    let decisive = partitions.iter().copied().find(is_decisive);
+    let described = decisive.unwrap_or(partitions[0]);
+
+    let mut problem = match cause {
+        Cause::Unassigned => unassigned(progress, described),
+        Cause::Paused => paused(progress, partitions),
+        Cause::Lost => lost(topic, progress, described),
+        _ => lane_problem(progress, described, cause),
+    };
+
+    let has_no_instance = progress.members.is_empty() && progress.silent.is_empty();
+    let is_true_of = |p: &&PartitionProgress| match cause {
+        Cause::Unassigned => has_no_instance && p.lanes.is_empty() && !lacks_group(progress, p),
+        Cause::Paused => p.paused == described.paused,
+        _ => false,
+    };
+    let numbers = partitions.iter().map(|p| p.partition);
+    if partitions.iter().all(is_true_of) {
+        problem.partitions = numbers.collect();
+        return problem;
+    }
+    problem.merged(described.partition, numbers)
+}
+
 /// Lists the missing effects of a commit that Redis has applied only in part.
 fn partial_commit(progress: &ConsumerProgress, p: &PartitionProgress) -> Option<Problem> {
     let commit = p.partial_commit.as_ref()?;
@@ -602,7 +637,7 @@ fn with_dead_letter_commands(problem: Problem) -> Problem {
 }
 
 fn unassigned(progress: &ConsumerProgress, p: &PartitionProgress) -> Problem {
-    if is_foreign_group(progress) && p.position.is_none() {
+    if lacks_group(progress, p) {
         let summary =
             "the group does not exist on this partition; make its client read all partitions";
         let problem =
@@ -657,6 +692,10 @@ fn is_foreign_group(progress: &ConsumerProgress) -> bool {
     progress.kind == ConsumerKind::Group && !progress.registered
 }
 
+fn lacks_group(progress: &ConsumerProgress, p: &PartitionProgress) -> bool {
+    is_foreign_group(progress) && p.position.is_none()
+}
+
 /// Returns whether a consumer has no instance, and has never been active or not for a long time.
 fn is_abandoned(progress: &ConsumerProgress) -> bool {
     let last_report = progress.silent.iter().map(|(_, at)| *at).max();
@@ -682,13 +721,9 @@ fn paused(progress: &ConsumerProgress, partitions: &[&PartitionProgress]) -> Pro
     })
 }
 
-fn lost(
-    topic: &TopicStatus,
-    progress: &ConsumerProgress,
-    partitions: &[&PartitionProgress],
-) -> Problem {
-    let has_gap = partitions.iter().any(|p| p.has_gap);
-    let found = worst(&partitions[0].lanes, Cause::Lost);
+fn lost(topic: &TopicStatus, progress: &ConsumerProgress, p: &PartitionProgress) -> Problem {
+    let has_gap = p.has_gap;
+    let found = worst(&p.lanes, Cause::Lost);
     let loss = match found {
         // Nothing is known to be deleted, so the topic's limits are not the remedy.
         Some((lane, found)) if !has_gap && lane.lost == 0 => {
@@ -809,4 +844,79 @@ fn reported_problem(
 
 fn age(progress: &ConsumerProgress, time: SystemTime) -> String {
     format_duration(progress.at.duration_since(time).unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use streamlane::StreamId;
+
+    use super::*;
+
+    /// The causes that lanes report are tested in `tests/cli/status.rs`.
+    #[test]
+    fn merged_problem_is_true_of_all_partitions_or_names_one() {
+        type Change = fn(&mut ConsumerProgress);
+
+        let cases: [(Cause, Change, &str); 8] = [
+            (Cause::Unassigned, |_| {}, "no instance is running"),
+            (
+                Cause::Unassigned,
+                |c| {
+                    c.kind = ConsumerKind::Group;
+                    c.partitions[1].position = Some(StreamId::MIN);
+                },
+                "in partition 0: the group does not exist",
+            ),
+            (
+                Cause::Unassigned,
+                |c| {
+                    let owner = c.partitions[1].owner.get_or_insert_default();
+                    c.members.push(owner.clone());
+                },
+                "in partition 0: no instance owns",
+            ),
+            (
+                Cause::Paused,
+                |c| c.partitions.iter_mut().for_each(|p| p.paused = Some(c.at)),
+                "an operator paused it",
+            ),
+            (
+                Cause::Paused,
+                |c| c.partitions[1].paused = Some(c.at),
+                "in partition 1: an operator paused it",
+            ),
+            (
+                Cause::Lost,
+                |c| c.partitions[1].has_gap = true,
+                "in partition 1: unread messages were deleted",
+            ),
+            (
+                Cause::Stopped,
+                |c| c.partitions[0].is_ahead = true,
+                "in partition 0: the position is beyond",
+            ),
+            (
+                Cause::Lagging,
+                |c| c.partitions[0].oldest = "1-0".parse().ok(),
+                "in partition 0: message 1-0",
+            ),
+        ];
+
+        for (cause, change, expected) in cases {
+            let mut progress = ConsumerProgress::default();
+            progress.at = now();
+            for partition in 0..2 {
+                let mut p = PartitionProgress::default();
+                p.partition = partition;
+                p.causes = vec![cause];
+                progress.partitions.push(p);
+            }
+            change(&mut progress);
+
+            let problems = consumer_problems(&TopicStatus::default(), &progress);
+            assert_eq!(problems.len(), 1);
+            assert_eq!(problems[0].partitions, [0, 1]);
+            assert!(problems[0].summary.starts_with(expected), "{problems:?}");
+        }
+    }
 }
