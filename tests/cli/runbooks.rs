@@ -27,6 +27,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("Find a partition's owner", owners),
     ("Pause a consumer", pause),
     ("Unblock a partition", stuck),
+    ("Find the bad message of a batch", stuck_batch),
     ("Free memory", full),
     ("Replay dead letters", dead_letters),
     ("Migrate to a cluster", cluster),
@@ -473,6 +474,63 @@ fn stuck(runbook: &mut Runbook) {
     assert!(eventually(TIMEOUT, stored));
     assert_eq!(number(&server, "XLEN re:s:{orders}:3"), 4);
     drop(consumer);
+}
+
+/// Finds the first of two bad messages in the listing, and the second with `batch_size = 1`.
+fn stuck_batch(runbook: &mut Runbook) {
+    for delivery in [Delivery::Ordered, Delivery::WorkQueue] {
+        let (server, streams) = orders(4);
+        let bodies = ["v", "w", "bad", "x", "y", "bad", "z"];
+        let entries = bodies.iter().enumerate();
+        let ids: Vec<_> = entries
+            .map(|(n, body)| add(&server, 3, &format!("172600000000{n}-0"), body))
+            .collect();
+
+        let handled = Ids::default();
+        let start = |batch_size| {
+            let handled = handled.clone();
+            let builder = streams.consumer("orders").name("billing");
+            let builder = builder.delivery(delivery).batch_size(batch_size);
+            let builder = builder.batch_handler(move |batch| {
+                if batch.iter().any(|m| m.body() == b"bad") {
+                    return Err("no such customer").or_block();
+                }
+                handled
+                    .lock()
+                    .extend(batch.iter().map(|m| m.id().to_string()));
+                batch.done_all();
+                Ok(())
+            });
+            builder.start().unwrap()
+        };
+        let wait_for_reason = |runbook: &mut Runbook, reason: &str| {
+            let mut status = || runbook.run(&server, 0).0.out;
+            let field = format!(r#""reason":"{reason}"#);
+            assert!(
+                eventually(TIMEOUT, || status().contains(&field)),
+                "{}",
+                status()
+            );
+        };
+        let skip = |id| {
+            let command = ["skip", "orders", "billing", id, "--partition", "3", "--yes"];
+            run(&server, &command).stdout(0);
+        };
+
+        let consumer = start(100);
+        wait_for_reason(runbook, "a batch of ");
+        assert!(runbook.run_unconfirmed(&server, 1, 0).contains(&ids[0]));
+        let listed = runbook.run(&server, 2).0.objects(0);
+        let bad = listed.iter().find(|message| message["body"] == "bad");
+        skip(bad.unwrap()["id"].as_str().unwrap());
+        assert!(eventually(TIMEOUT, || handled.lock().len() >= 2));
+
+        drop(consumer);
+        let _consumer = start(1);
+        wait_for_reason(runbook, &format!("message {}: no such customer", ids[5]));
+        skip(&ids[5]);
+        wait_for(&handled, &[0, 1, 3, 4, 6].map(|n| &*ids[n]));
+    }
 }
 
 fn full(runbook: &mut Runbook) {
