@@ -394,7 +394,13 @@ fn documented_alert_rules_are_valid_and_use_existing_metrics() {
     let words = page.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     // The dashboard's tests check its own metrics.
     let is_ours = |w: &&str| w.starts_with("streams_") && !w.starts_with("streams_dashboard_");
-    let used: BTreeSet<_> = words.filter(is_ours).collect();
+    let mut used: BTreeSet<_> = words.filter(is_ours).map(String::from).collect();
+
+    // One pattern selects the counters of events.
+    used.remove("streams_");
+    let (_, pattern) = rules.split_once("streams_(").unwrap();
+    let (events, _) = pattern.split_once(")_total").unwrap();
+    used.extend(events.split('|').map(|e| format!("streams_{e}_total")));
     assert!(used.len() > 10, "{used:?}");
 
     for metric in used {
