@@ -27,8 +27,7 @@ fn append(server: &PrivateServer, second: u64, body: &str) {
 }
 
 impl Failover {
-    fn until_rewind(mode: Mode) -> Self {
-        let pair = Replicated::start();
+    fn until_rewind(mode: Mode, pair: Replicated) -> Self {
         let address = Relay::to(&pair.primary).unwrap();
         let streams = open(&address.url(), TOPIC, 1);
 
@@ -83,7 +82,7 @@ impl Failover {
 }
 
 fn lane_keeps_the_connection(mode: Mode) {
-    let failover = Failover::until_rewind(mode);
+    let failover = Failover::until_rewind(mode, Replicated::start());
     let dials = failover.dials();
 
     failover.resume_until("new");
@@ -91,10 +90,13 @@ fn lane_keeps_the_connection(mode: Mode) {
 }
 in_modes!(lane_keeps_the_connection: ordered, keyed, transactional, work_queue);
 
+/// Without `INFO`, no later read would reveal that the server of a kept connection has replaced its data.
 #[test]
 fn second_failover_during_the_rewind_skips_nothing() {
-    for closes_connection in [false, true] {
-        let failover = Failover::until_rewind(Mode::LIVE);
+    for (closes_connection, info) in [(false, "+info"), (true, "+info"), (false, "-info")] {
+        let pair = Replicated::start();
+        run_command(&pair.replica, &["ACL", "SETUSER", "default", info]);
+        let failover = Failover::until_rewind(Mode::LIVE, pair);
         let builder = PrivateServer::builder().tcp();
         let third = builder
             .config("repl-diskless-sync-delay 0")
@@ -108,10 +110,60 @@ fn second_failover_during_the_rewind_skips_nothing() {
             failover.address.reset();
         } else {
             demote(&failover.pair.replica, &third);
-            wait_until("the new data", || is_linked(&failover.pair.replica));
+            let role = || run_command(&failover.pair.replica, &["ROLE"]);
+            wait_until("the new data", || role().items()[3].text() == "connected");
         }
 
         failover.resume_until("above");
         assert_eq!(failover.seen.all(), ["shared", "lost", "below", "above"]);
     }
+}
+
+/// After crashes, a lane counts each call before it starts. If that finds a failover, the lane undoes the count, and so
+/// connects again before it has rewound.
+#[test]
+fn lane_stores_no_crash_count_on_the_new_server_before_its_rewind() {
+    const CRASH_RECORD: &str = "0:deliveries";
+
+    let pair = Replicated::start();
+    let address = Relay::to(&pair.primary).unwrap();
+    let streams = open(&address.url(), TOPIC, 1);
+    let meta = format!("re:p:{{{TOPIC}}}:c:meta");
+    let two_crashes = format!("0-0 {}-0 2", 3 * PAST_MS);
+    run_command(&pair.primary, &["HSET", &meta, CRASH_RECORD, &two_crashes]);
+
+    let gaps = Seen::default();
+    let found = gaps.clone();
+    let builder = Mode::ORDERED.builder(&streams, TOPIC);
+    let builder = builder.on_gap(move |gap| found.push(gap.position));
+
+    // Each call returns once the test has added its body to `released`.
+    let [seen, released] = [(); 2].map(|()| Seen::<String>::default());
+    let (calls, allowed) = (seen.clone(), released.clone());
+    let builder = builder.handler(move |m| {
+        calls.push(body_text(m));
+        wait_until("the test", || allowed.all().contains(&body_text(m)));
+        Ok(())
+    });
+    let _consumer = builder.start().unwrap();
+
+    append(&pair.primary, 1, "shared");
+    seen.wait_for(1);
+    pair.catch_up();
+    pair.stall();
+    append(&pair.primary, 2, "lost");
+    append(&pair.primary, 3, "lost in the same read");
+    released.push("shared".into());
+    seen.wait_for(2);
+
+    pair.primary.kill();
+    pair.promote();
+    let stored = || command_text(&pair.replica, &["HGET", &meta, CRASH_RECORD]);
+    let replicated = stored();
+    address.redirect_to(&pair.replica).unwrap();
+    released.push("lost".into());
+
+    gaps.wait_for(1);
+    assert_eq!(stored(), replicated);
+    assert_eq!(seen.all(), ["shared", "lost"]);
 }
