@@ -50,7 +50,8 @@ section! {
         /// Recorded with the topic, like `max_len`. A new topic has `approx`, which cuts exactly if bodies are stored externally.
         trim: Option<Trim> = None, Opt(Trim::CODEC),
             set(trim: Trim) Some(trim);
-        /// The age at which messages are deleted, unless a consumer has not read them. Each process that uses
+        /// The age after which messages are deleted, unless a consumer has not read them. It is no deadline for erasure: by
+        /// default, up to 100 expired messages per partition stay readable. Each process that holds a publisher or a consumer of
         /// the topic trims it every tenth of this age, and at least once a minute. Requires `max_len`, which still applies, unless `trim` is `none`.
         /// Recorded with the topic, like `max_len`.
         retention: Option<Duration> = None, Opt(duration(SECOND, TEN_YEARS)), set(age: Duration) Some(age);

@@ -304,6 +304,9 @@ impl<'a> Batch<'a> {
     /// [`done`](Self::done) are redelivered without using an attempt. The exception is a timeout before any message is
     /// done, which is an ordinary failure.
     ///
+    /// In a queue, a batch that fails or defers before its first mark delays all its jobs, and a failure uses an attempt of
+    /// each. For work per message, use [`handler`](crate::consumer::ConsumerBuilder::handler) there instead of this loop.
+    ///
     /// ```
     /// # use streamlane::{Batch, HandlerResult};
     /// # fn render(_: &[u8]) -> std::io::Result<()> { Ok(()) }

@@ -45,7 +45,7 @@ causes! {
     Unassigned = "unassigned",
     /// A handler cannot commit, because another client keeps changing the state that it reads.
     Conflict = "conflict",
-    /// A partition waits for one message that keeps failing or is deferred.
+    /// A partition waits for a message or batch that keeps failing or is deferred.
     Blocked = "blocked",
     /// A consumer or partition has stopped, and needs a restart or a reset.
     Stopped = "stopped",

@@ -116,7 +116,7 @@ impl AlterTopic {
         self
     }
 
-    /// Sets the age limit in whole seconds, or removes it. Every process that uses the topic
+    /// Sets the age limit in whole seconds, or removes it. Every process with a publisher or a consumer of the topic
     /// enforces it. A topic of existing streams cannot have one.
     pub fn retention(mut self, age: Option<Duration>) -> Self {
         self.changes.seconds = Some(age.map_or(UNLIMITED, |age| age.as_secs()));

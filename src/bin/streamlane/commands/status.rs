@@ -40,7 +40,7 @@ use crate::{
 ///   refused       Redis rejects writes, a read, a commit or the handler's output
 ///   unassigned    no live instance owns the partition, or a topic has no consumer
 ///   conflict      another client keeps changing state that the handler reads
-///   blocked       the partition waits for one failing or deferred message
+///   blocked       the partition waits for a failing or deferred message or batch
 ///   stopped       the error policy stopped it, or its position is invalid
 ///   stalled       a handler call or a delayed message is overdue
 ///   paused        an operator paused it

@@ -44,7 +44,7 @@ pub(crate) struct Alter {
     /// How partitions are trimmed: `approx`, `exact` or `none`
     #[arg(long, value_name = "MODE")]
     trim: Option<Trim>,
-    /// Age limit, such as 7d, or `none`; enforced by every process that uses the topic
+    /// Age limit, such as 7d, or `none`; enforced by running publishers and consumers
     #[arg(long, value_name = "DURATION", value_parser = parse_age_limit)]
     retention: Option<AgeLimit>,
     /// Fraction of --max-len at which the age limit also deletes unprocessed messages
