@@ -100,23 +100,24 @@ fn connect_any(
     for (index, address) in addresses.iter().enumerate() {
         attempts.push(start_connect(address, deadline, interrupt));
 
-        let is_last = index + 1 == addresses.len();
-        let (awaited, until) = if is_last {
-            (0..=index, deadline)
-        } else {
-            (index..=index, deadline.min(clock::after(delay)))
-        };
-        while attempts[awaited.clone()].iter().any(Attempt::is_ok) {
-            if interrupt.is_aborted() {
-                return Err(io::Error::other("interrupted"));
-            }
+        let until = deadline.min(clock::after(delay));
+        if let Some(socket) = await_attempts(&mut attempts, index, until, interrupt)? {
+            return Ok(socket);
+        }
+    }
 
-            let left = clock::until(until);
-            if let Some(socket) = poll_attempts(&mut attempts, left.min(INTERRUPT_POLL_INTERVAL))? {
-                return Ok(socket);
-            }
-            if left.is_zero() {
-                break;
+    while attempts.iter().any(Attempt::is_ok) && clock::now() < deadline {
+        let until = deadline.min(clock::after(ATTEMPT_DELAY));
+        if let Some(socket) = await_attempts(&mut attempts, 0, until, interrupt)? {
+            return Ok(socket);
+        }
+
+        // The caller cannot retry while a silent address is pending, and would miss the end of a restart.
+        // A retry just before the deadline would only replace its error with a timeout.
+        if attempts.iter().any(Attempt::is_ok) && clock::until(deadline) > ATTEMPT_DELAY {
+            let all = attempts.iter_mut().zip(addresses);
+            for (attempt, address) in all.filter(|(attempt, _)| attempt.is_err()) {
+                *attempt = start_connect(address, deadline, interrupt);
             }
         }
     }
@@ -126,6 +127,27 @@ fn connect_any(
 
 /// A socket whose connect is pending, or the reason that it failed.
 type Attempt = io::Result<socket2::Socket>;
+
+/// Waits for any attempt to connect. Returns `None` at `until`, or once all attempts from the index `first` have failed.
+fn await_attempts(
+    attempts: &mut Vec<Attempt>,
+    first: usize,
+    until: Instant,
+    interrupt: &Interrupt,
+) -> io::Result<Option<Socket>> {
+    while attempts[first..].iter().any(Attempt::is_ok) {
+        if interrupt.is_aborted() {
+            return Err(io::Error::other("interrupted"));
+        }
+
+        let left = clock::until(until);
+        let socket = poll_attempts(attempts, left.min(INTERRUPT_POLL_INTERVAL))?;
+        if socket.is_some() || left.is_zero() {
+            return Ok(socket);
+        }
+    }
+    Ok(None)
+}
 
 /// Waits up to `time` for a pending attempt to end. Records its error, or removes and returns its socket.
 fn poll_attempts(attempts: &mut Vec<Attempt>, time: Duration) -> io::Result<Option<Socket>> {
@@ -304,6 +326,27 @@ mod tests {
     }
 
     #[test]
+    fn restarting_server_is_reached_beside_a_silent_address() {
+        let silent = &Silent::new().address;
+        for position in [0, 1] {
+            // It refuses connections until it listens.
+            let server = socket2::Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+            let any_port = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
+            server.bind(&any_port.into()).unwrap();
+            let address = server.local_addr().unwrap();
+            let mut addresses = vec![silent];
+            addresses.insert(position, &address);
+
+            thread::scope(|s| {
+                let dialler = s.spawn(|| reached(&addresses, LONG));
+                Interrupt::default().pause(3 * ATTEMPT_DELAY);
+                server.listen(1).unwrap();
+                assert_eq!(dialler.join().unwrap().unwrap(), address);
+            });
+        }
+    }
+
+    #[test]
     fn next_address_is_not_dialled_if_the_first_accepts() {
         let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let [first, next] = listeners.each_ref().map(|l| l.local_addr().unwrap().into());
@@ -364,7 +407,9 @@ mod tests {
         let go = |all: &[SockAddr]| connect_any(all, clock::now() + LONG, &Interrupt::default());
         go(&[bad.clone(), worse.clone(), good]).unwrap();
 
+        let started = clock::now();
         let e = go(&[bad.clone(), worse]).unwrap_err().to_string();
+        assert!(started.elapsed() < LONG / 2, "the addresses were retried");
         assert!(
             e.contains(&format_address(&bad)) && e.contains("/nonexistent/sock: "),
             "{e}"
