@@ -6,7 +6,10 @@ use std::{
     os::unix::{fs::chown, process::CommandExt},
     path::Path,
     process::{Child, Command},
-    sync::atomic::{AtomicU16, Ordering::Relaxed},
+    sync::{
+        LazyLock,
+        atomic::{AtomicU16, Ordering::Relaxed},
+    },
 };
 
 use postgres::{Client, NoTls};
@@ -110,7 +113,7 @@ impl Drop for Frozen {
 
 /// Avoids the ephemeral ports, one of which a client could take during a restart.
 fn unused_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(7_500);
+    static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| fastrand::u16(7_000..15_000).into());
 
     let mut ports = (0..100).map(|_| NEXT.fetch_add(1, Relaxed));
     let port = ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());

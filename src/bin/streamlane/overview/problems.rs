@@ -897,14 +897,13 @@ mod tests {
             ),
             (
                 Cause::Lagging,
-                |c| c.partitions[0].oldest = "1-0".parse().ok(),
-                "in partition 0: message 1-0",
+                |c| c.partitions[0].overdue = Some(Duration::from_mins(5)),
+                "in partition 0: a retry or delayed message is unfinished",
             ),
         ];
 
         for (cause, change, expected) in cases {
             let mut progress = ConsumerProgress::default();
-            progress.at = now();
             for partition in 0..2 {
                 let mut p = PartitionProgress::default();
                 p.partition = partition;
