@@ -132,17 +132,19 @@ fn lane_stores_no_crash_count_on_the_new_server_before_its_rewind() {
     let two_crashes = format!("0-0 {}-0 2", 3 * PAST_MS);
     run_command(&pair.primary, &["HSET", &meta, CRASH_RECORD, &two_crashes]);
 
-    let gaps = Seen::default();
-    let found = gaps.clone();
-    let builder = Mode::ORDERED.builder(&streams, TOPIC);
-    let builder = builder.on_gap(move |gap| found.push(gap.position));
-
-    // Each call returns once the test has added its body to `released`.
+    // The handler and the hook each return once the test has added their step to `released`.
     let [seen, released] = [(); 2].map(|()| Seen::<String>::default());
-    let (calls, allowed) = (seen.clone(), released.clone());
+    let (steps, allowed) = (seen.clone(), released.clone());
+    let hold = move |step: String| {
+        steps.push(step.clone());
+        wait_until("the test", || allowed.all().contains(&step));
+    };
+    let hold_rewind = hold.clone();
+
+    let builder = Mode::ORDERED.builder(&streams, TOPIC);
+    let builder = builder.on_gap(move |_| hold_rewind("rewind".into()));
     let builder = builder.handler(move |m| {
-        calls.push(body_text(m));
-        wait_until("the test", || allowed.all().contains(&body_text(m)));
+        hold(body_text(m));
         Ok(())
     });
     let _consumer = builder.start().unwrap();
@@ -163,7 +165,8 @@ fn lane_stores_no_crash_count_on_the_new_server_before_its_rewind() {
     address.redirect_to(&pair.replica).unwrap();
     released.push("lost".into());
 
-    gaps.wait_for(1);
+    seen.wait_for(3);
+    assert_eq!(seen.all(), ["shared", "lost", "rewind"]);
     assert_eq!(stored(), replicated);
-    assert_eq!(seen.all(), ["shared", "lost"]);
+    released.push("rewind".into());
 }
