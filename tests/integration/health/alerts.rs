@@ -59,7 +59,7 @@ fn check(cases: &[Value]) {
 #[test]
 fn each_counter_fires_its_alert_only_after_an_event() {
     // The samples of each instance. `5+0x9` is ten samples of 5, and `_x9` is nine minutes without one.
-    let histories: [(&str, &[&str], bool); 12] = [
+    let histories: [(&str, &[&str], bool); 14] = [
         ("an event while running", &["0+0x29 1+0x30"], true),
         ("a further event", &["5+0x29 6+0x30"], true),
         ("an event at the start", &["_x30 5+0x30"], true),
@@ -79,6 +79,8 @@ fn each_counter_fires_its_alert_only_after_an_event() {
             &["5+0x27 0 0 5+0x30"],
             true,
         ),
+        ("a crash after the first scrape", &["_x30 5 0+0x29"], true),
+        ("a restart with fewer events", &["7+0x29 5+0x30"], true),
         ("a clean start", &["_x30 0+0x30"], false),
         ("a deployment", &["5+0x29 stale", "_x30 0+0x30"], false),
         ("a restart", &["5+0x29 stale 0+0x30"], false),
