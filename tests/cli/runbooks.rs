@@ -519,6 +519,8 @@ fn stuck_batch(runbook: &mut Runbook) {
 
         let consumer = start(100);
         wait_for_reason(runbook, "a batch of ");
+        let status = runbook.run_unconfirmed(&server, 0, 1);
+        assert!(status.contains("any message of the batch"), "{status}");
         assert!(runbook.run_unconfirmed(&server, 1, 0).contains(&ids[0]));
         let listed = runbook.run(&server, 2).0.objects(0);
         let bad = listed.iter().find(|message| message["body"] == "bad");

@@ -789,6 +789,10 @@ fn lane_problem(progress: &ConsumerProgress, p: &PartitionProgress, cause: Cause
             problem.summary += "; use `skip` only if this message is at fault";
             show(problem).suggest(&format!("skip {{T}} {{C}} {id} --partition {partition}"))
         }
+        (Cause::Blocked, None) => {
+            problem.summary += "; any message of the batch can be at fault, or none";
+            show(problem)
+        }
         (Cause::Migrating, _) => problem,
         (Cause::Unreachable | Cause::Refused, _) => problem.suggest("doctor {T}"),
         (Cause::Misconfigured, _) => problem.suggest("consumers list {T}"),
