@@ -573,14 +573,16 @@ fn explain(
         _ => lane_problem(progress, described, cause),
     };
 
+    // The summary of any other cause contains one partition's error, count or time.
     let has_no_instance = progress.members.is_empty() && progress.silent.is_empty();
-    let is_true_of = |p: &&PartitionProgress| match cause {
+    let shares_summary = |p: &&PartitionProgress| match cause {
         Cause::Unassigned => has_no_instance && p.lanes.is_empty() && !lacks_group(progress, p),
         Cause::Paused => p.paused == described.paused,
         _ => false,
     };
+
     let numbers = partitions.iter().map(|p| p.partition);
-    if partitions.iter().all(is_true_of) {
+    if partitions.iter().all(shares_summary) {
         problem.partitions = numbers.collect();
         return problem;
     }
