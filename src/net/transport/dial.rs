@@ -86,7 +86,8 @@ pub(in crate::net) fn start_tls(
 /// Connects to the first address that accepts.
 ///
 /// The attempts overlap, as in RFC 8305: each starts when the previous one has failed or taken [`ATTEMPT_DELAY`], and
-/// lasts until `deadline`. A silent address therefore costs little, and a slow one still connects.
+/// lasts until `deadline`. A silent address therefore costs little, and a slow one still connects. While any attempt is
+/// pending, the failed addresses are retried at the same interval.
 fn connect_any(
     addresses: &[SockAddr],
     deadline: Instant,
@@ -112,7 +113,7 @@ fn connect_any(
             return Ok(socket);
         }
 
-        // The caller cannot retry while a silent address is pending, and would miss the end of a restart.
+        // A restarting server refuses connections, and a silent address delays the caller's retry until the deadline.
         // A retry just before the deadline would only replace its error with a timeout.
         if attempts.iter().any(Attempt::is_ok) && clock::until(deadline) > ATTEMPT_DELAY {
             let all = attempts.iter_mut().zip(addresses);
