@@ -133,8 +133,10 @@ fn lane_stores_no_crash_count_on_the_new_server_before_its_rewind() {
     run_command(&pair.primary, &["HSET", &meta, CRASH_RECORD, &two_crashes]);
 
     // The handler and the hook each return once the test has added their step to `released`.
-    let [seen, released] = [(); 2].map(|()| Seen::<String>::default());
-    let (steps, allowed) = (seen.clone(), released.clone());
+    let seen = Seen::<String>::default();
+    let released = Seen::<String>::default();
+    let steps = seen.clone();
+    let allowed = released.clone();
     let hold = move |step: String| {
         steps.push(step.clone());
         wait_until("the test", || allowed.all().contains(&step));
