@@ -21,6 +21,7 @@ impl Schema for Reading {
 
 /// `database` is, for example, `"postgres://app@localhost/weather".parse()?`.
 pub fn archive(streams: &Streams, mut database: Config) -> streamlane::Result<Consumer> {
+    // These end a call if the network drops its packets.
     database.connect_timeout(Duration::from_secs(5));
     database.tcp_user_timeout(Duration::from_secs(10));
     database.keepalives_idle(Duration::from_secs(5));
