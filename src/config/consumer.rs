@@ -107,7 +107,7 @@ section! {
         /// a leased queue.
         concurrency: Option<u32> = None, Opt(integer(1, 1024)), set(workers: u32) Some(workers);
         /// Maximum number of concurrent handler calls for this consumer in this process. Defaults
-        /// to one per partition, plus one for retries in the queue modes.
+        /// to one per partition, plus one for retries in the queue modes. Partitions that wait for a call take turns.
         max_in_flight: Option<u32> = None, Opt(integer(1, 65_536)), set(calls: u32) Some(calls);
         /// Maximum handler calls per period across all instances, such as `"20/1s"`. Retries count,
         /// and a batch counts as one call. Unlimited by default.

@@ -329,6 +329,39 @@ pub fn max_in_flight_limits_calls_and_starves_no_partition(mode: Mode) {
     assert_eq!(peak.load(SeqCst), if has_one_thread { 1 } else { 2 });
 }
 
+pub fn backlog_does_not_keep_the_only_call_from_other_partitions(mode: Mode) {
+    let case = Case::new(mode, 4);
+    case.publish(0, &["backlog"; 100]);
+
+    let configure = |b: ConsumerBuilder| {
+        if mode.has_pool {
+            b.concurrency(1)
+        } else if mode.has_batch_handler || mode.is_polled {
+            b.max_in_flight(1).batch_size(1)
+        } else {
+            b.max_in_flight(1)
+        }
+    };
+    let handler = |_: &Message<'_>| {
+        thread::sleep(ms(200));
+        Ok(())
+    };
+    let instance = case.start_as("a", configure, handler).unwrap();
+    instance.wait_for_all(LaneState::Running);
+    case.calls.wait_for(1);
+
+    for partition in 1..4 {
+        case.publish(partition, &["other"]);
+    }
+
+    let count = |body| case.calls.all().iter().filter(|c| c.body == body).count();
+    let before = count("backlog");
+    wait_until("the other partitions", || {
+        assert!(count("backlog") <= before + 10);
+        count("other") == 3
+    });
+}
+
 pub fn start_from_now_skips_only_before_the_first_start(mode: Mode) {
     let case = Case::new(mode, 1);
     publish_to(&case.streams, &case.topic, 0, &["old"]);
