@@ -1098,6 +1098,30 @@ fn server_with_a_replica_is_refused_only_if_it_needs_more() {
     }
 }
 
+#[test]
+fn transaction_that_waits_for_a_replica_stays_ready_and_suggests_no_skip() {
+    let mut scene = Scene::new(ERROR);
+    let settings = Settings::default()
+        .url(scene.server.url())
+        .publish_timeout(POLL_INTERVAL)
+        .with_topic("receipts", TopicSettings::default().wait_for_replicas(1));
+    let streams = Streams::open(settings).unwrap();
+    let builder = streams.consumer("orders").name("billing");
+    let builder = builder
+        .transactional_handler(|m, tx| Ok(tx.send("receipts", &Record::new("T", m.body()))?));
+    scene.consumers.push(builder.start().unwrap());
+    scene.streams = Some(streams);
+
+    let mut text = String::new();
+    scene.wait("the diagnosis", |scene| {
+        text = scene.status().out;
+        text.starts_with("error: orders[0] / billing: refused: ")
+    });
+    assert!(text.contains("0 of 1 replicas"), "{text}");
+    assert!(!text.contains(" skip "), "{text}");
+    scene.wait("health and metrics", |scene| scene.process_names("refused"));
+}
+
 /// A change after which the server rejects the writes of the user `app`.
 struct Rejection {
     stage: fn(&mut Scene),

@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use streamlane::testing::{Direction, Fault, PrivateServer, Relay, ServerBuilder};
+use streamlane::{
+    Streams,
+    health::Status,
+    testing::{Direction, Fault, PrivateServer, Relay, ServerBuilder},
+};
 
 use super::{capture_logs, command_text, run_command, wait_until};
 
@@ -32,6 +36,17 @@ pub fn demote(server: &PrivateServer, primary: &PrivateServer) {
 
 pub fn is_linked(replica: &PrivateServer) -> bool {
     command_text(replica, &["INFO", "replication"]).contains("master_link_status:up")
+}
+
+/// Waits until a lane reports a missing replica, while its process is degraded and ready.
+#[track_caller]
+pub fn wait_for_missing_replica(streams: &Streams) {
+    wait_until("a ready process that reports the replica", || {
+        let lanes = streams.partitions();
+        let is_reported = lanes.iter().any(|p| p.reason.contains("0 of 1 replicas"));
+        let health = streams.health();
+        is_reported && health.status == Status::Degraded && health.is_ready()
+    });
 }
 
 /// Returns the comma-separated addresses of `servers`.

@@ -551,6 +551,8 @@ impl Control {
         let state = state.unwrap_or(match cause {
             Cause::DeadLetters => LaneState::Blocked,
             Cause::Unreachable => LaneState::Disconnected,
+            // The primary works, so the process stays ready.
+            _ if e.kind() == ErrorKind::NotDurable => LaneState::Blocked,
             _ => LaneState::Refused,
         });
         if let Some(Oversized { message, .. }) = e.details::<Oversized>() {

@@ -10,7 +10,9 @@ use streamlane::{
 };
 
 use super::serial_guard;
-use crate::support::{cluster::*, harness::PrivateCluster, retention::*, *};
+use crate::support::{
+    cluster::*, harness::PrivateCluster, replication::wait_for_missing_replica, retention::*, *,
+};
 
 const PARTITIONS: u32 = 4;
 
@@ -468,6 +470,42 @@ fn ordered_consumer_waits_until_a_replica_has_its_dead_letter() {
         consumer.drain(LONG).unwrap();
         wait_for_dead_letters(&streams, topic, 4);
         assert!(waits() >= before + 4, "{topic}");
+    }
+}
+
+#[test]
+fn consumer_stays_ready_while_its_failed_message_waits_for_a_replica() {
+    let _serial = serial_guard();
+    let cluster = PrivateCluster::start(1, 1).unwrap();
+    let modes = [
+        mode!(ordered),
+        mode!(keyed),
+        mode!(leased_queue),
+        mode!(pool),
+    ];
+    let instances = modes.map(|mode| {
+        let topic = unique_topic();
+        let streams = open_with_topic(&cluster.url(), &topic, spread());
+        let builder = mode.builder(&streams, &topic).retries(0);
+        let consumer = builder.handler(|_| Err("bad".into())).start().unwrap();
+        (streams, consumer)
+    });
+
+    let replica = &cluster.nodes()[1];
+    replica.pause().unwrap();
+    for (streams, consumer) in &instances {
+        publish_to(streams, consumer.topic(), 0, &["x"]);
+    }
+    for (streams, _) in &instances {
+        wait_for_missing_replica(streams);
+    }
+
+    replica.resume().unwrap();
+    for (streams, consumer) in &instances {
+        wait_until("the recovery", || {
+            consumer.partitions()[0].dead_lettered == 1
+                && streams.health().status == Status::Healthy
+        });
     }
 }
 

@@ -12,7 +12,9 @@ use streamlane::{
 use super::*;
 use crate::support::proxy::{RefusingProxy, is_command};
 use crate::support::{
-    cluster::single_node_cluster, harness::PrivateCluster, replication::Replicated,
+    cluster::single_node_cluster,
+    harness::PrivateCluster,
+    replication::{Replicated, wait_for_missing_replica},
 };
 
 #[test]
@@ -332,11 +334,17 @@ fn commit_waits_for_the_replicas_of_an_output_topic() {
     });
     pair.stall();
     bank.order(&["a"]);
-    assert!(bank.wait_for_state(LaneState::Refused).contains("replicas"));
+    assert!(bank.wait_for_state(LaneState::Blocked).contains("replicas"));
 
     bank.order(&["b"]);
     thread::sleep(3 * SECOND);
     bank.assert_booked(&["a"]);
+    wait_for_missing_replica(&bank.streams);
+
+    pair.primary.pause().unwrap();
+    wait_until("the outage", || !bank.streams.health().is_ready());
+    pair.primary.resume().unwrap();
+    wait_for_missing_replica(&bank.streams);
 
     // Retention follows the position.
     let _ = consumer.stop();
