@@ -16,7 +16,7 @@ use crate::{
     base::{clock, lock::Mutex, unwind},
     error::{Error, ErrorKind, Result},
     health::LagTracker,
-    metrics::{HistogramSnapshot, LaneCounter, LaneState, LaneStats},
+    metrics::{HistogramSnapshot, LaneCounter, LaneEvents, LaneState, LaneStats},
     net::{STOP, Target},
     topic::Pauses,
 };
@@ -52,6 +52,7 @@ struct LaneSetState {
     lanes: BTreeMap<LaneId, Arc<LaneHandle>>,
     /// The counters of removed lanes.
     removed_totals: LaneTotals,
+    removed_events: BTreeMap<LaneId, LaneEvents>,
 }
 
 /// Counters summed over all lanes since the consumer started.
@@ -89,6 +90,7 @@ impl LaneSet {
             stored_pauses,
             lanes: BTreeMap::new(),
             removed_totals: LaneTotals::default(),
+            removed_events: BTreeMap::new(),
         }))
     }
 
@@ -129,7 +131,7 @@ impl LaneSet {
 
         state.apply_stored_pauses(&lane.spec);
         if let Some(replaced) = state.lanes.insert(id, Arc::clone(&lane)) {
-            state.removed_totals = state.removed_totals.add(&replaced.spec.stats);
+            state.keep_counters(&replaced.spec);
         }
         Ok((lane, resources))
     }
@@ -276,6 +278,17 @@ impl LaneSet {
             .values()
             .fold(state.removed_totals, |sum, lane| sum.add(&lane.spec.stats))
     }
+
+    /// Returns the events of each partition since the consumer started, including those of removed lanes.
+    pub(super) fn events(&self) -> BTreeMap<LaneId, LaneEvents> {
+        let state = self.0.lock();
+        let mut all = state.removed_events.clone();
+        for (id, lane) in &state.lanes {
+            let events = all.entry(*id).or_default();
+            *events = events.plus(&lane.spec.stats);
+        }
+        all
+    }
 }
 
 impl LaneSetState {
@@ -288,8 +301,15 @@ impl LaneSetState {
     fn remove(&mut self, lane: &Arc<LaneHandle>) {
         if self.has(lane) {
             self.lanes.remove(&lane.spec.id);
-            self.removed_totals = self.removed_totals.add(&lane.spec.stats);
+            self.keep_counters(&lane.spec);
         }
+    }
+
+    fn keep_counters(&mut self, removed: &LaneSpec) {
+        self.removed_totals = self.removed_totals.add(&removed.stats);
+
+        let events = self.removed_events.entry(removed.id).or_default();
+        *events = events.plus(&removed.stats);
     }
 
     fn apply_stored_pauses(&self, spec: &LaneSpec) {

@@ -16,7 +16,7 @@ use crate::{
     consumer::{leases::Lease, position_table::PositionTable},
     error::{Error, ErrorKind},
     health::{PartitionStatus, RetryAges, SampleTarget, Thresholds},
-    metrics::{Cause, ConsumerSnapshot, Fault, LaneCounter, LaneSnapshot, LaneState},
+    metrics::{Cause, ConsumerSnapshot, Fault, LaneCounter, LaneEvents, LaneSnapshot, LaneState},
     net::Target,
     services::{ConsumerEnv, ConsumerStatus},
     topic::{LeaseState, Ownership, Topic},
@@ -99,7 +99,6 @@ impl ConsumerState {
         }
 
         let mut status = PartitionStatus {
-            partition: spec.id,
             state,
             is_state_requested: matches!(state, Paused | Stopped) && fault.cause == Cause::Healthy,
             reason: fault.reason,
@@ -111,10 +110,7 @@ impl ConsumerState {
             held_by: stats.held_by(),
             is_rate_limited: stats.is_rate_limited(),
             handled: stats.get(LaneCounter::Handled),
-            skipped: stats.get(LaneCounter::Skipped),
-            dead_lettered: stats.get(LaneCounter::DeadLettered),
             dead_letters: lane.dead_letters(),
-            dead_letters_trimmed: stats.get(LaneCounter::DeadLettersEvicted),
             retried: stats.get(LaneCounter::Retried),
             late: stats.get(LaneCounter::LateAcks),
             pending: self.progress.group().and_then(|g| g.pending(spec.id)),
@@ -123,20 +119,12 @@ impl ConsumerState {
             is_failing: spec.is_failing(),
             filtered: stats.get(LaneCounter::Filtered),
             connects: stats.get(LaneCounter::Connects),
-            gaps: stats.get(LaneCounter::Gaps),
-            lost: stats.get(LaneCounter::Lost),
-            unknown_gaps: stats.get(LaneCounter::UnsizedGaps),
-            since_gap: stats.since_gap_ms().map(Duration::from_millis),
-            since_payload_missing: stats.since_payload_missing_ms().map(Duration::from_millis),
-            since_skip: stats.since_skip_ms().map(Duration::from_millis),
             filter_difference: self.env.filter_difference.lock().clone(),
             handler_elapsed: stats.in_call_ms().map(Duration::from_millis),
             attempt: stats.attempt(),
-            topic: Arc::clone(&self.env.topic),
-            consumer: Arc::clone(&self.env.name),
             epoch: epoch.into(),
             thresholds: Thresholds::new(&self.env.settings),
-            ..PartitionStatus::default()
+            ..self.event_status(spec.id, &LaneEvents::default().plus(stats))
         };
 
         // All instances share the retry stream.
@@ -168,6 +156,25 @@ impl ConsumerState {
         }
         status.lag = status.lag.max(status.other_lag());
         status
+    }
+
+    /// Returns a status that has only the names and `events`.
+    fn event_status(&self, partition: LaneId, events: &LaneEvents) -> PartitionStatus {
+        PartitionStatus {
+            topic: Arc::clone(&self.env.topic),
+            consumer: Arc::clone(&self.env.name),
+            partition,
+            skipped: events.skipped,
+            dead_lettered: events.dead_lettered,
+            dead_letters_trimmed: events.dead_letters_evicted,
+            gaps: events.gaps,
+            lost: events.lost,
+            unknown_gaps: events.unknown_gaps,
+            since_gap: events.since_gap(),
+            since_payload_missing: events.since_payload_missing(),
+            since_skip: events.since_skip(),
+            ..PartitionStatus::default()
+        }
     }
 
     /// Returns whether the lane's messages can be in the retry stream or its schedule.
@@ -248,6 +255,14 @@ impl ConsumerStatus for ConsumerState {
         self.lanes.all().iter().map(|l| self.status(l)).collect()
     }
 
+    fn event_totals(&self) -> Vec<PartitionStatus> {
+        let all = self.lanes.events();
+        all.iter()
+            .filter(|(_, events)| **events != LaneEvents::default())
+            .map(|(id, events)| self.event_status(*id, events))
+            .collect()
+    }
+
     fn metrics(&self) -> ConsumerSnapshot {
         let lanes = self.lanes.all();
         let ownership = self.ownership();
@@ -261,10 +276,10 @@ impl ConsumerStatus for ConsumerState {
                 .map(|lane| LaneSnapshot {
                     status: self.status(lane),
                     acked: lane.spec.stats.get(LaneCounter::Acked),
-                    payload_missing: lane.spec.stats.get(LaneCounter::PayloadMissing),
                     running_calls: lane.spec.stats.running_calls() as u64,
                 })
                 .collect(),
+            events: self.lanes.events(),
             owned: ownership.owned.len(),
             unowned: ownership.unowned().len(),
             eligible: eligible.count() as u64,

@@ -42,7 +42,7 @@ pub(crate) use self::{
     failure_rate::FailureRate,
     lag_tracker::LagTracker,
     retry_ages::RetryAges,
-    rules::liveness_failure,
+    rules::{earlier_losses, liveness_failure},
     sampler::{SampleTarget, Sampler},
 };
 pub use crate::metrics::{

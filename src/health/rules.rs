@@ -26,6 +26,31 @@ pub(crate) fn liveness_failure(p: &PartitionStatus, has_exited: bool) -> Option<
     Some(format!("{p}: {}", describe_stall(p)?))
 }
 
+/// Returns the recent losses in `totals`, which covers all lanes that a partition has had in this process. Returns none if
+/// its current lane is among `partitions` and reports a loss itself.
+pub(crate) fn earlier_losses(
+    totals: &PartitionStatus,
+    partitions: &[PartitionStatus],
+) -> Vec<Problem> {
+    let is_loss = |problem: &Problem| problem.cause == Cause::Lost;
+    let is_current = |p: &&PartitionStatus| {
+        p.partition == totals.partition && p.topic == totals.topic && p.consumer == totals.consumer
+    };
+    let mut reported = partitions.iter().filter(is_current).flat_map(diagnose);
+    if reported.any(|problem| is_loss(&problem)) {
+        return Vec::new();
+    }
+
+    let losses = diagnose(totals).into_iter().filter(is_loss);
+    losses.map(name_subject).collect()
+}
+
+/// Starts the reason of a partition's problem with its subject.
+fn name_subject(problem: Problem) -> Problem {
+    let reason = format!("{}: {}", problem.subject, problem.reason);
+    Problem { reason, ..problem }
+}
+
 /// Returns the most recently active partition of each consumer that has been idle for longer than `degraded_silence`.
 ///
 /// A consumer is idle if each of its partitions in the slice is running, is caught up according to
@@ -150,8 +175,7 @@ fn find_problems(partitions: &[PartitionStatus], context: &HealthContext) -> Vec
 
     for p in &active {
         for problem in diagnose(p) {
-            let reason = format!("{p}: {}", problem.reason);
-            add(&p.to_string(), Problem { reason, ..problem });
+            add(&p.to_string(), name_subject(problem));
         }
     }
 

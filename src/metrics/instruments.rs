@@ -6,7 +6,9 @@ use super::{
     lane_stats::LaneState,
     reader::{
         BY_CONSUMER, BY_LANE, BY_PARTITION, Emitter, MS, Metric,
-        Reader::{Consumer, ConsumerHistogram, Custom, DeadLetters, Lane, QueueLane, Topic, Trims},
+        Reader::{
+            Consumer, ConsumerHistogram, Custom, DeadLetters, Events, Lane, QueueLane, Topic, Trims,
+        },
     },
     sample::InstrumentKind::{Counter, Gauge, Histogram},
     snapshot::{ConsumerSnapshot, MetricsSnapshot},
@@ -144,22 +146,22 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     Metric::new(
         Counter.named("streams.skipped", MESSAGES),
         "Messages skipped after a failure.",
-        Lane(|l| Some(l.status.skipped)),
+        Events(|e| e.skipped),
     ),
     Metric::new(
         Counter.named("streams.dead", MESSAGES),
         "Messages that became dead letters.",
-        Lane(|l| Some(l.status.dead_lettered)),
+        Events(|e| e.dead_lettered),
     ),
     Metric::new(
         Counter.named("streams.dead.displaced", MESSAGES),
         "Dead letters trimmed because their stream exceeded dead_letters_max_len.",
-        Lane(|l| Some(l.status.dead_letters_trimmed)),
+        Events(|e| e.dead_letters_evicted),
     ),
     Metric::new(
         Counter.named("streams.payload.missing", "attempts"),
         "Delivery attempts for which the external payload was missing.",
-        Lane(|l| Some(l.payload_missing)),
+        Events(|e| e.payload_missing),
     ),
     Metric::new(
         Counter.named("streams.acked", MESSAGES),
@@ -221,12 +223,12 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     Metric::new(
         Counter.named("streams.gaps", "gaps"),
         "Gaps detected: occasions on which messages were removed before they were read.",
-        Lane(|l| Some(l.status.gaps)),
+        Events(|e| e.gaps),
     ),
     Metric::new(
         Counter.named("streams.gaps.unknown", "gaps"),
         "Possible gaps for which the number of lost messages is unknown.",
-        Lane(|l| Some(l.status.unknown_gaps)),
+        Events(|e| e.unknown_gaps),
     ),
     Metric::new(
         Gauge.named("streams.missing", MESSAGES),
@@ -237,7 +239,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     Metric::new(
         Counter.named("streams.lost", MESSAGES),
         "Messages known to be lost in gaps.",
-        Lane(|l| Some(l.status.lost)),
+        Events(|e| e.lost),
     ),
     Metric::new(
         Counter.named("streams.connections", "connections"),

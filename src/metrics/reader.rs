@@ -1,10 +1,13 @@
 //! Turns a snapshot into the labeled samples of one metric.
 
+use std::collections::BTreeSet;
+
 use smallvec::SmallVec;
 
 use super::{
     lane_stats::{
-        AGE_BOUNDS, Bounds, DURATION_BOUNDS, DeadLetterCounts, HistogramSnapshot, SIZE_BOUNDS,
+        AGE_BOUNDS, Bounds, DURATION_BOUNDS, DeadLetterCounts, HistogramSnapshot, LaneEvents,
+        SIZE_BOUNDS,
     },
     sample::{Instrument, InstrumentKind, Sample, Value},
     snapshot::{ConsumerSnapshot, LaneSnapshot, MetricsSnapshot, TopicSnapshot},
@@ -28,6 +31,8 @@ pub(super) enum Reader {
     ConsumerHistogram(fn(&ConsumerSnapshot) -> Option<&HistogramSnapshot>),
     Lane(fn(&LaneSnapshot) -> Option<u64>),
     QueueLane(fn(&LaneSnapshot) -> Option<u64>),
+    /// A counter that outlasts its lane, unless it is 0.
+    Events(fn(&LaneEvents) -> u64),
     DeadLetters(fn(&DeadLetterCounts) -> u64),
     Trims(fn(&TrimStats, TrimReason) -> u64),
     /// The label names, and a function that emits every series.
@@ -68,7 +73,7 @@ impl Metric {
             Reader::Consumer(_) | Reader::ConsumerHistogram(_) | Reader::DeadLetters(_) => {
                 BY_CONSUMER
             }
-            Reader::Lane(_) | Reader::QueueLane(_) => BY_LANE,
+            Reader::Lane(_) | Reader::QueueLane(_) | Reader::Events(_) => BY_LANE,
             Reader::Trims(_) => &["topic", "partition", "reason"],
             Reader::Custom(labels, _) => labels,
         };
@@ -110,6 +115,17 @@ impl Metric {
                     for lane in c.live() {
                         let partition = lane.status.partition.to_string();
                         out.number(&[&c.topic, &partition, &c.name], read(lane));
+                    }
+                }
+            }
+            Reader::Events(read) => {
+                for c in &snapshot.consumers {
+                    let live: BTreeSet<_> = c.live().map(|lane| lane.status.partition).collect();
+                    for (lane, events) in &c.events {
+                        let count = read(events);
+                        if count > 0 || live.contains(lane) {
+                            out.number(&[&c.topic, &lane.to_string(), &c.name], count);
+                        }
                     }
                 }
             }

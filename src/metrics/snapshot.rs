@@ -1,11 +1,12 @@
 //! The snapshot from which metrics are read.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
     backlog::Backlog,
     cause::Cause,
-    lane_stats::{DeadLetterCounts, ErrorCount, HistogramSnapshot},
+    lane_id::LaneId,
+    lane_stats::{DeadLetterCounts, ErrorCount, HistogramSnapshot, LaneEvents},
     partition_status::PartitionStatus,
     publish_stats::PublishStats,
     trim_stats::TrimStats,
@@ -36,6 +37,8 @@ pub(crate) struct ConsumerSnapshot {
     pub(crate) name: Arc<str>,
     pub(crate) is_queue: bool,
     pub(crate) lanes: Vec<LaneSnapshot>,
+    /// The events of every partition that has had a lane.
+    pub(crate) events: BTreeMap<LaneId, LaneEvents>,
     pub(crate) owned: usize,
     pub(crate) unowned: usize,
     /// The number of partitions that this instance may lease, regardless of their current owners.
@@ -58,7 +61,6 @@ pub(crate) struct ConsumerSnapshot {
 pub(crate) struct LaneSnapshot {
     pub(crate) status: PartitionStatus,
     pub(crate) acked: u64,
-    pub(crate) payload_missing: u64,
     pub(crate) running_calls: u64,
 }
 

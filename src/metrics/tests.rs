@@ -33,8 +33,6 @@ fn status(topic: &str, consumer: &str, partition: LaneId) -> PartitionStatus {
         reason: "why".into(),
         in_state: Duration::from_secs(3),
         handled: 1,
-        skipped: 1,
-        dead_lettered: 1,
         retried: 1,
         late: 1,
         pending: Some(1),
@@ -46,9 +44,6 @@ fn status(topic: &str, consumer: &str, partition: LaneId) -> PartitionStatus {
         sample_age: Some(Duration::from_secs(1)),
         stream_length: Some(20),
         connects: 1,
-        gaps: 1,
-        lost: 1,
-        unknown_gaps: 1,
         handler_elapsed: Some(Duration::from_millis(5)),
         ..PartitionStatus::default()
     }
@@ -93,7 +88,6 @@ fn full() -> MetricsSnapshot {
     let lane = |partition| LaneSnapshot {
         status: status(SPECIAL_CHARS, "c", partition),
         acked: 3,
-        payload_missing: 1,
         running_calls: 1,
     };
 
@@ -119,6 +113,9 @@ fn full() -> MetricsSnapshot {
             name: "c".into(),
             is_queue: true,
             lanes: vec![lane(0.into()), lane(LaneId::Retry)],
+            events: [0.into(), LaneId::Retry]
+                .map(|id| (id, LaneEvents::default()))
+                .into(),
             owned: 1,
             unowned: 1,
             eligible: 2,

@@ -67,6 +67,9 @@ pub(crate) trait ConsumerStatus {
     /// Returns the partition owners as of the last lease renewal.
     fn ownership(&self) -> Ownership;
     fn partitions(&self) -> Vec<PartitionStatus>;
+    /// Returns the losses and dead letters of each partition that has had any since the consumer started, even if it has
+    /// moved. The other fields have their default values.
+    fn event_totals(&self) -> Vec<PartitionStatus>;
     fn metrics(&self) -> ConsumerSnapshot;
     /// Records each lane's progress, logs stalled handlers and returns the streams that the lag
     /// sampler should query.

@@ -7,7 +7,9 @@ use std::{
 
 use super::Streams;
 use crate::{
-    health::{Cause, Health, HealthContext, PartitionStatus, Problem, Status, evaluate},
+    health::{
+        Cause, Health, HealthContext, PartitionStatus, Problem, Status, earlier_losses, evaluate,
+    },
     metrics::{Metrics, MetricsSnapshot, PublishStats, TopicSnapshot, TrimStats},
     net::TopologyProblem,
     services::ConsumerStatus,
@@ -88,6 +90,11 @@ impl Streams {
             }
         }
 
+        let partitions = self.partitions();
+        for totals in statuses().flat_map(ConsumerStatus::event_totals) {
+            problems.extend(earlier_losses(&totals, &partitions));
+        }
+
         if targets.is_empty() {
             targets.push(Arc::clone(&self.context.target));
         }
@@ -132,7 +139,7 @@ impl Streams {
             liveness_failures: threads.collect(),
             ..starts
         };
-        evaluate(&self.partitions(), &context)
+        evaluate(&partitions, &context)
     }
 
     fn backlogs(&self) -> impl Iterator<Item = Measurement> {

@@ -535,7 +535,7 @@ pub fn evicted_dead_letters_are_reported(mode: Mode) {
     instance.finish();
     let kept = case.dead_letters().len() as u64;
     assert!((10..=15).contains(&kept), "{kept}");
-    assert_eq!(instance.total(|p| p.dead_letters_trimmed), 30 - kept);
+    assert_eq!(instance.metric("streams.dead.displaced"), 30 - kept);
     case.only_line(&["ERROR", "event=dead_letters_evicted", "max_len"]);
 }
 

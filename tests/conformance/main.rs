@@ -167,6 +167,7 @@ promises! {
     delivery::recorded_partition_count_wins_at_start_and_after_growth except NEEDS_SERVER;
     delivery::slow_instance_leaves_jobs_to_others except NEEDS_SERVER, ONE_OWNER, BATCHES_ARE_FULL;
     delivery::max_in_flight_limits_calls_and_starves_no_partition;
+    delivery::backlog_does_not_keep_the_only_call_from_other_partitions except NEEDS_SERVER, SHARED_RETRY_LANE;
     delivery::start_from_now_skips_only_before_the_first_start except NEEDS_SERVER;
     delivery::running_consumer_follows_a_reset except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
     delivery::reset_during_a_call_is_not_undone_by_its_commit except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
@@ -175,6 +176,9 @@ promises! {
     delivery::metrics_count_each_outcome_once except NEEDS_SERVER;
     delivery::age_is_measured_from_the_publish_to_the_call except NEEDS_SERVER;
     health::blocked_start_is_not_ready except NEEDS_SERVER;
+    health::gap_outlasts_a_move_of_its_partition except NEEDS_SERVER, NO_OWNERS, RETRIES_ARE_NOT_TRIMMED;
+    health::failed_message_outlasts_a_move_of_its_partition except NEEDS_SERVER, NO_OWNERS, ONE_RETRY_LANE;
+    health::missing_payload_outlasts_a_move_of_its_partition except NEEDS_SERVER, NO_OWNERS, ONE_RETRY_LANE, NO_CLAIM_CHECK;
     idle::idle_consumer_reports_a_frozen_server_within_five_seconds except NEEDS_SERVER;
     idle::idle_lanes_are_woken_by_a_pause_and_a_replay except NEEDS_SERVER;
     idle::idle_lanes_reconnect_after_all_connections_go_silent except NEEDS_SERVER;
@@ -405,6 +409,7 @@ mod live {
         delivery::every_message_is_delivered_once_and_committed;
         delivery::filter_delivers_exact_types_and_commits_the_rest;
         delivery::max_in_flight_limits_calls_and_starves_no_partition;
+        delivery::backlog_does_not_keep_the_only_call_from_other_partitions;
         batches::only_the_bad_messages_of_a_batch_are_skipped;
         health::blocked_start_is_not_ready;
         idle::idle_consumer_reports_a_frozen_server_within_five_seconds;

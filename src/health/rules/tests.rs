@@ -581,3 +581,23 @@ proptest! {
         prop_assert!(evaluate(&partitions, &away).status == Unhealthy);
     }
 }
+
+#[test]
+fn earlier_loss_is_reported_once_and_for_ten_minutes() {
+    let gap = |consumer: &str, seconds: Option<u64>| PartitionStatus {
+        consumer: consumer.into(),
+        since_gap: seconds.map(Duration::from_secs),
+        ..PartitionStatus::default()
+    };
+
+    for (name, age, lane, expected) in [
+        ("moved", 600, None, 1),
+        ("expired", 601, None, 0),
+        ("returned", 1, Some(gap("c", None)), 1),
+        ("not moved", 1, Some(gap("c", Some(1))), 0),
+        ("another consumer", 1, Some(gap("d", Some(1))), 1),
+    ] {
+        let losses = earlier_losses(&gap("c", Some(age)), lane.as_slice());
+        assert_eq!(losses.len(), expected, "{name}");
+    }
+}

@@ -3,11 +3,13 @@
 //!
 //! - `dead_letters`: counts operations on dead letters.
 //! - `errors`: counts failures by action and error type.
+//! - `events`: sums losses and dead letters over the lanes of a partition.
 //! - `histogram`: histograms with fixed buckets.
 //! - `timed_call`: the deadline of a handler call.
 
 mod dead_letters;
 mod errors;
+mod events;
 mod histogram;
 mod timed_call;
 
@@ -24,6 +26,7 @@ use self::errors::ErrorCounters;
 pub(crate) use self::{
     dead_letters::{DeadLetterCounts, DeadLetterStats},
     errors::{ErrorAction, ErrorCount},
+    events::LaneEvents,
     histogram::{AGE_BOUNDS, Bounds, DURATION_BOUNDS, Histogram, HistogramSnapshot, SIZE_BOUNDS},
 };
 use super::{Cause, Fault};
@@ -46,8 +49,8 @@ pub enum LaneState {
     /// The lane is processing messages or waiting for new ones.
     Running,
     /// The lane keeps retrying one message, because the handler blocked on it, its position
-    /// cannot be committed or the dead-letter stream is full. Also the state of a queue's lanes while
-    /// too many retries are waiting.
+    /// cannot be committed, its effects are not durable yet or the dead-letter stream is full. Also the state of a
+    /// queue's lanes while too many retries are waiting.
     Blocked,
     /// The server is unreachable. The lane keeps retrying.
     Disconnected,
@@ -497,21 +500,9 @@ impl LaneStats {
             .store(clock::coarse_ms().max(1), Relaxed);
     }
 
-    /// Milliseconds since the lane or one of its workers last found a payload to be missing.
-    pub(crate) fn since_payload_missing_ms(&self) -> Option<u64> {
-        let at = self.fold(0, |at, s| at.max(s.payload_missing_ms.load(Relaxed)));
-        (at > 0).then(|| clock::coarse_ms().saturating_sub(at))
-    }
-
     pub(crate) fn record_skipped(&self, messages: u64) {
         self.add(LaneCounter::Skipped, messages);
         self.skipped_ms.store(clock::coarse_ms().max(1), Relaxed);
-    }
-
-    /// Milliseconds since the lane or one of its workers last skipped a failed message.
-    pub(crate) fn since_skip_ms(&self) -> Option<u64> {
-        let at = self.fold(0, |at, s| at.max(s.skipped_ms.load(Relaxed)));
-        (at > 0).then(|| clock::coarse_ms().saturating_sub(at))
     }
 
     pub(crate) fn record_rate_limit_wait(&self, ms: u64) {
@@ -524,14 +515,6 @@ impl LaneStats {
         const WINDOW_MS: u64 = 2000;
         let at = self.fold(0, |at, s| at.max(s.rate_limited_ms.load(Relaxed)));
         at != 0 && clock::coarse_ms() < at + WINDOW_MS
-    }
-
-    /// Milliseconds since the last gap was found.
-    pub(crate) fn since_gap_ms(&self) -> Option<u64> {
-        match self.last_gap_ms.load(Relaxed) {
-            0 => None,
-            at => Some(clock::coarse_ms().saturating_sub(at)),
-        }
     }
 
     /// Records a handler error. Calls `describe` at most every 100 ms, because every message may fail.

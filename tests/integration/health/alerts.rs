@@ -63,7 +63,7 @@ fn each_counter_fires_its_alert_only_after_an_event() {
         ("an event while running", &["0+0x29 1+0x30"], true),
         ("a further event", &["5+0x29 6+0x30"], true),
         ("an event at the start", &["_x30 5+0x30"], true),
-        ("a partition that moves at once", &["_x30 5 stale"], true),
+        ("a process that exits at once", &["_x30 5 stale"], true),
         (
             "a return after no event",
             &["0+0x9 stale _x19 5+0x30"],
