@@ -17,15 +17,25 @@ use streamlane::{
     testing::{PrivateServer, eventually},
 };
 
-use self::{recipe::archive, server::Postgres};
+use self::{
+    recipe::archive,
+    server::{PgBouncer, Postgres},
+};
 
+mod pgbouncer;
 mod recipe;
 mod server;
 
 const SCHEMA: &str = include_str!("schema.sql");
+const ROLE: &str = "archive";
 const TIMEOUT: Duration = Duration::from_mins(1);
 /// Health must show every outage within this time.
 const MAX_UNREPORTED: Duration = Duration::from_secs(30);
+
+/// Applies only to later objects, so the schema must grant access to its own.
+const GRANT_NEW_OBJECTS: &str = "
+    ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO archive;
+    ALTER DEFAULT PRIVILEGES GRANT ALL ON SEQUENCES TO archive";
 
 /// Also records the inserts that the unique index ignores.
 const RECORD_INSERTS: &str = "
@@ -36,6 +46,7 @@ const RECORD_INSERTS: &str = "
 
 struct Sink {
     streams: Streams,
+    pooler: Option<PgBouncer>,
     db: Postgres,
     server: PrivateServer,
 }
@@ -45,13 +56,28 @@ impl Sink {
         let server = PrivateServer::start().unwrap();
         let sink = Self {
             streams: Streams::connect(server.url()).unwrap(),
+            pooler: None,
             db: Postgres::new(),
             server,
         };
 
         sink.execute(SCHEMA);
+        sink.execute(GRANT_NEW_OBJECTS);
         sink.execute(RECORD_INSERTS);
         sink
+    }
+
+    fn pooled(setting: &str) -> Self {
+        let mut sink = Self::new();
+        sink.pooler = Some(PgBouncer::start(&sink.db, setting));
+        sink
+    }
+
+    fn database_url(&self) -> String {
+        match &self.pooler {
+            Some(pooler) => pooler.url(),
+            None => self.db.url(ROLE),
+        }
     }
 
     fn execute(&self, sql: &str) {
@@ -81,7 +107,7 @@ impl Sink {
     }
 
     fn start(&self) -> Consumer {
-        archive(&self.streams, self.db.url().parse().unwrap()).unwrap()
+        archive(&self.streams, self.database_url().parse().unwrap()).unwrap()
     }
 
     /// Starts a consumer whose partition 0 has a connection, and whose partition 1 has none.
@@ -148,7 +174,7 @@ fn kills_and_repeated_publishes_store_each_row_once() {
         let mut child = Command::new(env::current_exe().unwrap())
             .arg("kills_and_repeated_publishes_store_each_row_once")
             .env("SINK_URL", sink.server.url())
-            .env("SINK_DATABASE", sink.db.url())
+            .env("SINK_DATABASE", sink.database_url())
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .spawn()
@@ -215,6 +241,7 @@ fn only_bad_rows_are_dead_lettered_and_a_replay_stores_them() {
 
 #[test]
 fn fault_of_the_schema_blocks_until_it_is_fixed() {
+    let (create_table, _) = SCHEMA.split_once(';').unwrap();
     for (fault, error, fix) in [
         (
             "ALTER TABLE readings ADD site text NOT NULL",
@@ -237,7 +264,7 @@ fn fault_of_the_schema_blocks_until_it_is_fixed() {
             "integer out of range",
             "ALTER TABLE readings ALTER n TYPE bigint",
         ),
-        ("DROP TABLE readings", "does not exist", SCHEMA),
+        ("DROP TABLE readings", "does not exist", create_table),
     ] {
         let sink = Sink::new();
         let consumer = sink.start_connected();
@@ -265,7 +292,10 @@ fn restart_of_the_server_rejects_no_row() {
 
 #[test]
 fn table_lock_is_reported_and_rejects_no_row() {
-    let sink = Sink::new();
+    check_table_lock(&Sink::new());
+}
+
+fn check_table_lock(sink: &Sink) {
     let consumer = sink.start_connected();
     let mut lock = sink.db.connect();
     lock.batch_execute("BEGIN; LOCK TABLE readings").unwrap();

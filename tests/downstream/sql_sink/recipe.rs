@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use postgres::{Client, Config, Error, NoTls, error::SqlState};
+use postgres::{Client, Config, Error, NoTls, error::SqlState, types::Type};
 use streamlane::handler::{Schema, typed_batch};
 use streamlane::{Consumer, MessageType, OrAction, Streams, message::Json};
 
@@ -19,7 +19,7 @@ impl Schema for Reading {
     type Of<'a> = Reading;
 }
 
-/// `database` is, for example, `"postgres://app@localhost/weather".parse()?`.
+/// `database` is, for example, `"postgres://archive@localhost/weather".parse()?`.
 pub fn archive(streams: &Streams, mut database: Config) -> streamlane::Result<Consumer> {
     // These end a call if the network drops its packets.
     database.connect_timeout(Duration::from_secs(5));
@@ -36,7 +36,7 @@ pub fn archive(streams: &Streams, mut database: Config) -> streamlane::Result<Co
         typed_batch::<Reading>(Json::default(), move |readings, batch| {
             let client = match &mut connection {
                 Some(client) => client,
-                None => connection.insert(connect(&database).or_block()?),
+                None => connection.insert(database.connect(NoTls).or_block()?),
             };
 
             match insert(client, readings) {
@@ -53,12 +53,6 @@ pub fn archive(streams: &Streams, mut database: Config) -> streamlane::Result<Co
     consumer.start()
 }
 
-fn connect(database: &Config) -> Result<Client, Error> {
-    let mut client = database.connect(NoTls)?;
-    client.batch_execute("SET statement_timeout = '10s'")?; // Also ends the wait for a lock.
-    Ok(client)
-}
-
 fn insert(client: &mut Client, readings: &[Reading]) -> Result<u64, Error> {
     let event_ids: Vec<&str> = readings.iter().map(|r| r.event_id.as_str()).collect();
     let celsius: Vec<f64> = readings.iter().map(|r| r.celsius).collect();
@@ -67,7 +61,15 @@ fn insert(client: &mut Client, readings: &[Reading]) -> Result<u64, Error> {
     let sql = "INSERT INTO readings (event_id, celsius)
                SELECT * FROM unnest($1::text[], $2::float8[])
                ON CONFLICT (event_id) DO NOTHING";
-    client.execute(sql, &[&event_ids, &celsius])
+
+    // `execute` would prepare a named statement, which PgBouncer can mix up with another client's.
+    client.execute_typed(
+        sql,
+        &[
+            (&event_ids, Type::TEXT_ARRAY),
+            (&celsius, Type::FLOAT8_ARRAY),
+        ],
+    )
 }
 
 fn is_bad_row(error: &Error) -> bool {
