@@ -69,7 +69,8 @@ section! {
         instance_name: Option<String> = None, Opt(STRING), set(name: impl Into<String>) Some(name.into());
         /// The prefix of every Redis key, used verbatim. Must be the same for all services that
         /// share topics. A hash tag, as in `{bank}:`, puts all topics into one cluster slot.
-        key_prefix: String = DEFAULT_PREFIX.into(), PREFIX, set(text: impl Into<String>) text.into();
+        key_prefix: String = DEFAULT_PREFIX.into(), PREFIX,
+            set(text: impl Into<String>) text.into(), clear prefix_warning;
         /// Timeout for connecting to one server, including the handshake. If unset, the `connectTimeout` option of
         /// `url` is used when present. Otherwise it is 5 s.
         connect_timeout: Option<Duration> = None, Opt(duration(MILLISECOND, 600 * SECOND)),
@@ -99,6 +100,8 @@ section! {
         /// Set by the importer. Applies to topics, consumers and publishers that are not listed too.
         pub(crate) has_redis_events_defaults: bool,
         pub(super) import_warnings: Vec<String>,
+        /// Set if the importer had to guess `key_prefix`.
+        pub(super) prefix_warning: Option<String>,
         provider: Option<CredentialsProvider>,
     }
 }

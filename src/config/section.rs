@@ -41,7 +41,8 @@ pub(crate) trait Section: Default + 'static {
 ///
 /// Each row is `field: Type = default, codec, set(argument: Type) conversion;`, where `set` is optional. The first
 /// paragraph of its doc comment also appears in the settings table. Rows under `internal` have a hidden setter and cannot
-/// be loaded. Fields under `plus` have neither a key nor a setter.
+/// be loaded. Fields under `plus` have neither a key nor a setter. With `, clear other` after the conversion, the
+/// setter also sets the field `other` to `None`.
 macro_rules! section {
     (
         $(#[$attr:meta])*
@@ -49,7 +50,7 @@ macro_rules! section {
             $(
                 $(#[doc = $doc:literal])+
                 $field:ident: $ty:ty = $default:expr, $codec:expr
-                    $(, set($($arg:ident: $argty:ty),+) $conv:expr)?;
+                    $(, set($($arg:ident: $argty:ty),+) $conv:expr $(, clear $cleared:ident)?)?;
             )*
         }
         internal {
@@ -80,7 +81,7 @@ macro_rules! section {
         impl $name {
             $( section!(
                 @setter doc = concat!("Sets [`", stringify!($field), "`](field@Self::", stringify!($field), ")."),
-                $field, $ty $(, ($($arg: $argty),+), $conv)?
+                $field, $ty $(, ($($arg: $argty),+), $conv $(, $cleared)?)?
             ); )*
             $( section!(@setter doc(hidden), $ifield, $ity $(, ($iarg: $iargty), $iconv)?); )*
         }
@@ -107,11 +108,12 @@ macro_rules! section {
     (@setter $doc:meta, $field:ident, $ty:ty) => {
         section!(@setter $doc, $field, $ty, (value: $ty), value);
     };
-    (@setter $doc:meta, $field:ident, $ty:ty, ($($arg:ident: $argty:ty),+), $conv:expr) => {
+    (@setter $doc:meta, $field:ident, $ty:ty, ($($arg:ident: $argty:ty),+), $conv:expr $(, $cleared:ident)?) => {
         #[$doc]
         #[must_use]
         pub fn $field(mut self, $($arg: $argty),+) -> Self {
             self.$field = $conv;
+            $( self.$cleared = None; )?
             self
         }
     };

@@ -28,7 +28,13 @@ impl Settings {
         let mut problems = Problems::default();
         validate(self, &mut problems);
         problems.into_result()?;
-        Ok(self.import_warnings.clone())
+
+        let mut warnings = self.import_warnings.clone();
+        // The application can assign the field without its setter.
+        if self.key_prefix == wire::DEFAULT_PREFIX {
+            warnings.extend(self.prefix_warning.clone());
+        }
+        Ok(warnings)
     }
 
     /// Validates a consumer that is about to start.

@@ -53,6 +53,7 @@ impl UrlOptions for Settings {
 pub fn redis_events_settings(url: &str) -> Settings {
     Settings::import_redis_events_with("{}", [])
         .unwrap()
+        .key_prefix("re:")
         .url(url)
 }
 

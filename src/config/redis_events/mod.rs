@@ -18,18 +18,20 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
-    wire::host_name,
+    wire::{DEFAULT_PREFIX, host_name},
 };
 
 impl Settings {
     /// Imports a JSON settings file of RedisEvents, and that library's environment variables, which override it.
     ///
-    /// The result has the defaults of RedisEvents, which **can lose messages**: a failed message is skipped, and a full
+    /// The result has most defaults of RedisEvents, which **can lose messages**: a failed message is skipped, and a full
     /// topic drops its oldest messages. See [interoperability](crate::guide::interoperability).
     ///
     /// - The variables are `Streams__*` in any case, `STREAMS_KEY_PREFIX`, `STREAMS_INSTANCE_COUNT` and
     ///   `STREAMS_INSTANCE_INDEX`. A topic name in a variable matches a topic of the file regardless of case.
     ///   `STREAMS_HASH_TAG=false` is an error.
+    /// - Without `STREAMS_KEY_PREFIX`, the prefix is `re:`, but older releases of RedisEvents use `<environment>:re:`.
+    ///   [`check`](Self::check) warns of this until you call [`key_prefix`](Self::key_prefix()).
     /// - `Trim` may be `None` only if `ASPNETCORE_ENVIRONMENT`, or else `DOTNET_ENVIRONMENT`, is `Development`.
     /// - Keys without an effect, such as `ReaderThreads` and `Buffered`, are warnings of [`check`](Self::check), as is the
     ///   obsolete `UseConsumerGroup`.
@@ -214,9 +216,9 @@ impl Import {
     fn finish(mut self) -> Result<Settings> {
         let environment = self
             .variable("ASPNETCORE_ENVIRONMENT")
-            .or(self.variable("DOTNET_ENVIRONMENT"));
-        let is_development =
-            environment.is_some_and(|name| name.eq_ignore_ascii_case("Development"));
+            .or(self.variable("DOTNET_ENVIRONMENT"))
+            .map_or("production".into(), |name| name.to_lowercase());
+        let is_development = environment == "development";
         let hash_tag = self.variable("STREAMS_HASH_TAG").unwrap_or_default();
         if ["false", "0", "no", "off"].contains(&&*hash_tag.trim().to_ascii_lowercase()) {
             let text = "is off, but streamlane only supports keys with hash tags; use a topic that has them";
@@ -225,9 +227,10 @@ impl Import {
 
         let mut settings = Settings::default();
         settings.has_redis_events_defaults = true;
-        settings.key_prefix = self
-            .variable("STREAMS_KEY_PREFIX")
-            .unwrap_or(settings.key_prefix);
+        match self.variable("STREAMS_KEY_PREFIX") {
+            Some(prefix) => settings.key_prefix = prefix,
+            None => settings.prefix_warning = Some(prefix_warning(&environment)),
+        }
         if self.variable("POD_NAME").is_none()
             && let Some(index) = self.variable("STREAMS_INSTANCE_INDEX")
         {
@@ -285,6 +288,15 @@ impl Import {
         self.problems.into_result()?;
         Ok(settings)
     }
+}
+
+fn prefix_warning(environment: &str) -> String {
+    let older = format!("{environment}:{DEFAULT_PREFIX}");
+    format!(
+        "STREAMS_KEY_PREFIX is not set, so the key prefix is {DEFAULT_PREFIX:?}, but RedisEvents releases before \
+         2026-10-30 start it with their environment, as in {older:?}; set STREAMS_KEY_PREFIX, or call \
+         `Settings::key_prefix`, with the prefix that those services use"
+    )
 }
 
 struct Converter<'a> {

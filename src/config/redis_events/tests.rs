@@ -8,9 +8,11 @@ use crate::{
     config::{Assignment, Commit, Delivery, OnError, StartFrom, Trim, WhenFull},
 };
 
+/// The prefix is set unless `variables` overrides it.
 fn import(json: &str, variables: &[(&str, &str)]) -> Result<Settings> {
-    let variables = variables
+    let variables = [("STREAMS_KEY_PREFIX", "re:")]
         .iter()
+        .chain(variables)
         .map(|&(name, value)| (name.into(), value.into()));
     Settings::import_redis_events_with(json, variables)
 }
@@ -48,6 +50,7 @@ fn file_is_converted() {
             "DropOldest": true }], } }"#;
     fs::write(&file, format!("\u{feff}{json}")).unwrap();
     let s = Settings::import_redis_events(&file).unwrap();
+    let s = s.key_prefix("re:");
     assert_eq!(s.check().unwrap(), [""; 0]);
     assert_eq!((s.url, s.consumer_name), (Some("h:1".into()), None));
 
@@ -124,6 +127,50 @@ fn defaults_are_those_of_redis_events() {
             "{topic}"
         );
     }
+}
+
+#[test]
+fn guessed_prefix_is_a_warning_that_names_the_other_candidate() {
+    for (variables, candidate) in [
+        ("", Some("production:re:")),
+        ("STREAMS_KEY_PREFIX= ", Some("production:re:")),
+        ("DOTNET_ENVIRONMENT=Staging", Some("staging:re:")),
+        (
+            "ASPNETCORE_ENVIRONMENT=QA,DOTNET_ENVIRONMENT=Staging",
+            Some("qa:re:"),
+        ),
+        ("DOTNET_ENVIRONMENT=a\nb", Some(r"a\nb:re:")),
+        ("STREAMS_KEY_PREFIX=re:", None),
+    ] {
+        let pairs = variables.split(',').filter_map(|v| v.split_once('='));
+        let pairs = pairs.map(|(name, value)| (name.into(), value.into()));
+        let s = Settings::import_redis_events_with("{}", pairs).unwrap();
+        assert_eq!(s.key_prefix, "re:");
+
+        let warnings = s.check().unwrap();
+        let is_expected = match (&warnings[..], candidate) {
+            ([], None) => true,
+            ([text], Some(other)) => text.contains(&format!("\"{other}\"; set STREAMS_KEY_PREFIX")),
+            _ => false,
+        };
+        assert!(is_expected, "{variables}: {warnings:?}");
+    }
+}
+
+#[test]
+fn setting_the_prefix_removes_only_its_warning() {
+    let json = r#"{"Producers": [{"Topic": "t", "Buffered": true}]}"#;
+    let imported = || Settings::import_redis_events_with(json, []).unwrap();
+    let mut assigned = imported();
+    assigned.key_prefix = "qa:re:".into();
+
+    let all = [
+        imported().url("h"),
+        imported().key_prefix("qa:re:"),
+        imported().key_prefix("re:"),
+        assigned,
+    ];
+    assert_eq!(all.map(|s| s.check().unwrap().len()), [2, 1, 1, 1]);
 }
 
 #[test]
