@@ -154,7 +154,9 @@ fn only_the_importer_and_its_guide_have_the_setting_names_of_redis_events() {
     let readme = ("README.md".into(), include_str!("../../README.md").into());
     let mut found = Vec::new();
     for (path, text) in [sources("rs"), sources("md"), vec![readme]].concat() {
-        let is_about_them = |part| part == "redis_events" || part == "coming-from.md";
+        let is_about_them = |part| {
+            part == "redis_events" || part == "coming-from.md" || part == "interoperability.md"
+        };
         if !path.iter().any(is_about_them) {
             let mentioned = names.iter().filter(|name| text.contains(**name));
             found.extend(mentioned.map(|name| format!("{}: {name}", path.display())));
