@@ -61,6 +61,9 @@ pub struct PartitionStatus {
     pub position_unchanged: Option<Duration>,
     /// Whether the lane's last read was empty or, if it is not reading, a fresh sample shows no
     /// backlog. `false` while the lane waits for a worker or delivers a replay.
+    ///
+    /// It can stay `false` while messages keep arriving. The [guide](crate::guide::live_readers#loading-a-backlog) shows how
+    /// to check that a backlog is loaded.
     pub caught_up: bool,
     /// The exact number of unprocessed messages (queue modes: undelivered messages). `None` if it
     /// cannot be determined, for example after `XDEL`.

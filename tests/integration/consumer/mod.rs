@@ -17,6 +17,7 @@ mod queue;
 mod rate_limit;
 mod reading;
 mod rebalance_hooks;
+mod recipes;
 mod round_trips;
 mod sharing;
 mod slow_links;
