@@ -11,7 +11,7 @@ use std::{
 
 use streamlane::{
     config::{Commit, Delivery},
-    consumer::{ConsumerBuilder, LaneState},
+    consumer::{ConsumerBuilder, GapCause, LaneState},
     testing::{Direction, Fault, Relay, Reply},
     *,
 };
@@ -478,5 +478,42 @@ fn scripts_are_reloaded_after_script_flush() {
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.len(), 40, "{topic}");
         assert_eq!(warned(topic), [""; 0]);
+    }
+}
+
+#[test]
+fn group_that_is_ahead_of_the_retry_stream_is_rewound() {
+    const AHEAD: &str = "99999999999999-0";
+
+    for is_restarted in [true, false] {
+        let server = server();
+        let streams = open(&server.url(), "t", 1);
+        let calls = Seen::default();
+        let gaps = Seen::default();
+        let start = || {
+            let gaps = gaps.clone();
+            retrying(&streams, "t")
+                .on_gap(move |gap| gaps.push((gap.cause, gap.position.to_string())))
+                .handler(recording_handler(&calls, |m| m.attempt() == 1))
+                .start()
+                .unwrap()
+        };
+
+        let mut consumer = Some(start());
+        publish(&streams, "t", 0..1);
+        calls.wait_for(2);
+        wait_until_drained(&server, "t", 1);
+
+        if is_restarted {
+            consumer = None;
+        }
+        run_command(&server, &["XGROUP", "SETID", "re:rt:{t}:c", "c", AHEAD]);
+        let _consumer = consumer.unwrap_or_else(start);
+
+        publish(&streams, "t", 1..2);
+        calls.wait_for(4);
+        wait_until_drained(&server, "t", 1);
+        assert_eq!(bodies(&calls.all()), ["0", "0", "1", "1"]);
+        assert_eq!(gaps.wait_for(1), [(GapCause::Ahead, AHEAD.to_owned())]);
     }
 }

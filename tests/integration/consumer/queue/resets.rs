@@ -363,3 +363,33 @@ fn ids_are_compared_numerically() {
     let e = server.command(&refused).unwrap_err();
     assert!(e.to_string().contains("equal or smaller"), "{e}");
 }
+
+#[test]
+fn reset_creates_a_missing_group_at_its_target() {
+    let key = &*stream_key("t", 0);
+    let destroy = ["XGROUP", "DESTROY", key, "c"];
+    for (deletion, to, expected) in [
+        (&destroy[..], ResetTo::Start, 0..8),
+        (&destroy, ResetTo::End, 6..8),
+        (&["DEL", key], ResetTo::Start, 6..8),
+    ] {
+        let (server, streams, _) = topic_with_messages("t", 3);
+        let drain = || {
+            let seen = Seen::default();
+            let consumer = recording(worker(&streams, "t"), &seen).start().unwrap();
+            consumer.drain(WAIT_TIMEOUT).unwrap();
+            seen.all()
+        };
+        assert_eq!(drain(), numbers(0..3));
+        publish(&streams, "t", 3..6);
+        run_command(&server, deletion);
+
+        let admin = streams.admin();
+        let reset = admin.reset("t", "c", to).repeat().discard();
+        reset.apply().unwrap();
+        assert!(last_delivered(&server, key).is_some(), "{deletion:?}");
+
+        publish(&streams, "t", 6..8);
+        assert_eq!(drain(), numbers(expected), "{deletion:?}");
+    }
+}

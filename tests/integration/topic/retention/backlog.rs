@@ -11,7 +11,12 @@ use streamlane::{
     *,
 };
 
-use crate::support::{harness::PrivateCluster, retention::*, *};
+use crate::support::{
+    harness::{PrivateCluster, StubResponse},
+    proxy::{has_arg, intercepting_proxy},
+    retention::*,
+    *,
+};
 
 const LIMIT: u64 = 100;
 
@@ -905,5 +910,41 @@ fn spread_topic_limits_and_trims_each_partition() {
     });
     for p in 0..6 {
         wait_until("room", || publish(p).is_ok());
+    }
+}
+
+#[test]
+fn all_messages_count_as_unprocessed_while_the_positions_are_unreadable() {
+    const PROCESSED: u64 = LIMIT - 10;
+
+    // An error that does not end by itself is returned at once.
+    for (code, limit) in [("TRYAGAIN", LIMIT), ("NOPERM", PROCESSED)] {
+        let server = server();
+        let of_topic = limited().partitions(1).max_len(1).trim(Trim::Exact);
+        connect_admin(&server)
+            .create("t", of_topic.clone())
+            .unwrap();
+        add_old_entries(&server, "t", 0..PROCESSED);
+        run_command(&server, &["HSET", "re:c:{t}", "c", "positions"]);
+        set_position(&server, "t", "c", PROCESSED - 1);
+
+        let readable = Switch::default();
+        let switch = readable.clone();
+        let proxy = intercepting_proxy(&server, move |args, _| {
+            let fails = !switch.is_on() && has_arg(args, &positions_key("t"));
+            fails.then(|| StubResponse::Bytes(format!("-{code} unreadable\r\n").into()))
+        });
+        let streams = open_fast(&proxy.url(), "t", of_topic);
+        let publisher = streams.publisher("t").unwrap();
+        let publish = || publisher.publish("k", "T", "x");
+
+        let e = (0..LIMIT).find_map(|_| publish().err()).unwrap();
+        assert_ne!(e.kind(), ErrorKind::TopicFull, "{e}");
+        assert!(e.to_string().contains("unreadable"), "{e}");
+        assert_near(entries(&server, "t", 0).len(), limit);
+
+        readable.turn_on();
+        wait_until("room", || publish().is_ok());
+        wait_until("the trim", || entries(&server, "t", 0)[0].0 != old_id(0));
     }
 }
