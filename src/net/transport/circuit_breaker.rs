@@ -605,7 +605,7 @@ mod tests {
     use std::thread;
 
     use super::*;
-    use crate::net::transport::STOP;
+    use crate::{net::transport::STOP, testing::eventually};
 
     const LONG: Duration = Duration::from_secs(20);
     const TICK: Duration = Duration::from_millis(1);
@@ -819,27 +819,25 @@ mod tests {
         let first = breaker
             .acquire(&Arc::default(), clock::now() + LONG)
             .unwrap();
-        let started = clock::now();
-        thread::scope(|s| {
-            let others: Vec<_> = (0..8)
-                .map(|_| {
-                    s.spawn(|| {
-                        let permit = breaker
-                            .acquire(&Arc::default(), clock::now() + LONG)
-                            .unwrap();
-                        permit.succeeded();
-                    })
-                })
-                .collect();
-            first.succeeded();
 
-            for o in others {
-                o.join().unwrap();
+        // Without a wakeup, the waiters sleep for longer than the test waits.
+        let deadline = clock::after(3 * LONG);
+        breaker.state.lock().limiter.next = deadline;
+
+        thread::scope(|s| {
+            // The permits stay unreported, so that no waiter releases another.
+            let acquire = || breaker.acquire(&Arc::default(), deadline).unwrap();
+            let waiters = [(); 8].map(|()| s.spawn(acquire));
+            assert!(eventually(LONG, || breaker.state.lock().waiting.len() == 8));
+
+            first.succeeded();
+            assert!(eventually(LONG, || breaker.attempts() == 9));
+
+            for waiter in waiters {
+                waiter.join().unwrap().succeeded();
             }
         });
-        assert_eq!(breaker.attempts(), 9);
         assert!(breaker.state.lock().waiting.is_empty());
-        assert!(started.elapsed() < LONG);
     }
 
     #[test]
