@@ -1,6 +1,6 @@
 //! The gaps between the requests of periodic work, in which the server serves its other clients.
 
-use std::time::Duration;
+use std::{thread, time::Duration};
 
 use streamlane::{config::TopicSettings, testing::PrivateServer, *};
 
@@ -18,10 +18,13 @@ fn create_topic(server: &PrivateServer, topic: &str, partitions: u32) {
     connect_admin(server).create(topic, of_topic).unwrap();
 }
 
+fn registry(topic: &str) -> String {
+    format!("re:c:{{{topic}}}")
+}
+
 /// Adds `count` messages to each partition, which the only consumer has processed.
 fn add_processed(server: &PrivateServer, topic: &str, partitions: u32, count: u64) {
-    let registry = format!("re:c:{{{topic}}}");
-    run_command(server, &["HSET", &registry, "c", "positions"]);
+    run_command(server, &["HSET", &registry(topic), "c", "positions"]);
 
     let positions = positions_key(topic);
     let last = old_id(count - 1);
@@ -39,31 +42,48 @@ fn count_short(gaps: &[Duration]) -> usize {
     gaps.iter().filter(|gap| **gap < MIN_GAP).count()
 }
 
+fn assert_periodic_trims_leave_gaps(topics: u32, partitions: u32, count: u64) {
+    let server = server();
+    let topics: Vec<_> = (0..topics).map(|n| format!("t{n}")).collect();
+    let relay = RoundTrips::to(&server);
+    let settings = Settings::default().url(relay.url()).topic_refresh(REFRESH);
+    let streams = Streams::open(settings).unwrap();
+
+    // Unlike a publisher, a consumer requests no trim. `stopped` has no position, which prevents all trims.
+    let mut consumers = Vec::new();
+    for topic in &topics {
+        create_topic(&server, topic, partitions);
+        add_processed(&server, topic, partitions, count);
+        run_command(&server, &["HSET", &registry(topic), "stopped", "positions"]);
+        let builder = streams.consumer(topic).name("c");
+        consumers.push(builder.handler(|_| Ok(())).start().unwrap());
+    }
+
+    // A starting consumer wakes the watcher, so its current round and the next have no gaps. Wait for a third.
+    // Each refresh checks the retry stream once.
+    let refreshes = || relay.gaps_before("streams-topics", "re:rt:{t0}:c").len();
+    let before = refreshes();
+    wait_up_to(TOO_LONG, "three refreshes", || refreshes() >= before + 3);
+
+    for topic in &topics {
+        run_command(&server, &["HDEL", &registry(topic), "stopped"]);
+    }
+    wait_until("the trims", || {
+        topics.iter().all(|t| is_trimmed(&server, t, partitions))
+    });
+
+    let gaps = relay.gaps_before("streams-topics", TRIM);
+    assert!(gaps.len() >= 16, "{gaps:?}");
+    assert_eq!(count_short(&gaps), 0, "of {}", gaps.len());
+}
+
 #[test]
 fn periodic_trims_leave_gaps() {
-    for (topics, partitions, count) in [(1, 16, 1000), (8, 1, 1000), (1, 1, 10_000)] {
-        let server = server();
-        let topics: Vec<_> = (0..topics).map(|n| format!("t{n}")).collect();
-        let relay = RoundTrips::to(&server);
-        let settings = Settings::default().url(relay.url()).topic_refresh(REFRESH);
-        let streams = Streams::open(settings).unwrap();
-
-        // Unlike a publisher, a consumer requests no trim.
-        let mut consumers = Vec::new();
-        for topic in &topics {
-            create_topic(&server, topic, partitions);
-            add_processed(&server, topic, partitions, count);
-            let builder = streams.consumer(topic).name("c");
-            consumers.push(builder.handler(|_| Ok(())).start().unwrap());
+    thread::scope(|s| {
+        for (topics, partitions, count) in [(1, 16, 1000), (8, 1, 1000), (1, 1, 10_000)] {
+            s.spawn(move || assert_periodic_trims_leave_gaps(topics, partitions, count));
         }
-        wait_until("the trims", || {
-            topics.iter().all(|t| is_trimmed(&server, t, partitions))
-        });
-
-        let gaps = relay.gaps_before("streams-topics", TRIM);
-        assert!(gaps.len() >= 16, "{gaps:?}");
-        assert_eq!(count_short(&gaps), 0, "of {}", gaps.len());
-    }
+    });
 }
 
 #[test]
