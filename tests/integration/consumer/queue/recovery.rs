@@ -504,6 +504,12 @@ fn group_that_is_ahead_of_the_retry_stream_is_rewound() {
         calls.wait_for(2);
         wait_until_drained(&server, "t", 1);
 
+        // With a checkpoint at 0-0, the rewind would also report the processed retry as removed.
+        wait_until("a checkpoint after the retry", || {
+            let ordinal = command_text(&server, &["HGET", "re:p:{t}:c:meta", "retries:ordinal"]);
+            ordinal.ends_with(" 1")
+        });
+
         if is_restarted {
             consumer = None;
         }
