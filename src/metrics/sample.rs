@@ -4,8 +4,8 @@
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum InstrumentKind {
-    /// A monotonic count. It starts at 0 with the client or the consumer or, for lane metrics, when the partition
-    /// is assigned.
+    /// A monotonic count. It starts at 0 with the client or the consumer or, for
+    /// [most lane metrics](crate::guide::metrics#interpreting-the-values), when the partition is assigned.
     Counter,
     /// A current value. If it is unknown or not applicable, the series is omitted instead of
     /// reporting 0.

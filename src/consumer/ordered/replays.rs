@@ -401,6 +401,10 @@ impl<T: ReplayLane> Tracker for ReplayTracker<'_, T> {
         self.is_processed = true;
     }
 
+    fn has_priority(&mut self) -> bool {
+        self.lane.transactions().is_some_and(|t| t.has_priority())
+    }
+
     fn transact(
         &mut self,
         batch: &FetchedBatch,

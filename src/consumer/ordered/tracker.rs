@@ -631,6 +631,10 @@ impl Tracker for PositionTracker {
             .set(record.id, self.committer.ordinal(record.nth));
     }
 
+    fn has_priority(&mut self) -> bool {
+        self.transactions().is_some_and(|t| t.has_priority())
+    }
+
     fn transact(
         &mut self,
         batch: &FetchedBatch,

@@ -187,6 +187,10 @@ impl Transactions {
         }
     }
 
+    pub(super) fn has_priority(&self) -> bool {
+        self.contention.needs_lock()
+    }
+
     /// Adds a key that the handler is about to read to the reservation, if there is one.
     fn reserve(&self, key: &[u8]) {
         if let Some(reservation) = &self.reservation {

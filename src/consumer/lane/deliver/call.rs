@@ -66,7 +66,9 @@ impl Ticket<'_> {
     /// Releases the permit and locks. The call is uncounted before another suspect can start.
     #[inline(always)]
     pub(super) fn release(self, d: &mut Delivery<'_, impl Tracker>) {
-        drop(self.permit);
+        if let Some(permit) = self.permit {
+            release_permit(permit, d.tracker);
+        }
         drop(self.partition);
         if self.is_counted {
             crashes::uncount_call(d, self.max_messages);
@@ -325,6 +327,14 @@ impl Caller {
             range,
             joined,
         }
+    }
+}
+
+#[inline(never)]
+fn release_permit(permit: Permit, tracker: &mut impl Tracker) {
+    // Another lane would hold the permit while it waits for this lane's priority lock.
+    if tracker.has_priority() {
+        permit.release_to_retake();
     }
 }
 

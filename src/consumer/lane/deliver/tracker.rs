@@ -102,6 +102,11 @@ pub(crate) trait Tracker {
         )
     }
 
+    /// Returns `true` if the lane's transaction has had so many conflicts that other lanes must wait for it.
+    fn has_priority(&mut self) -> bool {
+        false
+    }
+
     /// Marks the messages before `end` as processed, in memory. The end of the batch includes filtered entries.
     fn mark_processed(&mut self, batch: &FetchedBatch, end: usize);
 

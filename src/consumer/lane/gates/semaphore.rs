@@ -22,8 +22,7 @@ use crate::{
 /// The length of a turn. Fairness costs at most one thread switch per permit and turn, however many lanes wait.
 const TURN_MS: u64 = 10;
 
-/// How often a waiting lane checks for interrupts.
-/// A returned permit wakes a lane directly, so this delays only interrupts.
+/// How often a waiting lane checks for interrupts. A dropped permit wakes a lane directly.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
@@ -44,6 +43,7 @@ struct State {
 pub(crate) struct Permit {
     semaphore: Arc<Semaphore>,
     turn: u64,
+    will_be_retaken: bool,
 }
 
 impl Semaphore {
@@ -92,6 +92,7 @@ impl Semaphore {
         Permit {
             semaphore: Arc::clone(self),
             turn: current_turn(),
+            will_be_retaken: false,
         }
     }
 
@@ -111,10 +112,20 @@ impl Semaphore {
     }
 }
 
+impl Permit {
+    /// Releases the permit without waking a waiting lane, because this lane is about to retake it. If it does not, they
+    /// find the permit within [`POLL_INTERVAL`].
+    pub(crate) fn release_to_retake(mut self) {
+        self.will_be_retaken = true;
+    }
+}
+
 impl Drop for Permit {
     fn drop(&mut self) {
         let mut state = self.semaphore.state.lock();
-        if let Some(next) = state.queue.pop_front_if(|_| current_turn() != self.turn) {
+        if self.will_be_retaken {
+            state.used -= 1;
+        } else if let Some(next) = state.queue.pop_front_if(|_| current_turn() != self.turn) {
             drop(state);
             next.unpark();
         } else {

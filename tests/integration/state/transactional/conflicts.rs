@@ -179,6 +179,41 @@ fn partition_that_is_always_locked_out_takes_the_lock() {
     });
 }
 
+/// Another partition could not commit, and would keep the permit until the lock has expired.
+#[test]
+fn holder_of_the_priority_lock_keeps_its_turn_under_max_in_flight() {
+    const ATTEMPTS: u32 = 18;
+
+    let server = server();
+    let orders = TopicSettings::default().partitions(2);
+    let bank = Bank::with(Bank::settings(&server.url()).with_topic("orders", orders));
+    publish_to(&bank.streams, "orders", 0, &["conflicts"]);
+    publish_to(&bank.streams, "orders", 1, &["other"; 50]);
+
+    let client = parking_lot::Mutex::new(server.client().unwrap());
+    let attempts = AtomicU32::new(0);
+    let overtaken = Seen::default();
+    let recorded = overtaken.clone();
+    let builder = bank.builder().max_in_flight(1).batch_size(1);
+    let builder = builder.transactional_handler(move |m, tx| {
+        thread::sleep(ms(25));
+        if m.partition() == 1 {
+            recorded.push(attempts.load(Relaxed));
+        } else if attempts.fetch_add(1, Relaxed) < ATTEMPTS {
+            tx.get(BALANCES, "price")?;
+            client.lock().command(&["INCR", "re:kv:{balances}:price"])?;
+        }
+        book(m, tx)
+    });
+    builder.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(stream_len(&server, "payments", 0), 51);
+
+    // The fourth attempt takes the lock. A waiting lane can still find the permit free by chance.
+    let mut overtaken = overtaken.all();
+    overtaken.retain(|attempt| (4..=ATTEMPTS).contains(attempt));
+    assert!(overtaken.len() <= 5, "{overtaken:?}");
+}
+
 /// Drains a backlog of transfers between random accounts on 16 partitions. Returns the handler calls per transfer.
 fn calls_per_transfer(transfers: u32, accounts: u32, work: Duration) -> f64 {
     let server = server();
