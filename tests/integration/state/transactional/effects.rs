@@ -339,12 +339,6 @@ fn commit_waits_for_the_replicas_of_an_output_topic() {
     bank.order(&["b"]);
     thread::sleep(3 * SECOND);
     bank.assert_booked(&["a"]);
-    wait_for_missing_replica(&bank.streams);
-
-    pair.primary.pause().unwrap();
-    wait_until("the outage", || !bank.streams.health().is_ready());
-    pair.primary.resume().unwrap();
-    wait_for_missing_replica(&bank.streams);
 
     // Retention follows the position.
     let _ = consumer.stop();
@@ -356,6 +350,23 @@ fn commit_waits_for_the_replicas_of_an_output_topic() {
     pair.catch_up();
     bank.catch_up();
     bank.assert_booked(&["a", "b"]);
+}
+
+#[test]
+fn consumer_is_ready_without_a_replica_but_not_without_the_primary() {
+    let server = server();
+    let durable = TopicSettings::default().partitions(1).wait_for_replicas(1);
+    let settings = Bank::settings(&server.url()).with_topic("payments", durable);
+    let bank = Bank::with(settings.publish_timeout(ms(500)));
+    let _consumer = bank.start(book);
+    bank.order(&["a"]);
+    wait_for_missing_replica(&bank.streams);
+
+    server.pause().unwrap();
+    wait_until("the outage", || !bank.streams.health().is_ready());
+
+    server.resume().unwrap();
+    wait_until("readiness", || bank.streams.health().is_ready());
 }
 
 #[test]
