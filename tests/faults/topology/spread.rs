@@ -1,7 +1,7 @@
 //! Topics whose partitions are spread over the nodes of a cluster.
 
 use streamlane::{
-    ErrorKind, Message, Outcome, Record, Settings, Streams,
+    Consumer, ErrorKind, Message, Outcome, Record, Settings, Streams,
     admin::reset::ResetTo,
     config::{Commit, Delivery, OnError, TopicSettings, WhenFull},
     health::Status,
@@ -473,39 +473,146 @@ fn ordered_consumer_waits_until_a_replica_has_its_dead_letter() {
     }
 }
 
+/// A consumer whose handler fails for the body `bad`. It has its own client, and so its own health.
+struct FailingConsumer {
+    mode: Mode,
+    consumer: Consumer,
+    streams: Streams,
+}
+
+impl FailingConsumer {
+    /// Starts a consumer for each way to store a dead letter.
+    fn start_all(cluster: &PrivateCluster, topic: &str) -> [Self; 5] {
+        let ways = [
+            ("ordered", mode!(ordered), None),
+            ("uncommitted", mode!(ordered), Some(Commit::Never)),
+            ("keyed", mode!(keyed), None),
+            ("leased", mode!(leased_queue), None),
+            ("pool", mode!(pool), None),
+        ];
+        ways.map(|(name, mode, commit)| {
+            // The timeout also limits each wait for the replica.
+            let settings = Settings::default().connect_timeout(2 * SECOND);
+            let settings = settings.url(cluster.url()).with_topic(topic, spread());
+            let streams = Streams::open(settings).unwrap();
+
+            let builder = match commit {
+                Some(commit) => streams.consumer(topic).commit(commit),
+                None => mode.builder(&streams, topic),
+            };
+            let builder = builder.name(name).retries(0).handler(|m| match m.body() {
+                b"bad" => Err("bad".into()),
+                _ => Ok(()),
+            });
+
+            let consumer = builder.start().unwrap();
+            wait_until_running(&consumer);
+            Self {
+                mode,
+                consumer,
+                streams,
+            }
+        })
+    }
+
+    fn dead_lettered(&self) -> u64 {
+        let lanes = self.consumer.partitions();
+        lanes.iter().map(|p| p.dead_lettered).sum()
+    }
+
+    fn failed_requests(&self) -> u64 {
+        let metrics = self.streams.metrics().to_prometheus();
+        let series = metrics
+            .lines()
+            .filter(|l| l.contains("policy=\"transport\""));
+        let value = |line: &str| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap();
+        series.map(value).sum()
+    }
+
+    /// Waits for the result of an attempt that finds the dead letter already stored.
+    fn wait_for_second_attempt(&self) {
+        wait_until("the second attempt", || {
+            self.failed_requests() >= 2 || self.dead_lettered() > 0
+        });
+    }
+
+    #[track_caller]
+    fn assert_has_dead_letter(&self, cluster: &PrivateCluster) {
+        let key = format!(
+            "re:d:{{{}}}:{}",
+            self.consumer.topic(),
+            self.consumer.name()
+        );
+        let stored = command_int(cluster.owner(&key).unwrap(), &["XLEN", &key]);
+
+        // A queue moves the message in two steps, and repeats both.
+        let max = if self.mode.is_queue() { 2 } else { 1 };
+        assert!((1..=max).contains(&stored), "{key}: {stored}");
+    }
+}
+
 #[test]
 fn consumer_stays_ready_while_its_failed_message_waits_for_a_replica() {
     let _serial = serial_guard();
     let cluster = PrivateCluster::start(1, 1).unwrap();
-    let modes = [
-        mode!(ordered),
-        mode!(keyed),
-        mode!(leased_queue),
-        mode!(pool),
-    ];
-    let instances = modes.map(|mode| {
-        let topic = unique_topic();
-        let streams = open_with_topic(&cluster.url(), &topic, spread());
-        let builder = mode.builder(&streams, &topic).retries(0);
-        let consumer = builder.handler(|_| Err("bad".into())).start().unwrap();
-        (streams, consumer)
-    });
+    let topic = &*unique_topic();
+    let instances = FailingConsumer::start_all(&cluster, topic);
 
     let replica = &cluster.nodes()[1];
     replica.pause().unwrap();
-    for (streams, consumer) in &instances {
-        publish_to(streams, consumer.topic(), 0, &["x"]);
-    }
-    for (streams, _) in &instances {
-        wait_for_missing_replica(streams);
+    publish_to(&instances[0].streams, topic, 0, &["bad"]);
+    for instance in &instances {
+        instance.wait_for_second_attempt();
+        assert_eq!(instance.dead_lettered(), 0, "{:?}", instance.consumer);
+        wait_for_missing_replica(&instance.streams);
     }
 
     replica.resume().unwrap();
-    for (streams, consumer) in &instances {
+    for instance in &instances {
         wait_until("the recovery", || {
-            consumer.partitions()[0].dead_lettered == 1
-                && streams.health().status == Status::Healthy
+            instance.dead_lettered() == 1 && instance.streams.health().status == Status::Healthy
         });
+        instance.assert_has_dead_letter(&cluster);
+    }
+}
+
+#[test]
+fn failed_message_survives_a_failover_to_a_frozen_replica() {
+    let _serial = serial_guard();
+    let cluster = PrivateCluster::start(3, 1).unwrap();
+    let topic = "orders";
+    let partition = partition_node(&cluster, topic).own[0];
+    let instances = FailingConsumer::start_all(&cluster, topic);
+
+    let primary = cluster.owner(topic).unwrap();
+    let index = cluster
+        .nodes()
+        .iter()
+        .position(|n| n.port() == primary.port());
+    let replica = &cluster.nodes()[3 + index.unwrap()];
+    let mut client = primary.client().unwrap();
+    client.command(&["SET", "{orders}", ""]).unwrap();
+    let confirmed = client.command(&["WAIT", "1", "10000"]).unwrap();
+    assert_eq!(confirmed.int(), Some(1));
+
+    // A frozen replica still receives the writes that fit into its socket.
+    replica.pause().unwrap();
+    run_command(primary, &["SET", "{orders}", &"x".repeat(30 << 20)]);
+    publish_to(&instances[0].streams, topic, partition, &["bad"]);
+    for instance in &instances {
+        instance.wait_for_second_attempt();
+    }
+
+    primary.kill();
+    replica.resume().unwrap();
+    assert_eq!(cluster.owner(topic).unwrap().port(), replica.port());
+    cluster.wait_healthy().unwrap();
+
+    // The commit of this message passes the failed one.
+    publish_to(&instances[0].streams, topic, partition, &["good"]);
+    for instance in &instances {
+        instance.consumer.drain(LONG).unwrap();
+        instance.assert_has_dead_letter(&cluster);
     }
 }
 

@@ -32,6 +32,12 @@ local record = redis.call('HGET', records_key, 'p' .. partition) or ''
 local last_id, dead_letter = string.match(record, '^(%d+%-%d+) (%d+%-%d+)$')
 local own_record = redis.call('HGET', records_key, own_field)
 if own_record then last_id, dead_letter = id, own_record end
+
+-- A retry writes its record again, because WAIT covers only the writes up to the last one of its connection.
+if last_id == id then
+  redis.call('HSET', records_key, own_record and own_field or 'p' .. partition, own_record or record)
+end
+
 if value ~= '' and stored and is_valid_position(stored) and not id_less(stored, value) then
   if last_id ~= id then return 'b' end
   set_mark()
