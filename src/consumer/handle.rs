@@ -20,6 +20,8 @@ use crate::{
 ///
 /// Dropping it stops the consumer, which blocks for up to the shutdown timeout. That logs a warning, unless
 /// [`stop`](Self::stop), [`drain`](Self::drain) or [`Streams::stop`](crate::Streams::stop) was called first.
+/// Without such a call, [health](crate::guide::health) is also Degraded until the same client starts that name again, or
+/// Unhealthy and not live if a panic has caused the drop. Health ignores a dropped live reader.
 ///
 /// # Examples
 ///
@@ -119,6 +121,7 @@ impl Consumer {
     /// If a call hangs, the processed messages are still committed. Its whole batch is repeated with a transactional
     /// handler, with polling, and in a work queue that has both `concurrency` and `handler_timeout`.
     pub fn stop(&self) -> ShutdownReport {
+        self.state().env.record_stop_call();
         self.supervisor.signal_stop();
         self.supervisor.wait_stopped();
         let ConsumerState {
@@ -146,6 +149,9 @@ impl Consumer {
     /// It also waits for work that no other instance is doing: unassigned or [orphaned](Ownership::orphaned)
     /// partitions that this instance may take, pending entries of members that are gone and, if this is the only
     /// instance of a queue, scheduled retries. Partitions added before the call are included.
+    ///
+    /// [Delayed messages](crate::guide::timers) that are due at the call are published first, and are included. Later
+    /// ones cause no wait. A live reader neither publishes them nor waits for them.
     ///
     /// A backlog is left to another instance only after that instance makes progress or renews its lease, which
     /// takes up to 2 s by default, or 10 s in a work queue.
@@ -243,7 +249,13 @@ impl Drop for Consumer {
             return;
         }
 
-        if self.state().env.stop_deadline.get().is_none() {
+        // A service may have a live reader for each of its clients, so one that ends is no outage.
+        let env = &self.state().env;
+        if !env.was_stop_called() && !env.is_live() {
+            self.context.consumers.record_drop(env);
+        }
+
+        if env.stop_deadline.get().is_none() {
             log::warn!(
                 "the consumer stops, because its handle was dropped (event=consumer_dropped topic={} consumer={}); \
                  keep the handle while it should run, and then call stop",

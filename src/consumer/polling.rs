@@ -18,6 +18,7 @@ use crate::{
 ///
 /// Created by [`start_polling`](crate::consumer::ConsumerBuilder::start_polling); see the
 /// [guide](crate::guide::polling). Dropping it stops the consumer, which blocks for up to the shutdown timeout.
+/// As for a [`Consumer`], health reports a drop without [`stop`](Self::stop).
 ///
 /// It is not ready until the first poll. A batch that waits for longer than `degraded_stalled` counts as a stalled
 /// handler.

@@ -155,8 +155,8 @@ pub(super) fn seconds(time: Option<Duration>) -> String {
 impl Health {
     /// Returns `false` if the process should be restarted. Served at `/healthz` (feature `http`).
     ///
-    /// Liveness fails if a thread exited unexpectedly, a handler call exceeds `degraded_stalled`, a pool has
-    /// abandoned too many calls after `handler_timeout`, or
+    /// Liveness fails if a thread exited unexpectedly, a panic has dropped a consumer, a handler call exceeds
+    /// `degraded_stalled`, a pool has abandoned too many calls after `handler_timeout`, or
     /// a position exceeds `unhealthy_behind`. It does not fail because of a Redis outage, a
     /// pause, an idle topic or a partition stopped by its error policy, since a restart would not
     /// help.

@@ -2,7 +2,10 @@
 
 use std::{
     fmt,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
@@ -53,6 +56,8 @@ pub(crate) struct ConsumerEnv {
     pub(crate) cleanup: Arc<Cleanup>,
     /// Set by [`begin_stop`](Self::begin_stop).
     pub(crate) stop_deadline: OnceLock<Instant>,
+    /// Set by [`record_stop_call`](Self::record_stop_call).
+    pub(crate) was_stop_called: AtomicBool,
 }
 
 impl ConsumerEnv {
@@ -103,7 +108,18 @@ impl ConsumerEnv {
             counters: Arc::default(),
             trims,
             stop_deadline: OnceLock::new(),
+            was_stop_called: AtomicBool::new(false),
         }
+    }
+
+    /// Records that the application has called `stop`. Call it before signalling the stop.
+    pub(crate) fn record_stop_call(&self) {
+        self.was_stop_called.store(true, Relaxed);
+    }
+
+    /// Returns `false` if the consumer is running, or if only a failure or a drop has stopped it.
+    pub(crate) fn was_stop_called(&self) -> bool {
+        self.was_stop_called.load(Relaxed)
     }
 
     /// Describes a consumer named `c`, with the default key prefix.

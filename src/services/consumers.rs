@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, Weak},
+    thread,
     time::{Duration, Instant},
 };
 
@@ -13,8 +14,8 @@ use crate::{
         log, unwind,
     },
     error::{Error, Result},
-    health::{FailedStart, HealthContext, PartitionStatus, SampleTarget},
-    metrics::ConsumerSnapshot,
+    health::{FailedStart, HealthContext, PartitionStatus, Problem, SampleTarget, Status},
+    metrics::{Cause, ConsumerSnapshot},
     net::{Connection, Interrupt, Target, signals::WAKE},
     services::ConsumerEnv,
     topic::{Ownership, Pauses},
@@ -82,6 +83,8 @@ pub(crate) struct ConsumerSet {
     consumers: Mutex<Vec<Weak<dyn RunningConsumer>>>,
     /// The starts that are in progress or have failed, by `topic/consumer`.
     starts: Mutex<BTreeMap<String, Start>>,
+    /// The consumers that were dropped without `stop` and have not started since, by `topic/consumer`.
+    dropped: Mutex<BTreeMap<String, Problem>>,
     shutdown: Mutex<ShutdownState>,
     shutdown_changed: Condvar,
     /// Wakes the service that reports the state of lanes.
@@ -137,6 +140,10 @@ impl ConsumerSet {
         let name = format!("{topic}/{consumer}");
         self.starts.lock().insert(name.clone(), Start::InProgress);
         let result = start();
+        if result.is_ok() {
+            self.dropped.lock().remove(&name);
+        }
+
         let mut starts = self.starts.lock();
         match &result {
             Ok(_) => starts.remove(&name),
@@ -145,8 +152,29 @@ impl ConsumerSet {
         result
     }
 
-    /// Returns a health context that contains only the starts.
-    pub(crate) fn starts(&self) -> HealthContext {
+    /// Records for health reports that the current thread drops a consumer without `stop`. Call it before the stop
+    /// releases the name, so that it precedes the next start.
+    pub(crate) fn record_drop(&self, env: &ConsumerEnv) {
+        let (status, detail) = if thread::panicking() {
+            (
+                Status::Unhealthy,
+                "by a thread that panicked; start the consumer again",
+            )
+        } else {
+            (
+                Status::Degraded,
+                "and no longer runs; keep its handle, or call stop to end it on purpose",
+            )
+        };
+
+        let name = format!("{}/{}", env.topic, env.name);
+        let reason = format!("{name} was dropped {detail}");
+        let problem = Problem::new(status, Cause::Stopped, reason).with_subject(&name);
+        self.dropped.lock().insert(name, problem);
+    }
+
+    /// Returns a health context with only the consumers that are starting, have failed to start or were dropped.
+    pub(crate) fn not_running(&self) -> HealthContext {
         let mut context = HealthContext::default();
         for (name, start) in &*self.starts.lock() {
             match start {
@@ -157,6 +185,13 @@ impl ConsumerSet {
                     age: at.elapsed(),
                 }),
             }
+        }
+
+        for problem in self.dropped.lock().values() {
+            if problem.status == Status::Unhealthy {
+                context.liveness_failures.push(problem.reason.clone());
+            }
+            context.problems.push(problem.clone());
         }
 
         context
@@ -218,6 +253,11 @@ impl ConsumerSet {
 
     fn stop_all(&self) -> Result<()> {
         let running = self.all();
+        // The thread of one stopped consumer may drop the others.
+        for consumer in &running {
+            consumer.status().env().record_stop_call();
+        }
+
         // Signal all consumers first so that they shut down in parallel.
         for consumer in &running {
             consumer.signal_stop();

@@ -54,13 +54,13 @@ impl Streams {
     /// Uses in-memory state only: it does not contact Redis and holds locks only briefly.
     pub fn health(&self) -> Health {
         // Read the starts first, so that a consumer that finishes starting is in one of the lists.
-        let starts = self.context.consumers.starts();
+        let not_running = self.context.consumers.not_running();
         let consumers = self.context.consumers.all();
         let statuses = || consumers.iter().map(|c| c.status());
 
         // In a cluster, only nodes that store topics in use affect health.
         let mut targets: Vec<_> = statuses().flat_map(ConsumerStatus::servers).collect();
-        let mut problems = Vec::new();
+        let mut problems = not_running.problems;
         let refusals = self.context.setups.refusals();
         for (topic, counts) in &*self.context.counters.published.lock() {
             targets.push(self.context.topics.server(topic));
@@ -136,8 +136,8 @@ impl Streams {
             backlogs: self.backlogs().map(|m| m.backlog).collect(),
             consumers: consumers.len(),
             consumers_started: statuses().filter(|c| c.is_started()).count(),
-            liveness_failures: threads.collect(),
-            ..starts
+            liveness_failures: threads.chain(not_running.liveness_failures).collect(),
+            ..not_running
         };
         evaluate(&partitions, &context)
     }

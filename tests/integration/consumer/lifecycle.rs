@@ -3,13 +3,14 @@
 use std::{
     fs,
     sync::{Arc, OnceLock},
+    thread,
     time::{Duration, Instant},
 };
 
 use streamlane::{
     config::{BufferedPublisherSettings, Commit, OnError},
     consumer::LaneState,
-    health::Status,
+    health::{Cause, Status},
     *,
 };
 
@@ -383,4 +384,108 @@ fn dropping_a_handle_warns_unless_the_consumer_was_stopped() {
     assert_eq!(lines.len(), 2, "{lines:?}");
     assert!(lines[0].contains("consumer=dropped"), "{lines:?}");
     assert!(lines[1].contains("consumer=polled"), "{lines:?}");
+
+    let problems = streams.health().problems;
+    let subjects: Vec<_> = problems.into_iter().map(|p| p.subject).collect();
+    assert_eq!(
+        subjects,
+        [format!("{topic}/dropped"), format!("{topic}/polled")]
+    );
+}
+
+/// Drops `handle` at the end of another thread.
+fn end_owner(handle: impl Send + 'static, panics: bool) {
+    let owner = thread::spawn(move || {
+        let _handle = handle;
+        assert!(!panics, "injected panic");
+    });
+    assert_eq!(owner.join().is_err(), panics);
+}
+
+#[track_caller]
+fn assert_drop_is_reported(streams: &Streams, has_panicked: bool) {
+    let health = streams.health();
+    let status = if has_panicked {
+        Status::Unhealthy
+    } else {
+        Status::Degraded
+    };
+    assert_eq!((health.status, health.cause), (status, Cause::Stopped));
+    assert!(health.description.contains("t/c was dropped"), "{health}");
+    assert_eq!(health.is_live(), !has_panicked, "{health}");
+    assert!(health.is_ready(), "{health}");
+}
+
+fn dropped_consumer_is_reported_until_it_starts_again(mode: Mode) {
+    let server = server();
+    let streams = open(&server.url(), "t", 1);
+    let start = || -> Result<Box<dyn Send>> {
+        let builder = mode.builder(&streams, "t");
+        if mode.is_polled {
+            let mut consumer = builder.start_polling()?;
+            assert!(consumer.try_poll()?.is_none());
+            return Ok(Box::new(consumer));
+        }
+        Ok(Box::new(mode.set_handler(builder, |_| Ok(())).start()?))
+    };
+
+    let mut handle = start().unwrap();
+    for panics in [false, true] {
+        end_owner(handle, panics);
+        assert_drop_is_reported(&streams, panics);
+
+        // Neither another consumer nor a failed start ends the report.
+        let other = streams.consumer("t").name("other");
+        let other = other.handler(|_| Ok(())).start().unwrap();
+        wait_until_running(&other);
+        assert_drop_is_reported(&streams, panics);
+        other.stop().into_result().unwrap();
+        drop(other);
+
+        run_command(&server, &["ACL", "SETUSER", "default", "-@scripting"]);
+        assert!(start().is_err());
+        let problems = streams.health().problems;
+        assert!(problems.iter().any(|p| p.reason.contains("was dropped")));
+        run_command(&server, &["ACL", "SETUSER", "default", "+@all"]);
+
+        handle = start().unwrap();
+        wait_until("the recovery", || {
+            streams.health().status == Status::Healthy
+        });
+        assert!(streams.health().is_live());
+    }
+}
+in_modes!(dropped_consumer_is_reported_until_it_starts_again: ordered, polling, polling_queue, pool, transactional);
+
+#[test]
+fn dropping_a_failed_consumer_does_not_restore_health() {
+    for (has_hook, panics) in [(false, false), (true, true)] {
+        let (_server, streams, _) = topic_with_messages("t", 1);
+        let mut builder = streams.consumer("t").name("c").on_error(OnError::Fail);
+        if has_hook {
+            builder = builder.on_fail(|_| {});
+        }
+
+        let mut consumer = builder.start_polling().unwrap();
+        while let Ok(batch) = consumer.poll(WAIT_TIMEOUT) {
+            batch.unwrap().fail(0, "bad");
+        }
+        end_owner(consumer, panics);
+        assert_drop_is_reported(&streams, panics);
+    }
+}
+
+#[test]
+fn health_ignores_the_drop_of_a_live_reader_or_a_stopped_consumer() {
+    let (_server, streams, _) = topic_with_messages("t", 1);
+    for panics in [false, true] {
+        end_owner(streams.reader("t").start_polling().unwrap(), panics);
+
+        let stopped = streams.consumer("t").name("c").start_polling().unwrap();
+        stopped.stop().into_result().unwrap();
+        end_owner(stopped, panics);
+
+        let health = streams.health();
+        assert_eq!((health.status, health.is_live()), (Status::Healthy, true));
+    }
 }

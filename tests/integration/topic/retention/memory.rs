@@ -125,7 +125,7 @@ fn only_partitions_with_a_backlog_are_rejected_after_a_warning() {
 
     let stopped = Seen::default();
     let running = Seen::default();
-    drop(start("slow", &stopped));
+    start("slow", &stopped).stop().into_result().unwrap();
     let slow = streams.publisher("slow").unwrap();
     let mut has_warned = false;
     let _running = start("fast", &running);
