@@ -26,7 +26,10 @@ use crate::{
         follow_redirects,
     },
     services::{ConsumerStatus, Context},
-    topic::{LeaseState, Member, Ownership, count_streams, read_metadata, read_positions},
+    topic::{
+        LeaseState, Member, Ownership, count_streams, delay::first_due_ms, read_metadata,
+        read_positions,
+    },
     wire::{PRESENCE, StreamId, client_name},
 };
 
@@ -35,7 +38,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The longest polling interval, for checks that query the server. It limits how late a drain returns.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Drains the current lanes, then those that start while other work is outstanding.
+/// Waits for the due delayed messages. Drains the current lanes, then those that start while other work is outstanding.
 pub(super) fn await_drained(
     context: &Context,
     state: &ConsumerState,
@@ -57,6 +60,7 @@ pub(super) fn await_drained(
     if state.lanes.resources().is_some() {
         drain.find_new_partitions()?;
     }
+    drain.await_due_messages()?;
 
     let mut remaining = None;
     loop {
@@ -156,6 +160,93 @@ impl Drain<'_> {
             state.topic.request_refresh();
         }
         Ok(())
+    }
+
+    /// Waits until the delayed messages that are due now have been published.
+    fn await_due_messages(&mut self) -> Result<()> {
+        let state = self.state;
+        if state.env.topic_settings.has_existing_streams() {
+            return Ok(());
+        }
+
+        // The current lanes are not enough: the partition of a crashed instance is awaited only if it has a backlog.
+        let count = self.grown_to.unwrap_or(state.table.len());
+        let partitions = (0..count).filter(|p| state.lease.is_eligible(*p, count));
+        let queues: BTreeSet<_> = partitions
+            .filter_map(|p| state.delays_key(p.into()))
+            .collect();
+        if queues.is_empty() {
+            return Ok(());
+        }
+
+        let mut due_ms = self.earliest_due_ms(&queues)?;
+        if due_ms == u64::MAX {
+            return Ok(());
+        }
+
+        // The cutoff is fixed, so that a repeating timer cannot prolong the wait. Like due times, it is rounded up.
+        let cutoff_ms = self.query(|c, timeout| commands::time().run(c, timeout))? + 1;
+        if due_ms <= cutoff_ms {
+            self.context.delays.wake();
+        }
+
+        let mut interval = POLL_INTERVAL;
+        while due_ms <= cutoff_ms {
+            if let Some(summary) = self.describe_first(LaneState::Stopped) {
+                return Err(Error::new(ErrorKind::Stopped, "drain", summary));
+            }
+            if self.expires_within(interval) {
+                return Err(self.unpublished_error());
+            }
+
+            interval = (interval + POLL_INTERVAL).min(MAX_POLL_INTERVAL);
+            due_ms = match self.earliest_due_ms(&queues) {
+                Err(_) if self.deadline.remaining().is_zero() => {
+                    return Err(self.unpublished_error());
+                }
+                due_ms => due_ms?,
+            };
+        }
+
+        Ok(())
+    }
+
+    /// Returns the earliest due time in the delay queues, or `u64::MAX` if they are empty.
+    fn earliest_due_ms(&mut self, queues: &BTreeSet<String>) -> Result<u64> {
+        let deadline = self.deadline;
+        let requests = || queues.iter().map(|queue| first_due_ms(queue));
+        let times = self.query(|c, _| commands::run_all(c, requests(), deadline))?;
+        Ok(times.into_iter().fold(u64::MAX, u64::min))
+    }
+
+    /// Creates the error for due messages that are still in their delay queue.
+    fn unpublished_error(&self) -> Error {
+        const LIKELY_CAUSES: &str = "the backlog of this or another consumer may keep the topic full, or the \
+            process that was publishing them has just exited; check `streamlane status`";
+
+        let counts = self
+            .context
+            .counters
+            .published
+            .lock()
+            .get(&*self.state.env.topic)
+            .cloned();
+        let failure = counts.and_then(|counts| counts.failure());
+        let cause = failure
+            .map(|(_, reason)| reason)
+            .or_else(|| self.describe_first(LaneState::Blocked));
+
+        let cause = cause.as_deref().unwrap_or(LIKELY_CAUSES);
+        let message = format!("due delayed messages were not published in time: {cause}");
+        Error::new(ErrorKind::Timeout, "drain", message)
+    }
+
+    /// Describes the first lane that is in `state` and was not revoked, if there is one.
+    fn describe_first(&self, state: LaneState) -> Option<String> {
+        let lanes = &self.state.lanes;
+        let is_selected = |lane: &Arc<LaneHandle>| lane.state() == state && lanes.is_active(lane);
+        let lane = lanes.all().into_iter().find(is_selected)?;
+        Some(self.describe(&lane))
     }
 
     /// Waits until each current lane has reached the current end of its stream or was revoked.

@@ -185,9 +185,10 @@ impl ConsumerState {
         }
     }
 
-    /// Returns the key of the queue that holds the delayed messages of a partition. A live reader samples none.
-    fn delays_key(&self, lane: &LaneHandle) -> Option<String> {
-        if self.env.is_live() || lane.spec.id == LaneId::Retry {
+    /// Returns the key of the queue that holds the delayed messages of a partition. A live reader uses none.
+    pub(super) fn delays_key(&self, lane: LaneId) -> Option<String> {
+        let partition = lane.partition()?;
+        if self.env.is_live() {
             return None;
         }
 
@@ -195,7 +196,7 @@ impl ConsumerState {
         if self.env.topic_settings.co_locate_partitions {
             return Some(keys.delays(&self.env.topic));
         }
-        Some(keys.delays(&String::from_utf8_lossy(&lane.spec.key)))
+        Some(keys.delays(&self.env.stream_key(partition)))
     }
 }
 
@@ -334,7 +335,7 @@ impl ConsumerStatus for ConsumerState {
             let dead_lettered = spec.stats.get(LaneCounter::DeadLettered);
             lane.lag.record_progress(position, dead_lettered);
             let group = self.progress.group().cloned();
-            let delays = self.delays_key(&lane);
+            let delays = self.delays_key(lane.spec.id);
             let is_repeated = delays == previous_delays;
             previous_delays.clone_from(&delays);
 

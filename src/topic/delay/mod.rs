@@ -18,6 +18,9 @@ mod tests;
 
 pub(crate) use self::{
     cancel::{CANCEL_SCHEDULED, CancelRequest},
-    queue::{CHECK_DELAYS, DelayQueue, DelayQueueKeys, LOCK_TTL, SCHEDULE, Skip, UPDATE_DELAYS},
+    queue::{
+        CHECK_DELAYS, DelayQueue, DelayQueueKeys, LOCK_TTL, SCHEDULE, Skip, UPDATE_DELAYS,
+        first_due_ms,
+    },
     scheduler::DelayScheduler,
 };

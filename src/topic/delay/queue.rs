@@ -8,7 +8,11 @@ use crate::{
     base::Escaped,
     config::Trim,
     error::{Error, Outcome, Result},
-    net::{Connection, commands::Work, scripts::scripts},
+    net::{
+        Connection,
+        commands::{self, Work},
+        scripts::scripts,
+    },
     wire::{Keys, resp},
 };
 
@@ -49,6 +53,13 @@ impl DelayQueueKeys {
             resp::arg(out, key.as_bytes());
         }
     }
+}
+
+/// Returns the due time of a queue's first item, or `u64::MAX` if it is empty.
+#[expect(clippy::cast_sign_loss, reason = "negative scores are due")]
+pub(crate) fn first_due_ms(queue: &str) -> commands::Request<u64> {
+    commands::zrange_by_rank(queue, 0, 0)
+        .map(|items| items.first().map_or(u64::MAX, |(_, ms)| ms.ceil() as u64))
 }
 
 /// A delay queue and its target streams.

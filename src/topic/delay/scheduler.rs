@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::queue::{DelayQueue, DelayQueueKeys, LOCK_TTL, PublishDueResult, Skip};
+use super::queue::{DelayQueue, DelayQueueKeys, LOCK_TTL, PublishDueResult, Skip, first_due_ms};
 use crate::{
     background::{BackgroundLock, Round, RoundErrors, Service, group_by_server, release_locks},
     base::{Deadline, LogThrottle, OutageLog, clock, jittered, log},
@@ -381,7 +381,9 @@ fn acquire_locks(
     let queues = select_queues(topics, |queue| queue.has_items);
     let server_ms = commands::time().run(c, timeout)?;
     let now = clock::now();
-    let requests = queues.iter().map(|(_, queue)| first_due_ms(&queue.keys));
+    let requests = queues
+        .iter()
+        .map(|(_, queue)| first_due_ms(&queue.keys.queue));
     let replies = run_each(c, requests, timeout)?;
     let mut due_soon = Vec::new();
     for ((topic, queue), reply) in queues.into_iter().zip(replies) {
@@ -576,11 +578,4 @@ fn record_error(counts: &PublishCountsByTopic, topic: &Topic, e: &Error) {
         .entry(topic.name.clone())
         .or_default()
         .record_error(e);
-}
-
-/// Returns the due time of a queue's first item, or `u64::MAX` if it is empty.
-#[expect(clippy::cast_sign_loss, reason = "negative scores are due")]
-fn first_due_ms(keys: &DelayQueueKeys) -> commands::Request<u64> {
-    commands::zrange_by_rank(&keys.queue, 0, 0)
-        .map(|items| items.first().map_or(u64::MAX, |(_, ms)| ms.ceil() as u64))
 }

@@ -1,0 +1,143 @@
+//! `drain` includes the delayed messages that are due at its call.
+
+use std::time::UNIX_EPOCH;
+
+use streamlane::{
+    config::{OnError, TopicSettings},
+    publisher::DeliveryTime,
+    testing::PrivateServer,
+    *,
+};
+
+use crate::support::{leases::add_foreign_member, timers::*, *};
+
+/// A topic `t` with due timers, which no process is publishing.
+struct Job {
+    streams: Streams,
+    seen: Seen<String>,
+    server: PrivateServer,
+}
+
+impl Job {
+    fn new(settings: TopicSettings, due: u32) -> Self {
+        const MAKE_DUE: &str = "
+            for _, key in ipairs(redis.call('KEYS', 're:dl:*')) do
+              for _, id in ipairs(redis.call('ZRANGE', key, 0, -1)) do redis.call('ZADD', key, 1, id) end
+            end";
+
+        let server = server();
+        {
+            let earlier = open_with_topic(&server.url(), "t", settings.clone());
+            let publisher = earlier.publisher("t").unwrap();
+            for body in numbers(0..due) {
+                let timer = Record::new("T", &body).key(&body);
+                publisher.schedule(&timer, IN_AN_HOUR).unwrap();
+            }
+        }
+        run_command(&server, &["EVAL", MAKE_DUE, "0"]);
+
+        Self {
+            streams: open_with_topic(&server.url(), "t", settings),
+            seen: Seen::default(),
+            server,
+        }
+    }
+
+    fn start(&self, mode: Mode) -> Consumer {
+        let seen = self.seen.clone();
+        let builder = mode.set_handler(mode.builder(&self.streams, "t"), move |m| {
+            seen.push(body_text(m));
+            Ok(())
+        });
+        builder.start().unwrap()
+    }
+}
+
+fn one_partition() -> TopicSettings {
+    TopicSettings::default().partitions(1)
+}
+
+fn drain_includes_due_timers_and_leaves_future_ones(mode: Mode) {
+    for is_co_located in [true, false] {
+        let settings = TopicSettings::default().partitions(3);
+        let job = Job::new(settings.co_locate_partitions(is_co_located), 300);
+        let publisher = job.streams.publisher("t").unwrap();
+        publisher
+            .schedule(&Record::new("T", "future"), IN_AN_HOUR)
+            .unwrap();
+
+        job.start(mode).drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(sort_numeric(job.seen.all()), numbers(0..300));
+        assert_eq!(timers(&job.streams, "t"), ["future"]);
+    }
+}
+in_modes!(drain_includes_due_timers_and_leaves_future_ones: ordered, keyed, transactional, pool, leased_queue);
+
+#[test]
+fn drain_includes_the_timers_of_a_crashed_instance() {
+    let job = Job::new(one_partition(), 1);
+    add_foreign_member(&job.server, "t", "3000", &["0"]);
+
+    job.start(Mode::ORDERED).drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(job.seen.all(), ["0"]);
+}
+
+#[test]
+fn drain_includes_more_timers_than_the_backlog_holds() {
+    let job = Job::new(one_partition().max_backlog(100), 500);
+    job.start(Mode::ORDERED).drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(job.seen.all(), numbers(0..500));
+}
+
+#[test]
+fn repeating_timer_does_not_prolong_a_drain() {
+    for next in [DeliveryTime::After(ms(0)), DeliveryTime::At(UNIX_EPOCH)] {
+        let job = Job::new(one_partition(), 50);
+        let seen = job.seen.clone();
+        let builder = job.streams.consumer("t").name("c");
+        let builder = builder.transactional_handler(move |m, tx| {
+            seen.push(body_text(m));
+            tx.schedule("t", &Record::new("T", "again"), next)?;
+            Ok(())
+        });
+
+        builder.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+        assert!(job.seen.all().contains(&"49".to_owned()));
+    }
+}
+
+#[test]
+fn drain_reports_why_a_due_timer_is_not_published() {
+    let job = Job::new(one_partition(), 1);
+    run_command(&job.server, &["ACL", "SETUSER", "default", "-xadd"]);
+    run_command(
+        &job.server,
+        &["ACL", "SETUSER", "default", "(+xadd ~re:[^s]*)"],
+    );
+
+    let e = job.start(Mode::ORDERED).drain(3 * SECOND).unwrap_err();
+    assert_eq!(e.kind(), ErrorKind::Timeout);
+    case::assert_contains(&e.to_string(), &["delayed messages", "ACL SETUSER"]);
+}
+
+#[test]
+fn drain_fails_while_a_full_topic_holds_timers_back() {
+    let job = Job::new(one_partition().max_backlog(100), 1000);
+    let builder = job.streams.consumer("t").name("stopped");
+    let builder = builder.on_error(OnError::StopPartition);
+    let stopped = builder.handler(|_| Err("bad".into())).start().unwrap();
+
+    let e = assert_prompt("the drain", || stopped.drain(TOO_LONG).unwrap_err());
+    assert_eq!(e.kind(), ErrorKind::Stopped);
+
+    let e = job.start(Mode::ORDERED).drain(2 * SECOND).unwrap_err();
+    assert_eq!(e.kind(), ErrorKind::Timeout);
+    case::assert_contains(&e.to_string(), &["delayed messages", "another consumer"]);
+}
+
+#[test]
+fn live_reader_does_not_wait_for_timers() {
+    let job = Job::new(one_partition(), 1);
+    job.start(Mode::LIVE).drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(timers(&job.streams, "t"), ["0"]);
+}
