@@ -135,7 +135,7 @@ pub mod __private {
     #[cfg(feature = "admin")]
     pub use crate::{
         admin::{
-            session::{Session, try_commit},
+            session::{Session, check_aof_replay, try_commit},
             status::{StatusReader, TopicReader},
             write_rejection::WriteRejection,
         },
@@ -148,6 +148,7 @@ pub mod __private {
         },
         config::{acl::acl_table, display::settings_table, suggestion::command_builder},
         net::KnownServerBug,
+        services::AofReplay,
         wire::{
             DocumentedKey, keys_of, keys_table,
             topic::{MAX_PARTITIONS, excess_partitions_error},

@@ -8,6 +8,7 @@ use crate::{
     consumer::{ADD_DEAD_LETTERS, DETECT_ERRORS},
     error::{Error, Outcome, Result},
     net::{PooledConnection, RedirectState, Routing, Target, is_redirect},
+    services::AofReplay,
     state::{Command, Reply, probe_commit},
     wire::slot_of,
 };
@@ -199,6 +200,24 @@ pub fn try_commit(session: &Session, key: &str, timeout: Duration) -> Result<()>
         &ADD_DEAD_LETTERS,
         Deadline::after(timeout),
     )
+}
+
+/// Checks whether the session's node can replay the writes to keys with `prefix` from its AOF. `info` returns a field
+/// of that node's `INFO`. Uses its own connection, and writes nothing.
+///
+/// # Errors
+///
+/// Fails if it cannot connect.
+pub fn check_aof_replay<'a>(
+    session: &Session,
+    info: impl Fn(&str) -> Option<&'a str>,
+    prefix: &str,
+    timeout: Duration,
+) -> Result<AofReplay> {
+    let node = &session.node;
+    let mut connection = node.connect("streams-doctor", None, session.connect_timeout)?;
+    connection.set_routing(Routing::Home);
+    Ok(AofReplay::check(&mut connection, info, prefix, timeout))
 }
 
 impl fmt::Debug for Session {

@@ -76,13 +76,14 @@ roles! {
     WaitForReplicas, "`wait_for_replicas`, and consumers of a spread topic": "set wait";
     WaitForFsync, "`wait_for_fsync`, on Redis 7.2 or later and Valkey": "set waitaof";
     ExistingStreams, "Existing streams": "type xinfo|groups";
-    ServerCheck, "Optional checks of persistence and replicas. Also reveals passwords in the server's configuration":
-        "config|get";
+    ServerCheck, "Optional checks of persistence and replicas. `CONFIG GET` also reveals passwords in the server's configuration":
+        "acl|dryrun config|get";
     Sentinel, "The user on the sentinels": "sentinel|get-master-addr-by-name sentinel|master";
 }
 
 /// Commands that clients can work without.
-const OPTIONAL: [&str; 9] = [
+const OPTIONAL: [&str; 10] = [
+    "acl|dryrun",
     "client|kill",
     "client|list",
     "client|setname",

@@ -41,6 +41,7 @@ pub(crate) mod scripts;
 mod transport;
 
 pub use self::handshake::server_bugs::KnownServerBug;
+pub(crate) use self::handshake::server_bugs::replays_aof_as_default_user;
 #[cfg(feature = "tls")]
 pub(crate) use self::transport::{check_tls_options, is_certificate_error};
 pub(crate) use self::{

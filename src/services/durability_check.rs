@@ -2,16 +2,71 @@
 
 use std::time::Duration;
 
+use super::Context;
 use crate::{
     base::log,
-    net::{Connection, KnownServerBug, commands},
+    net::{Connection, KnownServerBug, commands, replays_aof_as_default_user},
 };
 
 /// Timeout of each request. It is short because the warnings are optional.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Whether the ACL permissions of the default user make a server lose data when it loads its AOF.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum AofReplay {
+    /// The AOF is off, the version is not affected, or the default user can make the writes.
+    Safe,
+    /// A restart skips the writes of transactions and scripts.
+    LosesData,
+    /// The version or the permissions could not be read.
+    #[default]
+    Unknown,
+}
+
+impl AofReplay {
+    /// Describes [`Self::LosesData`].
+    pub const PROBLEM: &str = "even a clean restart loses messages and commits: this server version replays its AOF \
+        with the ACL permissions of the default user, which cannot make those writes";
+
+    /// The remedy for [`Self::LosesData`]. `ACL SETUSER` would give open anonymous connections all permissions, and
+    /// the next start would still read the old rules.
+    pub const REMEDY: &str = "upgrade to at least Redis 8.6 or Valkey 9.1.2, or put `user default off ~* &* +@all` in \
+        the configuration or ACL file of every server before its next restart";
+
+    /// Checks the keys with `prefix`. `info` returns a field of `INFO`. Blocks for one round trip if the
+    /// AOF is on and the version is affected.
+    pub(crate) fn check<'a>(
+        connection: &mut Connection,
+        info: impl Fn(&str) -> Option<&'a str>,
+        prefix: &str,
+        timeout: Duration,
+    ) -> Self {
+        match (info("aof_enabled"), replays_aof_as_default_user(&info)) {
+            (Some("0"), _) | (_, Some(false)) => return Self::Safe,
+            (None, _) | (_, None) => return Self::Unknown,
+            _ => {}
+        }
+
+        let key = &*format!("{prefix}s:{{streamlane}}:0");
+        let writes: [&[&str]; 5] = [
+            &["XADD", key, "*", "field", ""],
+            &["HSET", key, "field", ""],
+            &["ZADD", key, "0", ""],
+            &["SET", key, ""],
+            &["DEL", key],
+        ];
+
+        let requests = writes.map(|command| commands::acl_dryrun("default", command));
+        match commands::run_all(connection, requests, timeout) {
+            Ok(allowed) if allowed.contains(&false) => Self::LosesData,
+            Ok(_) => Self::Safe,
+            Err(_) => Self::Unknown,
+        }
+    }
+}
+
 /// Warns about known server bugs and unsafe configuration.
-pub(super) fn check_server(connection: &mut Connection) {
+pub(super) fn check_server(context: &Context, connection: &mut Connection) {
     if let Some(bug) = connection
         .server_version()
         .and_then(KnownServerBug::for_version)
@@ -35,7 +90,22 @@ pub(super) fn check_server(connection: &mut Connection) {
         config.extend(save);
     }
 
-    for line in durability_warnings(|key| config.get(key).map(String::as_str)) {
+    let get = |key: &str| config.get(key).map(String::as_str);
+    let mut warnings = durability_warnings(get);
+
+    // The default user can replay its own writes. A provider can return any user.
+    let options = context.target.options();
+    let is_other_user = options
+        .credentials()
+        .is_some_and(|(user, _)| user != "default");
+    if is_other_user || options.provider.is_some() {
+        let replay = AofReplay::check(connection, get, context.keys.prefix(), TIMEOUT);
+        if replay == AofReplay::LosesData {
+            warnings.push(format!("{}; {}", AofReplay::PROBLEM, AofReplay::REMEDY));
+        }
+    }
+
+    for line in warnings {
         log::warn!(
             "{line} (event=server_not_durable server={})",
             connection.endpoint()

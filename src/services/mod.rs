@@ -31,6 +31,7 @@ use std::{
     time::Duration,
 };
 
+pub use self::durability_check::AofReplay;
 pub(crate) use self::{
     consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK, STOP_RETRY_DELAY},
     consumers::{ConsumerSet, ConsumerStatus, RunningConsumer},
@@ -188,7 +189,7 @@ impl Context {
         let context = Self::new(settings)?;
         if context.target.options().wait_for_server {
             match context.dial_any("streams") {
-                Ok(mut c) => durability_check::check_server(&mut c),
+                Ok(mut c) => durability_check::check_server(&context, &mut c),
                 Err(e) if e.is_retryable() => {
                     log::warn!(
                         "cannot connect, starting anyway because abortConnect=false: {e} \
@@ -201,7 +202,7 @@ impl Context {
             let mut connection = context
                 .retry_until_ready(|| context.dial_any("streams-admin"))
                 .map_err(|e| context.with_all_acl_rules(e))?;
-            durability_check::check_server(&mut connection);
+            durability_check::check_server(&context, &mut connection);
         }
 
         Ok(context)

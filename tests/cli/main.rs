@@ -9,6 +9,7 @@ mod changes;
 mod cluster;
 mod consumers;
 mod dead_letters;
+mod default_user;
 mod demo;
 mod doctor;
 mod errors;

@@ -53,8 +53,8 @@ pub(crate) use self::{
     request::{Pipeline, Request, eval, is_group_missing, run_all, run_each, script},
     scan::{require_stable_slot, scan, scan_page},
     server::{
-        MemoryInfo, client_kill, client_list, client_list_id, config_get, discard, has_replica,
-        info, info_replication, ping, server_memory, time, unwatch,
+        MemoryInfo, acl_dryrun, client_kill, client_list, client_list_id, config_get, discard,
+        has_replica, info, info_replication, ping, server_memory, time, unwatch,
     },
     sorted_set::{zadd, zadd_lower, zcard, zmscore, zrange_by_lex, zrange_by_rank, zrem, zscore},
     stream::{

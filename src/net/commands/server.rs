@@ -71,6 +71,11 @@ pub(crate) fn has_replica(c: &mut Connection, key: &str, timeout: Duration) -> R
     HAS_REPLICA.invoke(c, key, NO_ARGS, timeout)
 }
 
+/// Returns whether `user` has the ACL permissions for `command`, without running it.
+pub(crate) fn acl_dryrun(user: &str, command: &[&str]) -> Request<bool> {
+    request("ACL", ("DRYRUN", user, command)).map(|reply: String| reply == "OK")
+}
+
 pub(crate) fn config_get(names: &[&str]) -> Request<HashMap<String, String>> {
     request("CONFIG", ("GET", names))
 }

@@ -57,6 +57,23 @@ impl KnownServerBug {
     }
 }
 
+/// Returns whether a server replays the transactions of its AOF with the ACL permissions of the default user
+/// (redis#14541, valkey#3983). `info` returns a field of `INFO`. Returns `None` if the version is unknown.
+pub(crate) fn replays_aof_as_default_user<'a>(
+    info: impl Fn(&str) -> Option<&'a str>,
+) -> Option<bool> {
+    // Valkey also reports a `redis_version`, which never changes.
+    let Some(valkey) = info("valkey_version") else {
+        return Some(parse(info("redis_version")?)? < [8, 6, 0]);
+    };
+
+    Some(match parse(valkey)? {
+        [8, 0, patch] => patch < 11,
+        [8, 1, patch] => patch < 10,
+        version => version < [9, 1, 2],
+    })
+}
+
 /// Returns `true` if `version` is older than Redis 7.0. A version that cannot be parsed is accepted.
 pub(super) fn is_unsupported(version: &str) -> bool {
     parse(version).is_some_and(|[major, ..]| major < 7)
@@ -74,7 +91,35 @@ fn parse(text: &str) -> Option<[u32; 3]> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashMap;
+
     use super::*;
+
+    #[test]
+    fn only_unfixed_versions_replay_the_aof_as_the_default_user() {
+        for (field, versions, expected) in [
+            ("redis_version", "7.0.15 7.4.7 8.0.11 8.4.9", Some(true)),
+            ("redis_version", "8.6.0 8.8.0 9.0.0", Some(false)),
+            ("redis_version", "unstable", None),
+            (
+                "valkey_version",
+                "7.2.11 8.0.10 8.1.9 9.0.3 9.1.1",
+                Some(true),
+            ),
+            (
+                "valkey_version",
+                "8.0.11 8.1.10 9.1.2 9.2.0 10.0.0",
+                Some(false),
+            ),
+            ("valkey_version", "unstable", None),
+        ] {
+            for version in versions.split(' ') {
+                let info = HashMap::from([("redis_version", "7.2.4"), (field, version)]);
+                let found = replays_aof_as_default_user(|name| info.get(name).copied());
+                assert_eq!(found, expected, "{field} {version}");
+            }
+        }
+    }
 
     #[test]
     fn only_affected_versions_match() {

@@ -72,7 +72,7 @@ fn assert_nothing_denied(server: &PrivateServer) {
         .items()
         .iter()
         .map(describe)
-        .filter(|[_, object]| object != "config|get")
+        .filter(|[_, object]| !AclRole::ServerCheck.commands().any(|c| c == object))
         .collect();
     assert!(denied.is_empty(), "{denied:?}");
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use streamlane::__private::{
-    KnownServerBug, MAX_PARTITIONS, WriteRejection, excess_partitions_error,
+    AofReplay, KnownServerBug, MAX_PARTITIONS, WriteRejection, excess_partitions_error,
 };
 use streamlane::metrics::Backlog;
 
@@ -182,6 +182,14 @@ fn persistence(facts: &ServerFacts) -> Vec<Finding> {
             .with_fix("grant +config|get"),
     });
 
+    if aof == Some(true)
+        && let Some(finding) = default_user(facts.aof_replay)
+    {
+        // An AOF that may not be replayed is not `ok`.
+        found.retain(|f| f.status != CheckStatus::Ok);
+        found.push(finding);
+    }
+
     // Redis truncates only the torn command, and leaves the transaction's `MULTI` before all later writes.
     if aof == Some(true) && facts.config("aof-load-truncated") == Some("yes") {
         let message = "after a crash inside a transaction, the second restart can lose every write since the \
@@ -211,6 +219,19 @@ fn persistence(facts: &ServerFacts) -> Vec<Finding> {
     }
 
     found
+}
+
+fn default_user(replay: AofReplay) -> Option<Finding> {
+    let (status, message, fix) = match replay {
+        AofReplay::Safe => return None,
+        AofReplay::LosesData => (CheckStatus::Error, AofReplay::PROBLEM, AofReplay::REMEDY),
+        AofReplay::Unknown => (
+            CheckStatus::Unknown,
+            "AOF is enabled, but cannot determine whether the ACL permissions of the default user make a restart lose data",
+            "grant +acl|dryrun +info, or run this as an administrator",
+        ),
+    };
+    Some(status.finding("persistence", message).with_fix(fix))
 }
 
 fn replicas(facts: &ServerFacts) -> Option<Finding> {

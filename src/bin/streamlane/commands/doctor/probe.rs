@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use streamlane::__private::{MAX_PARTITIONS, Session, try_commit};
+use streamlane::__private::{AofReplay, MAX_PARTITIONS, Session, check_aof_replay, try_commit};
 use streamlane::state::{Command, Reply};
 
 use super::{
@@ -31,6 +31,7 @@ pub(crate) struct ServerFacts {
     pub(crate) info: BTreeMap<String, String>,
     /// The `CONFIG GET` values. Empty if the command is denied.
     pub(crate) config: BTreeMap<String, String>,
+    pub(crate) aof_replay: AofReplay,
     pub(crate) user: Option<String>,
     pub(crate) permissions: Vec<Permission>,
     /// The result of trying the commands of a commit.
@@ -73,7 +74,14 @@ impl ServerFacts {
 
         let info = try_call(session, &Command::new("INFO").arg("everything"), timeout)?;
         let info = info.as_ref().and_then(Reply::text).unwrap_or_default();
-        let is_in_cluster = String::from_utf8_lossy(info).contains("cluster_enabled:1");
+        let info = info_fields(&String::from_utf8_lossy(info));
+        let field = |name: &str| info.get(name).map(String::as_str);
+        let is_in_cluster = field("cluster_enabled") == Some("1");
+
+        // A server at `maxclients` must still get its other findings.
+        let aof_replay =
+            check_aof_replay(session, field, scope.prefix, timeout).unwrap_or_default();
+
         let config = Command::new("CONFIG").arg("GET").arg("*");
         let config = try_call(session, &config, timeout)?;
 
@@ -103,7 +111,8 @@ impl ServerFacts {
         let ping = Command::new("PING");
 
         Ok(Self {
-            info: info_fields(&String::from_utf8_lossy(info)),
+            info,
+            aof_replay,
             config: config.map_or(BTreeMap::new(), |c| pairs(&c)),
             permissions: acl::check(session, scope, user.as_deref(), is_in_cluster)?,
             user,

@@ -12,6 +12,7 @@ fn facts(info: &[(&str, &str)], config: &[(&str, &str)]) -> ServerFacts {
     ServerFacts {
         info: map(info),
         config: map(config),
+        aof_replay: AofReplay::Safe,
         ..ServerFacts::default()
     }
 }

@@ -1,0 +1,208 @@
+//! The warnings about a default user that cannot replay the AOF, compared with the result of a restart.
+
+use std::fs;
+
+use serde_json::Value;
+use streamlane::{
+    Record, Settings, Streams,
+    config::Credentials,
+    publisher::DeliveryTime,
+    state::KeyedState,
+    testing::{Aof, PrivateServer, Reply},
+};
+
+use crate::{logs::*, support::*, time::HOUR};
+
+const REMEDY: &str = "user default off ~* &* +@all";
+
+struct Site {
+    server: PrivateServer,
+}
+
+impl Site {
+    fn start(line: &str) -> Self {
+        capture_logs();
+        let builder = PrivateServer::builder().tcp().aof(Aof::Always);
+        let builder = builder
+            .config("aof-load-truncated no")
+            .config("user app on >pw ~* &* +@all")
+            .config("user limited on >pw ~* &* +@all -acl|dryrun")
+            .config(line);
+        let server = builder.start().unwrap();
+        Self { server }
+    }
+
+    fn url(&self, user: &str) -> String {
+        format!("redis://{user}:pw@127.0.0.1:{}", self.server.port(),)
+    }
+
+    fn query(&self, command: &[&str]) -> Reply {
+        let mut client = self.server.client().unwrap();
+        client.command(&["AUTH", "app", "pw"]).unwrap();
+        client.command(command).unwrap()
+    }
+
+    /// Opens a client, and returns its warning.
+    fn warning(&self, settings: Settings) -> Option<String> {
+        let address = format!(":{})", self.server.port());
+        let warnings = || logged(&["WARN", "event=server_not_durable", &address]);
+
+        let before = warnings().len();
+        Streams::open(settings).unwrap();
+        warnings().into_iter().nth(before)
+    }
+
+    fn warning_as(&self, user: &str) -> Option<String> {
+        self.warning(Settings::default().url(self.url(user)))
+    }
+
+    /// Returns the only finding of `doctor` about persistence.
+    fn finding_as(&self, user: &str) -> Value {
+        let output = program(&["doctor", "--json", "--url", &self.url(user)]).output();
+        let output = CliOutput::of(&output.unwrap());
+        let status = output.status;
+
+        let mut findings = output.objects(status);
+        findings.retain(|f| f["check"] == "persistence");
+        assert_eq!(findings.len(), 1, "{findings:?}");
+        assert_eq!(status, i32::from(findings[0]["status"] == "error"));
+        findings.remove(0)
+    }
+
+    /// Stores messages, state, progress and timers.
+    fn run_service(&self) {
+        const STATE: KeyedState<u32> = KeyedState::new("state");
+
+        self.query(&["SET", "re:kv:{state}:old", "1"]);
+        let streams = Streams::connect(self.url("app")).unwrap();
+        let records = ["a", "b", "c"].map(|key| Record::new("T", "").key(key));
+        let results = streams.publisher("t").unwrap().send_batch(&records);
+        assert!(results.iter().all(Result::is_ok));
+
+        let builder = streams.consumer("t").name("c");
+        let builder = builder.transactional_handler(|m, tx| {
+            tx.set(STATE, m.key(), &1)?;
+            tx.delete(STATE, "old")?;
+            tx.schedule("t", &Record::new("T", ""), DeliveryTime::After(HOUR))?;
+            Ok(())
+        });
+        builder.start().unwrap().drain(TIMEOUT).unwrap();
+    }
+
+    /// Returns a digest of each key that the service needs.
+    fn data(&self) -> Reply {
+        let keys = [
+            "re:s:{t}:0",
+            "re:s:{t}:1",
+            "re:p:{t}:c",
+            "re:dl:{t}",
+            "re:kv:{state}:a",
+            "re:kv:{state}:old",
+        ];
+        self.query(&[&["DEBUG", "DIGEST-VALUE"], &keys[..]].concat())
+    }
+
+    fn restart(&self) {
+        self.server.stop().unwrap();
+        self.server.restart().unwrap();
+
+        // Without a login, `PING` does not show whether the server is loading.
+        Streams::connect(self.url("app")).unwrap();
+    }
+
+    /// Checks both warnings against a restart, and returns whether it has lost data.
+    fn check_restart(&self, case: &str) -> bool {
+        let warning = self.warning_as("app");
+        let finding = self.finding_as("app");
+
+        self.run_service();
+        let before = self.data();
+        self.restart();
+        let is_lost = self.data() != before;
+
+        assert_eq!(warning.is_some(), is_lost, "{case}: {warning:?}");
+        assert_eq!(finding["status"] == "error", is_lost, "{case}: {finding}");
+        assert_ne!(finding["status"], "unknown", "{case}");
+        if let Some(warning) = warning {
+            for text in [warning, finding.to_string()] {
+                assert!(
+                    text.contains("default user") && text.contains(REMEDY),
+                    "{text}"
+                );
+                assert!(!text.contains("SETUSER"), "{text}");
+            }
+        }
+        is_lost
+    }
+}
+
+#[test]
+fn safe_server_causes_no_warning_and_survives_a_restart() {
+    for line in [
+        REMEDY,
+        "requirepass pw",
+        "user default off ~re:* +@write",
+        "user default on nopass ~* +@all -@dangerous",
+        "user default off\nappendonly no\nsave 3600 1",
+    ] {
+        assert!(!Site::start(line).check_restart(line), "{line}");
+    }
+}
+
+#[test]
+fn warnings_predict_the_loss_in_a_restart() {
+    for line in [
+        "user default on nopass ~* +@read +@connection",
+        "user default off ~cache:* +@all",
+        "user default off ~* +@all -@stream",
+        "user default off ~* +@all -@hash",
+        "user default off ~* +@all -@sortedset",
+        "user default off ~* +@all -@string",
+        "user default off ~* +@all -@keyspace",
+    ] {
+        Site::start(line).check_restart(line);
+    }
+}
+
+#[test]
+fn check_needs_its_permission_and_accepts_any_login() {
+    let site = Site::start("user default off");
+    let is_affected = site.check_restart("off");
+
+    assert_eq!(site.warning_as("limited"), None);
+    let expected = if is_affected { "unknown" } else { "ok" };
+    assert_eq!(site.finding_as("limited")["status"], expected);
+
+    let settings = Settings::default().url(site.server.tcp_url());
+    let settings = settings.credentials_provider(|| Ok(Credentials::new("app", "pw")));
+    assert_eq!(site.warning(settings).is_some(), is_affected);
+}
+
+#[test]
+fn client_of_the_default_user_sends_no_check() {
+    let site = Site::start("requirepass pw");
+    assert_eq!(site.warning_as("default"), None);
+    assert!(
+        !site
+            .query(&["INFO", "commandstats"])
+            .text()
+            .contains("dryrun")
+    );
+}
+
+#[test]
+fn remedy_restores_the_data_at_the_next_restart_and_admits_no_client() {
+    let site = Site::start("user default off");
+    site.run_service();
+    let before = site.data();
+    site.restart();
+
+    let file = site.server.dir().join("server.conf");
+    let config = fs::read_to_string(&file).unwrap();
+    fs::write(file, config.replace("user default off", REMEDY)).unwrap();
+    site.restart();
+
+    assert_eq!(site.data(), before);
+    site.server.command(&["DBSIZE"]).unwrap_err();
+    site.server.command(&["AUTH", "default", ""]).unwrap_err();
+}
