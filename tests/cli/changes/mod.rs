@@ -1,6 +1,7 @@
 //! Takes one service through each procedure of "Changing a running service", with the commands of that page.
 #![allow(clippy::print_stdout)] // The transcript explains a failure.
 
+mod backup;
 mod ledger;
 pub(crate) mod page;
 mod service;
@@ -30,7 +31,7 @@ const STEPS: &[(&str, Step)] = &[
     ("Add partitions", add_partitions),
     (RENAME, rename),
     ("Rebuild state", rebuild),
-    ("Back up and restore", back_up_and_restore),
+    (backup::TITLE, back_up_and_restore),
     ("By replication", move_by_replication),
     ("By copying keys", move_by_copying),
     (FAILOVER, fail_over_to_replica),
@@ -266,12 +267,17 @@ fn rebuild(site: &mut Site, page: &mut Procedure) {
 
 fn back_up_and_restore(site: &mut Site, page: &mut Procedure) {
     let before_backup = site.ledger.entries.len();
-    site.ledger.under_load(|| drop(page.run()));
+    backup::install(page, &site.primary);
+    site.ledger.under_load(|| {
+        let file = page.run();
+        page.replace("backups/20270101T030000Z.rdb", file.trim());
+    });
     site.check();
 
     site.ledger.stop_publisher();
     site.service.stop();
     site.primary.stop().unwrap();
+    fs::remove_file(site.primary.dir().join("dump.rdb")).unwrap();
     page.run();
     site.primary.restart_with(&["--appendonly", "no"]).unwrap();
     assert!(eventually(TIMEOUT, || site

@@ -42,7 +42,7 @@ pub(crate) struct Procedure {
 }
 
 impl Procedure {
-    /// `server` is `10.0.0.1`, and its directory is the working directory.
+    /// `server` is `10.0.0.1`. Its directory is the working directory, and the first in `PATH`.
     pub(crate) fn new(title: &str, server: &PrivateServer) -> Self {
         let text = PAGE.split("\n##").find(|s| title_of(s) == title).unwrap();
         let mut procedure = Self {
@@ -54,6 +54,7 @@ impl Procedure {
         };
         procedure.set_host("10.0.0.1", server);
         procedure.replace("/var/lib/redis", ".");
+        procedure.replace("/var/backups/redis", "backups");
         procedure.replace(" -p 26379", "");
         procedure
     }
@@ -71,23 +72,43 @@ impl Procedure {
 
     /// Returns the next command without running it.
     pub(crate) fn take(&mut self) -> String {
-        let mut line = self.commands.pop_front().unwrap().to_owned();
+        let line = self.commands.pop_front().unwrap();
         for flag in ["--discard", "--repeat", "--force"] {
             assert!(!line.contains(flag), "not safe to paste: {line}");
         }
+        self.fill_in(line)
+    }
 
+    /// Returns the section's script.
+    pub(crate) fn script(&self) -> String {
+        let mut blocks = self.text.split("```");
+        self.fill_in(blocks.find_map(|b| b.strip_prefix("bash\n")).unwrap())
+    }
+
+    /// Omits the remaining commands.
+    pub(crate) fn skip_rest(&mut self) {
+        self.commands.clear();
+    }
+
+    fn fill_in(&self, text: &str) -> String {
+        let mut text = text.to_owned();
         for (placeholder, value) in &self.names {
-            line = line.replace(placeholder, value);
+            text = text.replace(placeholder, value);
         }
-        assert!(!line.contains("10.0.0."), "unknown host: {line}");
-        line
+        assert!(!text.contains("10.0.0."), "unknown host: {text}");
+        text
     }
 
     pub(crate) fn shell(&self, line: &str) -> CliOutput {
         let tools = Path::new(env!("CARGO_BIN_EXE_streamlane"))
             .parent()
             .unwrap();
-        let path = format!("{}:{}", tools.display(), env::var("PATH").unwrap());
+        let path = format!(
+            "{}:{}:{}",
+            self.dir,
+            tools.display(),
+            env::var("PATH").unwrap()
+        );
         let output = Command::new("sh")
             .args(["-ec", line])
             .env("PATH", path)

@@ -1,0 +1,80 @@
+//! Failures of the backup script.
+
+use std::{collections::BTreeMap, fs, path::PathBuf};
+
+use streamlane::testing::PrivateServer;
+
+use super::page::Procedure;
+use crate::support::*;
+
+pub(super) const TITLE: &str = "Back up and restore";
+
+/// Saves the script, and provides the `redis-check-rdb` of the server's version.
+pub(super) fn install(page: &Procedure, server: &PrivateServer) {
+    fs::write(server.dir().join("backup.sh"), page.script()).unwrap();
+
+    // The server runs as that tool if it has its name.
+    let link =
+        r#"ln -sf "$(command -v "${STREAMLANE_TEST_SERVER:-redis-server}")" redis-check-rdb"#;
+    page.shell(link).stdout(0);
+}
+
+fn read_backups(server: &PrivateServer) -> BTreeMap<PathBuf, Vec<u8>> {
+    let entries = fs::read_dir(server.dir().join("backups")).unwrap();
+    let paths = entries.map(|entry| entry.unwrap().path());
+    paths
+        .map(|path| (path.clone(), fs::read(path).unwrap()))
+        .collect()
+}
+
+#[test]
+fn failed_backup_exits_with_an_error_and_keeps_earlier_backups() {
+    const SLOW: &str = "CONFIG SET rdb-key-save-delay 500000";
+
+    if !has_redis_cli() {
+        return;
+    }
+
+    // Each case has commands for the server, a replacement for `cp`, and a part of the error.
+    for (commands, cp, error) in [
+        (&[SLOW][..], "", "not saved in time"),
+        (&[SLOW, "BGSAVE"], "", "already in progress"),
+        (&["CONFIG SET requirepass secret"], "", "NOAUTH"),
+        (&["CONFIG SET port 0"], "", "Could not connect"),
+        (&[], r#"cp() { head -c 200 "$1" >"$2"; }"#, "RDB ERROR"),
+        (
+            &[],
+            "cp() { echo interrupted >&2; kill $$; }",
+            "interrupted",
+        ),
+    ] {
+        let server = PrivateServer::builder().tcp().start().unwrap();
+        query(&server, "DEBUG POPULATE 40");
+        let mut page = Procedure::new(TITLE, &server);
+        install(&page, &server);
+        page.run();
+        page.skip_rest();
+        let before = read_backups(&server);
+        assert_eq!(before.len(), 1);
+
+        // The server notices the end of a save only periodically.
+        crate::time::wait_until("the end of the save", || {
+            let info = query(&server, "INFO persistence").text();
+            info.contains("rdb_bgsave_in_progress:0")
+        });
+        for command in commands {
+            query(&server, command);
+        }
+
+        page.replace("seconds_left=600", "seconds_left=5");
+        let output = page.shell(&format!("{cp}\n{}", page.script()));
+        assert!(
+            output.status != 0 && output.err.contains(error),
+            "{output:?}"
+        );
+        assert!(read_backups(&server) == before, "{error}");
+
+        // Unlike a kill, this also ends a running save.
+        server.stop().unwrap();
+    }
+}
