@@ -60,7 +60,12 @@ pub(super) fn await_drained(
     if state.lanes.resources().is_some() {
         drain.find_new_partitions()?;
     }
-    drain.await_due_messages()?;
+
+    // A consumer can run without access to the delay queues, so a denial must not leave its backlog unprocessed.
+    let published = match drain.await_due_messages() {
+        Err(e) if !e.is_denied() => return Err(e),
+        published => published,
+    };
 
     let mut remaining = None;
     loop {
@@ -91,7 +96,7 @@ pub(super) fn await_drained(
         );
     }
 
-    Ok(())
+    published
 }
 
 struct Drain<'a> {

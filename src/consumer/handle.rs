@@ -151,7 +151,8 @@ impl Consumer {
     /// instance of a queue, scheduled retries. Partitions added before the call are included.
     ///
     /// [Delayed messages](crate::guide::timers) that are due at the call are published first, and are included. Later
-    /// ones cause no wait. A live reader neither publishes them nor waits for them.
+    /// ones cause no wait. This can wait for the topic's other partitions too, and for about 4 s if the process that was
+    /// publishing them has just exited. A live reader neither publishes them nor waits for them.
     ///
     /// A backlog is left to another instance only after that instance makes progress or renews its lease, which
     /// takes up to 2 s by default, or 10 s in a work queue.

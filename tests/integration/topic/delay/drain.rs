@@ -141,3 +141,15 @@ fn live_reader_does_not_wait_for_timers() {
     job.start(Mode::LIVE).drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(timers(&job.streams, "t"), ["0"]);
 }
+
+#[test]
+fn drain_that_may_not_read_the_timers_fails_only_after_the_backlog() {
+    let job = Job::new(one_partition(), 1);
+    publish_batch(&job.streams, "t", 1..2001);
+    let rules = ["ACL", "SETUSER", "default", "resetkeys", "~re:?[^l]*"];
+    run_command(&job.server, &rules);
+
+    let e = job.start(Mode::ORDERED).drain(WAIT_TIMEOUT).unwrap_err();
+    assert_eq!(e.server_code(), Some("NOPERM"), "{e}");
+    assert_eq!(job.seen.len(), 2000);
+}
