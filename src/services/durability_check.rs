@@ -31,7 +31,8 @@ impl AofReplay {
     /// The remedy for [`Self::LosesData`]. `ACL SETUSER` would give open anonymous connections all permissions, and
     /// the next start would still read the old rules.
     pub const REMEDY: &str = "upgrade to at least Redis 8.6 or Valkey 9.1.2, or put `user default off ~* &* +@all` in \
-        the configuration or ACL file of every server before its next restart";
+        the configuration or ACL file of every server and restart it; if one has already restarted, first see the \
+        security guide to recover its data";
 
     /// Checks the keys with `prefix`. `info` returns a field of `INFO`. Blocks for one round trip if the
     /// AOF is on and the version is affected.
@@ -47,13 +48,14 @@ impl AofReplay {
             _ => {}
         }
 
-        let key = &*format!("{prefix}s:{{streamlane}}:0");
+        // The keys are of different kinds, because an ACL pattern can cover only some.
+        let key = |kind| format!("{prefix}{kind}:{{streamlane}}");
         let writes: [&[&str]; 5] = [
-            &["XADD", key, "*", "field", ""],
-            &["HSET", key, "field", ""],
-            &["ZADD", key, "0", ""],
-            &["SET", key, ""],
-            &["DEL", key],
+            &["XADD", &key("s"), "*", "field", ""],
+            &["HSET", &key("p"), "field", ""],
+            &["ZADD", &key("dl"), "0", ""],
+            &["SET", &key("kv"), ""],
+            &["DEL", &key("kv")],
         ];
 
         let requests = writes.map(|command| commands::acl_dryrun("default", command));

@@ -154,6 +154,7 @@ fn warnings_predict_the_loss_in_a_restart() {
     for line in [
         "user default on nopass ~* +@read +@connection",
         "user default off ~cache:* +@all",
+        "user default off ~re:s:* +@all",
         "user default off ~* +@all -@stream",
         "user default off ~* +@all -@hash",
         "user default off ~* +@all -@sortedset",
