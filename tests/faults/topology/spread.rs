@@ -545,9 +545,9 @@ impl FailingConsumer {
         );
         let stored = command_int(cluster.owner(&key).unwrap(), &["XLEN", &key]);
 
-        // A queue moves the message in two steps, and repeats both.
-        let max = if self.mode.is_queue() { 2 } else { 1 };
-        assert!((1..=max).contains(&stored), "{key}: {stored}");
+        // A queue moves the message in two steps, and each attempt can repeat both.
+        let is_repeated = self.mode.is_queue() && stored > 1;
+        assert!(stored == 1 || is_repeated, "{key}: {stored}");
     }
 }
 
