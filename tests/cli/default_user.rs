@@ -33,7 +33,7 @@ impl Site {
     }
 
     fn url(&self, user: &str) -> String {
-        format!("redis://{user}:pw@127.0.0.1:{}", self.server.port(),)
+        format!("redis://{user}:pw@127.0.0.1:{}", self.server.port())
     }
 
     fn query(&self, command: &[&str]) -> Reply {
