@@ -151,8 +151,8 @@ impl Consumer {
     /// instance of a queue, scheduled retries. Partitions added before the call are included.
     ///
     /// [Delayed messages](crate::guide::timers) that are due at the call are published first, and are included. Later
-    /// ones cause no wait. This can wait for the topic's other partitions too, and for about 4 s if the process that was
-    /// publishing them has just exited. A live reader neither publishes them nor waits for them.
+    /// ones cause no wait. The call can also wait for the due messages of the topic's other partitions, and for about 4 s
+    /// if the process that was publishing them has just exited. A live reader neither publishes them nor waits for them.
     ///
     /// A backlog is left to another instance only after that instance makes progress or renews its lease, which
     /// takes up to 2 s by default, or 10 s in a work queue.
@@ -165,8 +165,9 @@ impl Consumer {
     /// # Errors
     ///
     /// Returns [`ErrorKind::Timeout`] if `timeout` elapses, [`ErrorKind::Stopped`] if the error policy stopped a
-    /// partition, or the error from querying the streams. Otherwise fails like [`ShutdownReport::into_result`], for
-    /// example if the final commit has failed. The consumer is stopped in every case, and `stop` returns its report.
+    /// partition, or the error from querying the streams or the delayed messages. Otherwise fails like
+    /// [`ShutdownReport::into_result`], for example if the final commit has failed. The consumer is stopped in every case,
+    /// and `stop` returns its report.
     pub fn drain(&self, timeout: Duration) -> Result<()> {
         let outcome = await_drained(&self.context, self.state(), Deadline::after(timeout))
             .map_err(|e| e.with_operation(format!("drain {}/{}", self.topic(), self.name())));
