@@ -30,7 +30,7 @@ use crate::{
         LeaseState, Member, Ownership, count_streams, delay::first_due_ms, read_metadata,
         read_positions,
     },
-    wire::{PRESENCE, StreamId, client_name},
+    wire::{LeaseHolder, PRESENCE, StreamId, client_name},
 };
 
 /// Short, so that a drain returns promptly. It grows by this step if the checks query the server.
@@ -117,7 +117,7 @@ type Progress = [Option<StreamId>; 2];
 
 struct Activity {
     progress: Progress,
-    /// The lease's TTL or expiry time, depending on the server. Only a renewal increases it.
+    /// The lease's TTL or expiry time, depending on the server. Only a renewal or a takeover increases it.
     expiry: u64,
     is_active: bool,
 }
@@ -376,17 +376,24 @@ impl Drain<'_> {
             format!("{PRESENCE}{}", member.instance)
         };
         let request = if state.lease.has_field_ttl() {
-            commands::hpttl(&state.env.keys.ownership, field)
+            commands::hpttl(&state.env.keys.ownership, &field)
         } else {
-            commands::zscore(&state.env.keys.expiries, field)
+            commands::zscore(&state.env.keys.expiries, &field)
                 .map(|ms| (ms.unwrap_or(0.0) as i64).unsigned_abs())
         };
 
         let expiry = self.query(|c, timeout| request.run(c, timeout))?;
         let key = (member.clone(), lane);
         let last = self.activity.get(&key);
-        let is_active =
-            last.is_some_and(|a| a.is_active || a.progress != progress || a.expiry < expiry);
+        let mut is_active = last.is_some_and(|a| a.is_active || a.progress != progress);
+
+        // A takeover extends the same field, and this instance may not have seen its own yet.
+        if !is_active && last.is_some_and(|a| a.expiry < expiry) {
+            let request = commands::hget::<Vec<u8>>(&state.env.keys.ownership, &field);
+            let holder = self.query(|c, timeout| request.run(c, timeout))?;
+            is_active = holder.is_some_and(|h| Member::from(&LeaseHolder::read(&h)) == *member);
+        }
+
         self.activity.insert(
             key,
             Activity {

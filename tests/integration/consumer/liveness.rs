@@ -182,6 +182,39 @@ fn drain_leaves_a_backlog_only_to_a_member_that_renews(Mode { delivery, .. }: Mo
 }
 in_modes!(drain_leaves_a_backlog_only_to_a_member_that_renews: ordered, work_queue, leased_queue);
 
+/// The lease of a RedisEvents member is its only heartbeat, and its next owner uses the same field.
+#[test]
+fn drain_distinguishes_the_renewal_of_a_foreign_lease_from_its_takeover() {
+    const EXTEND: &str = "
+        redis.call('HSET', KEYS[1], 0, ARGV[1])
+        if redis.pcall('HEXPIRE', KEYS[1], 600, 'FIELDS', 1, 0).err then
+          redis.call('ZINCRBY', KEYS[2], 600000, 0)
+        end";
+
+    for (owner, timeout, expected) in [
+        ("f|foreign", WAIT_TIMEOUT, Ok(())),
+        ("g|successor", 3 * SECOND, Err(ErrorKind::Timeout)),
+    ] {
+        let (server, streams, _) = topic_with_messages("t", 1);
+        leases::add_foreign_member(&server, "t", "60000", &["0"]);
+        let builder = streams.consumer("t").name("c");
+        let consumer = builder.handler(|_| Ok(())).start().unwrap();
+
+        let [owners, expiries] = leases::lease_keys("t");
+        let mut monitor = server.client().unwrap();
+        monitor.command(&["MONITOR"]).unwrap();
+        let drain = thread::spawn(move || consumer.drain(timeout));
+        wait_until("the drain to read the expiry", || {
+            let line = monitor.receive().unwrap().text();
+            !line.contains(" lua]")
+                && (line.contains("] \"HPTTL\"") || line.contains("] \"ZSCORE\""))
+        });
+
+        run_command(&server, &["EVAL", EXTEND, "2", &owners, &expiries, owner]);
+        assert_eq!(drain.join().unwrap().map_err(|e| e.kind()), expected);
+    }
+}
+
 /// Complete entries in a partially received reply count as progress.
 #[test]
 fn slow_link_delivers_messages_from_partial_replies() {
