@@ -102,7 +102,8 @@ impl fmt::Display for ThreadRole {
 /// The hook must return promptly and must not call the library. If it panics, the panic is logged and the thread
 /// continues.
 ///
-/// If the starting thread is pinned and has a real-time priority, the hook cannot run until that thread blocks.
+/// If the starting thread is pinned and has a real-time priority, the hook cannot run until that thread blocks. Open
+/// all handles on an ordinary thread, and follow the other rules for [latency-critical processes](crate::guide::low_latency).
 ///
 /// # Examples
 ///

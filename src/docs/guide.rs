@@ -12,7 +12,7 @@
 //! - **State:** **[state]**, [exactly once](exactly_once), [timers], [outbox and idempotency](outbox),
 //!   [an outbox in SQL](sql_outbox).
 //! - **Deploy:** **[production checklist](checklist)**, [configuration], [deployment], [retention], [sizing], [security],
-//!   [failover], [monitoring](operations).
+//!   [failover], [monitoring](operations), [latency-critical processes](low_latency).
 //! - **Runbooks:** **[incidents](runbooks)**, [changing a running service](changes).
 //! - **Special topics:** [recipes], [Redis Cluster](cluster), [packed topics](packed_topics), [forwarding],
 //!   [event sourcing](event_sourcing), [tracing], [other languages](other_languages),
@@ -51,6 +51,7 @@ macro_rules! pages {
 [keys]: crate::guide::keys
 [live readers]: crate::guide::live_readers
 [log events]: crate::guide::log_events
+[low latency]: crate::guide::low_latency
 [metrics]: crate::guide::metrics
 [operations]: crate::guide::operations
 [other languages]: crate::guide::other_languages
@@ -115,6 +116,9 @@ pages! {
     configuration: "configuration.md",
     retention: "retention.md",
     deployment: "deployment.md",
+    // Its example uses the affinity calls of Linux.
+    #[cfg(any(not(doctest), target_os = "linux"))]
+    low_latency: "low-latency.md",
     cluster: "cluster.md",
     failover: "failover.md",
     security: "security.md",

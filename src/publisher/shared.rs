@@ -46,6 +46,9 @@ use crate::{
 /// from a shared pool instead, as does every call with `wait_for_replicas` or `wait_for_fsync`. A publisher
 /// and its clones run [up to 64](crate::guide::publishing#sharing-a-handle) such calls at the same time.
 ///
+/// On the shared connection, a caller that waits for a CPU can delay the others. Give each
+/// [latency-critical thread](crate::guide::low_latency) a [`dedicated`](Self::dedicated) publisher.
+///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
 /// let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
@@ -346,8 +349,10 @@ impl Publisher {
 
     /// Creates a publisher with the same timeout, whose small, plain messages have their own connection to each server.
     ///
-    /// They then never queue behind the messages of other publishers. That does not speed up an uncontended call. Calls
-    /// that borrow a connection, such as batches, still use the shared pool.
+    /// They then never wait for the callers of other publishers. Create one for each
+    /// [latency-critical thread](crate::guide::low_latency), because clones share the connection.
+    ///
+    /// It does not speed up an uncontended call. Calls that borrow a connection, such as batches, still use the shared pool.
     ///
     /// Blocks for up to `connect_timeout` to connect. If Redis is unreachable, it connects in the background.
     #[must_use]

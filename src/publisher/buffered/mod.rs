@@ -52,6 +52,9 @@ use crate::{
 /// Created by [`Streams::buffered`](crate::Streams::buffered) and configured by the topic's entry
 /// in `buffered_publishers`. All handles for a topic share one queue, thread and connection.
 ///
+/// On one core, threads with different scheduling policies or real-time priorities must not share a buffered publisher.
+/// That includes its background thread; see [latency-critical processes](crate::guide::low_latency).
+///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
 /// use std::time::Duration;
