@@ -188,6 +188,11 @@ impl<'a> Record<'a> {
 
     /// Adds a header. Publishing fails if there are more than 64 headers or they encode to more
     /// than 8192 bytes.
+    ///
+    /// If several headers have the same name, [`Message::header`](crate::Message::header) returns the first. To replace
+    /// a copied header, add the new value before it.
+    ///
+    /// Copying all headers of a message also copies its retry limit, unless you set [another](Self::max_retries).
     pub fn header(mut self, name: impl IntoBytes<'a>, value: impl IntoBytes<'a>) -> Self {
         let free = self.inline_headers.iter_mut().find(|slot| slot.is_none());
         let free = free.filter(|_| self.other_headers.is_empty());

@@ -250,7 +250,7 @@ impl Publisher {
     ///   messages about once per second. A live reader does not. The holder
     ///   of a 3 s lock publishes them; scheduling the next due message takes the lock. Delivery
     ///   is accurate to milliseconds while the scheduling process runs, and to about 4 s if it
-    ///   crashes. If no such process is running, the message waits until one starts.
+    ///   crashes or exits. If no such process is running, the message waits until one starts.
     /// - The stream ID is assigned on delivery. Messages with the same key are ordered by [due time](DeliveryTime::At),
     ///   then by scheduling order.
     /// - If the topic grows, the message goes to its key's new partition. It keeps its partition if it has no key or an
