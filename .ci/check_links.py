@@ -57,7 +57,8 @@ def is_broken(page, link):
 
 
 def problems(source, doc):
-    markdown = [*source.glob("*.md"), *source.glob("fuzz/*.md"), *source.glob("src/**/*.md")]
+    patterns = ["*.md", ".github/*.md", "fuzz/*.md", "src/**/*.md"]
+    markdown = [page for pattern in patterns for page in source.glob(pattern)]
     for page in [*markdown, *doc.rglob("*.html")]:
         for link in sorted(set(links(page))):
             if is_broken(page, link):
