@@ -16,12 +16,25 @@ pub(crate) use {
     modelled::{Condvar, Mutex, MutexGuard, OnceLock},
 };
 
-/// Spin-loop hint for very short waits.
-pub(crate) fn spin() {
-    #[cfg(all(test, loom))]
+/// Waits briefly for another thread to finish a few instructions. `attempts` is the number of earlier waits.
+///
+/// It spins at first, and then sleeps, because the caller may have preempted that thread. A yield would not let a
+/// thread with a lower real-time priority run.
+#[cfg(not(all(test, loom)))]
+pub(crate) fn spin_or_sleep(attempts: u32) {
+    const MAX_SPINS: u32 = 100;
+
+    if attempts < MAX_SPINS {
+        std::hint::spin_loop();
+    } else {
+        #[expect(clippy::disallowed_methods, reason = "too short to need an interrupt")]
+        std::thread::sleep(std::time::Duration::from_micros(50));
+    }
+}
+
+#[cfg(all(test, loom))]
+pub(crate) fn spin_or_sleep(_attempts: u32) {
     loom::thread::yield_now();
-    #[cfg(not(all(test, loom)))]
-    std::hint::spin_loop();
 }
 
 /// Loom-backed versions of `Mutex`, `Condvar` and `OnceLock`.

@@ -13,7 +13,7 @@ use std::{array, sync::Arc};
 use crossbeam_utils::CachePadded;
 
 use crate::{
-    base::sync::{AtomicBool, AtomicU32, AtomicU64, OnceLock, Ordering, fence, spin},
+    base::sync::{AtomicBool, AtomicU32, AtomicU64, OnceLock, Ordering, fence, spin_or_sleep},
     wire::{Position, StreamId},
 };
 
@@ -144,18 +144,20 @@ impl PositionTable {
         })
     }
 
-    /// Returns a consistent snapshot of a partition's position.
+    /// Returns a consistent snapshot of a partition's position. Sleeps while its writer is preempted in a write.
     ///
     /// # Panics
     ///
     /// May panic if the partition is out of range.
     pub(crate) fn load(&self, partition: u32) -> Position {
         let slot = self.slot(partition);
+        let mut attempts = 0;
         loop {
             if let Some(snapshot) = slot.try_load() {
                 return snapshot;
             }
-            spin();
+            spin_or_sleep(attempts);
+            attempts = attempts.saturating_add(1);
         }
     }
 
@@ -362,6 +364,39 @@ mod tests {
         table.mark_committed(0, pending.version);
         w.store(StreamId::new(8, 0), None);
         assert!(table.uncommitted(0).is_some());
+    }
+
+    /// A real-time reader that only spins would keep a writer on its core from finishing.
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn reader_sleeps_during_an_interrupted_write() {
+        use std::{fs, time::Duration};
+
+        use crate::testing::eventually;
+
+        let table = PositionTable::new(1);
+        let version = &table.slot(0).version;
+        version.store(1, Ordering::Release);
+
+        let (sender, directory) = std::sync::mpsc::channel();
+        std::thread::scope(|s| {
+            let reader = s.spawn(|| {
+                sender.send(fs::canonicalize("/proc/thread-self")).unwrap();
+                table.load(0)
+            });
+
+            let status = directory.recv().unwrap().unwrap().join("status");
+            let has_slept_often = eventually(Duration::from_secs(10), || {
+                let status = fs::read_to_string(&status).unwrap();
+                let mut lines = status.lines();
+                let sleeps = lines.find_map(|l| l.strip_prefix("voluntary_ctxt_switches:"));
+                sleeps.unwrap().trim().parse::<u64>().unwrap() > 20
+            });
+
+            version.store(2, Ordering::Release);
+            assert_eq!(reader.join().unwrap().version, 2);
+            assert!(has_slept_often);
+        });
     }
 
     #[test]
