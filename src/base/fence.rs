@@ -7,13 +7,20 @@
 //!
 //! The coarse clock stops while the machine sleeps, so the slower boot clock is also checked outside the per-message
 //! path.
+//!
+//! **Read the fence before a lane's signals.** A renewal signals the lanes that it has lost, and then extends the fence.
+//! The deadlines are stored with `Release` and loaded with `Acquire`, so a lane that sees the extension also sees its
+//! signal. In the other order, it could see the old signals and the new fence, and make one more call.
 
-use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-    time::Duration,
+use std::time::Duration;
+
+use crate::base::{
+    clock,
+    sync::{
+        AtomicU64,
+        Ordering::{Acquire, Relaxed, Release},
+    },
 };
-
-use crate::base::clock;
 
 /// How often a waiting thread checks whether the fence was extended.
 /// The check is local, and a lane resumes up to this much later.
@@ -83,9 +90,9 @@ impl Limit {
     }
 
     fn set(&self, sent: RenewalTime, time: Duration) {
-        self.boot_ms.store(sent.boot_ms + safe_ms(time), Relaxed);
+        self.boot_ms.store(sent.boot_ms + safe_ms(time), Release);
         self.coarse_ms
-            .store(sent.coarse_ms + safe_ms(time), Relaxed);
+            .store(sent.coarse_ms + safe_ms(time), Release);
     }
 
     fn clear(&self) {
@@ -95,11 +102,11 @@ impl Limit {
 
     #[inline]
     fn is_after(&self, coarse_ms: u64) -> bool {
-        coarse_ms < self.coarse_ms.load(Relaxed)
+        coarse_ms < self.coarse_ms.load(Acquire)
     }
 
     fn is_ahead(&self) -> bool {
-        self.is_after(clock::coarse_ms()) && clock::boot_ms() < self.boot_ms.load(Relaxed)
+        self.is_after(clock::coarse_ms()) && clock::boot_ms() < self.boot_ms.load(Acquire)
     }
 }
 
@@ -161,6 +168,13 @@ impl Fence {
     pub(crate) fn expire(&self) {
         self.suspension.clear();
         self.expiry.clear();
+    }
+
+    /// Ends only the deadline on the boot clock, as a sleep of the machine does.
+    #[cfg(all(test, loom))]
+    pub(crate) fn simulate_sleep(&self) {
+        self.suspension.coarse_ms.store(u64::MAX, Relaxed);
+        self.suspension.boot_ms.store(0, Relaxed);
     }
 
     /// Returns the time until the fence expires.

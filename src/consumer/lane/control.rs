@@ -10,7 +10,7 @@ use std::{
 use super::{
     read::{io::LaneIo, payloads::Oversized},
     resources::LaneResources,
-    signals::{BY_OPERATOR, INTERRUPTS, LOST, PAUSE, RESET},
+    signals::{BY_OPERATOR, INTERRUPTS, LOST, PAUSE, RESET, may_call},
     spec::LaneSpec,
 };
 use crate::{
@@ -158,7 +158,11 @@ impl Control {
 
     /// Returns `true` if the lane is not signalled and the fence allows calls.
     pub(crate) fn may_deliver(&self) -> bool {
-        !self.has_signal(INTERRUPTS | PAUSE) && self.resources.fence.allows_calls()
+        may_call(
+            &self.resources.fence,
+            &self.spec.interrupt,
+            INTERRUPTS | PAUSE,
+        )
     }
 
     /// Returns `true` if the last read was empty and has just ended. Otherwise reads are brief, so that the lane's
@@ -245,7 +249,7 @@ impl Control {
     #[inline]
     pub(super) fn poll(&self, mut on_pause: impl FnMut()) -> Step {
         loop {
-            // A renewal signals the lanes that it has lost before it extends the fence.
+            // The order matters; see `base::fence`.
             let allows_calls = self.resources.fence.allows_calls();
             let bits = self.spec.interrupt.bits();
             if bits & STOP != 0 {

@@ -10,7 +10,7 @@ use super::{
     read::{batch::FetchedBatch, io::LaneIo},
     reader::{Fetched, Reader},
     resources::LaneResources,
-    signals::LOST,
+    signals::{LOST, may_call},
     spec::LaneSpec,
 };
 use crate::{
@@ -50,8 +50,7 @@ impl<R: Reader> Lane<R> {
 
             let end = unwind::catch(|| lane.run_loop());
             lane.rebalance.revoke(spec, || {
-                // A renewal signals the lanes that it has lost before it extends the fence.
-                if resources.fence.allows_calls() && !lane.control.has_signal(LOST) {
+                if may_call(&resources.fence, &spec.interrupt, LOST) {
                     RevokeCause::Released
                 } else {
                     RevokeCause::Lost

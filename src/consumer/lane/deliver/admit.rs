@@ -18,7 +18,7 @@ use crate::{
             partition_lock::PartitionLock,
             semaphore::{Permit, Semaphore},
         },
-        signals::{INTERRUPTS, PAUSE},
+        signals::{INTERRUPTS, PAUSE, may_call_at},
     },
     message::BodyLocation,
     metrics::{DURATION_BOUNDS, LaneId},
@@ -196,7 +196,10 @@ impl Gates {
             ticket.is_counted = true;
         }
 
-        if !control.may_deliver() || control.has_stale_ids() || d.tracker.has_dropped_messages() {
+        // A retry also obeys the signals of its partition, which must be read after the fence too.
+        let lock = self.partition_lock.as_deref();
+        let may_deliver = control.may_deliver() && lock.is_none_or(PartitionLock::is_available);
+        if !may_deliver || control.has_stale_ids() || d.tracker.has_dropped_messages() {
             ticket.release(d);
             d.stop_timer();
             d.check_signals()?;
@@ -231,7 +234,8 @@ impl Gates {
 /// Returns `true` if the lane is not signalled, and the fence allows calls at this coarse time.
 #[inline(always)]
 fn is_running(control: &Control, now_ms: u64) -> bool {
-    !control.has_signal(INTERRUPTS | PAUSE) && control.resources().fence.allows_calls_at(now_ms)
+    let fence = &control.resources().fence;
+    may_call_at(fence, &control.spec().interrupt, INTERRUPTS | PAUSE, now_ms)
 }
 
 /// If an operator has asked to skip a message of the planned call, returns the number of messages before it.

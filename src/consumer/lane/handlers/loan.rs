@@ -21,6 +21,7 @@ use crate::{
         lock::{Condvar, Mutex},
         log, unwind,
     },
+    consumer::lane::signals::may_call,
     handler::Failure,
     message::{Arena, Batch, Cancellation, IndexEntry, MessageContext},
     net::STOP,
@@ -222,7 +223,7 @@ impl Loan {
     }
 
     fn is_deliverable(&self) -> bool {
-        self.context.interrupt.bits() & self.signals == 0 && self.context.fence.allows_calls()
+        may_call(&self.context.fence, &self.context.interrupt, self.signals)
     }
 }
 
