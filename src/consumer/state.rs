@@ -65,14 +65,14 @@ impl ConsumerState {
         let stats = &spec.stats;
         let epoch = self.lease.token().incarnation();
         let failing_worker = stats.failing_worker();
-        let reported = failing_worker.as_ref().unwrap_or(stats);
+        let reported = failing_worker.as_ref().unwrap_or(stats).read_state();
 
         // A lane only sees a pause when its read or backoff ends.
         let signals = spec.interrupt.bits();
         let described = |reason: &str| Fault::new(Cause::Healthy, None, reason);
         let suspended_for = self.lease.fence().suspended_for();
-        let mut in_state = Duration::from_millis(reported.in_state_ms());
-        let (state, mut fault) = match reported.state() {
+        let mut in_state = reported.elapsed;
+        let (state, mut fault) = match reported.state {
             Starting | Running | Paused | Blocked if signals & STORED_PAUSE != 0 => (
                 Paused,
                 Fault::new(Cause::Paused, None, "paused by an operator"),
@@ -87,7 +87,7 @@ impl ConsumerState {
                 None => (Running, stats.current_note()),
             },
             Starting => (Starting, stats.current_note()),
-            state => (state, reported.fault()),
+            state => (state, reported.fault),
         };
 
         // Operators see only the reports of lanes, so these must name a migration that prevents the renewal.

@@ -165,6 +165,14 @@ struct LastError {
     text: String,
 }
 
+/// The state of a lane or worker at one instant.
+pub(crate) struct StateSnapshot {
+    pub(crate) state: LaneState,
+    pub(crate) fault: Fault,
+    /// The time spent in the state.
+    pub(crate) elapsed: Duration,
+}
+
 /// One lane's state and counters.
 #[derive(Debug, Default)]
 pub(crate) struct LaneStats {
@@ -325,7 +333,7 @@ impl LaneStats {
 
     /// Sets the state and its cause.
     pub(crate) fn enter(&self, state: LaneState, fault: Fault) {
-        // Locking first ensures that a reader who sees the new state also sees its reason.
+        // The lock also covers the state, for `read_state`.
         let mut current = self.fault.lock();
         if self.state() != state {
             self.since_ms.store(clock::coarse_ms(), Relaxed);
@@ -371,6 +379,16 @@ impl LaneStats {
 
     pub(crate) fn state(&self) -> LaneState {
         LaneState::ALL[usize::from(self.state.load(Relaxed)) % LaneState::ALL.len()]
+    }
+
+    /// Returns the state together with its own fault and duration, even during a change.
+    pub(crate) fn read_state(&self) -> StateSnapshot {
+        let fault = self.fault.lock();
+        StateSnapshot {
+            state: self.state(),
+            fault: fault.clone(),
+            elapsed: Duration::from_millis(self.in_state_ms()),
+        }
     }
 
     /// Returns the milliseconds spent in the current state.
@@ -575,6 +593,24 @@ mod tests {
         assert_eq!(m.fault().reason, "another reason");
         m.set_state(LaneState::Running, "");
         assert_eq!(m.fault().reason, "");
+    }
+
+    #[test]
+    fn changing_state_is_read_with_its_own_reason() {
+        let m = LaneStats::default();
+        std::thread::scope(|s| {
+            let worker = s.spawn(|| {
+                for _ in 0..50_000 {
+                    m.block(Fault::new(Cause::Blocked, None, "why"));
+                    m.set_state(LaneState::Running, "");
+                }
+            });
+
+            while !worker.is_finished() {
+                let now = m.read_state();
+                assert_eq!(now.state == LaneState::Blocked, now.fault.reason == "why");
+            }
+        });
     }
 
     #[test]
