@@ -228,7 +228,8 @@ impl Tail {
 
         if !entries.is_empty() {
             let bytes: usize = entries.iter().map(StoredEntry::size).sum();
-            self.count = next_count(bytes * self.streams.len(), read.min(entries.len()));
+            let all_streams = bytes.saturating_mul(self.streams.len());
+            self.count = next_count(all_streams, read.min(entries.len()));
         }
         Ok(entries)
     }

@@ -109,8 +109,10 @@ impl Shared {
 fn has_room(window: &Window, settings: &ResolvedSettings) -> bool {
     let (messages, bytes) = window.size();
     let min = LOOK_AHEAD_PER_WORKER * settings.concurrency.unwrap_or(0) as usize;
+
+    // A multiple of `batch_bytes` could overflow on 32 bits.
     messages < min.max(LOOK_AHEAD_READS * settings.batch_size as usize)
-        && bytes < LOOK_AHEAD_READS * settings.batch_bytes as usize
+        && bytes / LOOK_AHEAD_READS < settings.batch_bytes as usize
 }
 
 /// The lane's side. Dropping it waits for the lane's running handler calls.
