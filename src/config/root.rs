@@ -103,6 +103,8 @@ section! {
         /// Set if the importer had to guess `key_prefix`.
         pub(super) prefix_warning: Option<String>,
         provider: Option<CredentialsProvider>,
+        /// Set if `provider` has replaced another one, which is an error.
+        has_replaced_provider: bool,
     }
 }
 
@@ -118,6 +120,12 @@ impl Settings {
         let mut options = ConnectOptions::parse(text.reveal())?;
         if let Some(password) = &self.password {
             options.password = Some(SecretBytes::new(password.reveal().as_bytes()));
+        }
+
+        if self.has_replaced_provider {
+            return Err(Error::config(
+                "`credentials_provider` was called twice; combine the functions in one call",
+            ));
         }
 
         if self.provider.is_some() && options.password.is_some() {
@@ -164,7 +172,8 @@ impl Settings {
     /// the callback fails, panics or takes over half of `connect_timeout`, its previous result is
     /// used until that expires. Its errors are logged, so they must not contain secrets.
     ///
-    /// Cannot be combined with a fixed password. See the [security guide](crate::guide::security).
+    /// Opening the client fails if a fixed password is set too, or if this is called twice. See the
+    /// [security guide](crate::guide::security).
     ///
     /// Sentinels do not use the callback.
     #[must_use]
@@ -175,6 +184,7 @@ impl Settings {
             + Sync
             + 'static,
     {
+        self.has_replaced_provider = self.provider.is_some();
         self.provider = Some(CredentialsProvider::new(Box::new(provider)));
         self
     }
@@ -297,6 +307,9 @@ impl Settings {
     }
 
     /// Returns the default consumer name: `consumer_name` if set, otherwise the executable's name.
+    ///
+    /// Without `/proc`, that name comes from the command line. If it is missing there too, the result is empty, and an
+    /// unnamed consumer fails to start.
     pub fn default_consumer_name(&self) -> String {
         let given = self
             .consumer_name
@@ -322,11 +335,14 @@ impl Settings {
     }
 }
 
-/// The executable's name without directory and extension.
+/// The executable's name without directory and extension. Empty if it is unknown, because programs must not share
+/// a placeholder.
 fn executable() -> String {
-    let path = env::current_exe().ok();
-    let stem = path.as_deref().and_then(|p| p.file_stem());
-    stem.map_or_else(|| "unknown".into(), |s| s.to_string_lossy().into_owned())
+    // On Linux, `current_exe` requires /proc.
+    let command = || env::args_os().next().unwrap_or_default().into();
+    let path = env::current_exe().unwrap_or_else(|_| command());
+    let stem = path.file_stem().unwrap_or_default();
+    stem.to_string_lossy().into_owned()
 }
 
 #[cfg(test)]

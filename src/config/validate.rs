@@ -11,7 +11,7 @@ use super::{
     topic::{TopicSettings, Trim, WhenFull},
 };
 use crate::{
-    error::{ErrorKind, Result},
+    error::{Error, ErrorKind, Result},
     wire::{self, Keys, XXH3},
 };
 
@@ -43,9 +43,16 @@ impl Settings {
         check_consumer(self, consumer, &mut problems);
         problems.into_result()?;
 
+        let name = self.name_of(consumer);
+        if name.is_empty() {
+            return Err(Error::config(
+                "the consumer has no name, and the executable's name is unknown; set `name` or `consumer_name`",
+            ));
+        }
+
         // These names are settings, not arguments.
         self.check_topic(&consumer.topic)
-            .and_then(|()| wire::check_consumer(&self.name_of(consumer)))
+            .and_then(|()| wire::check_consumer(&name))
             .map_err(|e| e.with_kind(ErrorKind::Config))
     }
 

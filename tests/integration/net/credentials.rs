@@ -186,3 +186,14 @@ fn provider_and_password_conflict() {
         ErrorKind::Config
     );
 }
+
+#[test]
+fn second_provider_is_refused() {
+    let server = server();
+    let add_provider = |s: Settings| s.credentials_provider(|| Err("unused".into()));
+    let e = open_error(add_provider(add_provider(
+        Settings::default().url(server.url()),
+    )));
+    assert_eq!(e.kind(), ErrorKind::Config);
+    assert!(e.to_string().contains("`credentials_provider`"), "{e}");
+}
