@@ -126,6 +126,8 @@ struct Activity {
 struct Backlog {
     lane: Arc<LaneHandle>,
     tail: StreamId,
+    /// In a queue, pending entries with higher IDs are not awaited.
+    last_job: StreamId,
     /// The last entry may be deleted before the lane reaches it. Two more empty reads also prove
     /// completion, because the second one starts after the tail was queried.
     required_empty_reads: u64,
@@ -191,15 +193,15 @@ impl Drain<'_> {
 
         // The cutoff is fixed, so that a repeating timer cannot prolong the wait. Like due times, it is rounded up.
         let cutoff_ms = self.query(|c, timeout| commands::time().run(c, timeout))? + 1;
-        if due_ms <= cutoff_ms {
-            self.context.delays.wake();
-        }
 
         let mut interval = POLL_INTERVAL;
         while due_ms <= cutoff_ms {
             if let Some(summary) = self.describe_first(LaneState::Stopped) {
                 return Err(Error::new(ErrorKind::Stopped, "drain", summary));
             }
+
+            // Without the lock, a wake-up lasts only until the scheduler's next poll.
+            self.context.delays.wake();
             if self.expires_within(interval) {
                 return Err(self.unpublished_error());
             }
@@ -226,8 +228,7 @@ impl Drain<'_> {
 
     /// Creates the error for due messages that are still in their delay queue.
     fn unpublished_error(&self) -> Error {
-        const LIKELY_CAUSES: &str = "the backlog of this or another consumer may keep the topic full, or the \
-            process that was publishing them has just exited; check `streamlane status`";
+        const LIKELY_CAUSE: &str = "the backlog of this or another consumer may keep the topic full; check `streamlane status`";
 
         let counts = self
             .context
@@ -241,7 +242,7 @@ impl Drain<'_> {
             .map(|(_, reason)| reason)
             .or_else(|| self.describe_first(LaneState::Blocked));
 
-        let cause = cause.as_deref().unwrap_or(LIKELY_CAUSES);
+        let cause = cause.as_deref().unwrap_or(LIKELY_CAUSE);
         let message = format!("due delayed messages were not published in time: {cause}");
         Error::new(ErrorKind::Timeout, "drain", message)
     }
@@ -254,21 +255,36 @@ impl Drain<'_> {
         Some(self.describe(&lane))
     }
 
+    /// Queries where a lane's backlog currently ends.
+    fn read_backlog(&mut self, lane: Arc<LaneHandle>) -> Result<Backlog> {
+        let key = &lane.spec.key;
+        let tail = self.query(|c, timeout| last_id(key).run(c, timeout))?;
+        let tail = tail.unwrap_or_default();
+
+        let last_job = match (self.state.progress.group(), lane.spec.id) {
+            // A job that is in flight may have been trimmed.
+            (Some(group), LaneId::Partition(_)) => {
+                tail.max(self.query(|c, timeout| group.last_delivered(c, key, timeout))?)
+            }
+            // The retry of a job of the backlog gets a new ID.
+            _ => StreamId::MAX,
+        };
+
+        Ok(Backlog {
+            tail,
+            last_job,
+            required_empty_reads: empty_reads(&lane) + 2,
+            lane,
+        })
+    }
+
     /// Waits until each current lane has reached the current end of its stream or was revoked.
     fn await_tails(&mut self) -> Result<()> {
         let state = self.state;
         let mut remaining = Vec::new();
         for lane in state.lanes.all() {
             if !self.drained.contains(&lane.spec.id) {
-                remaining.push(Backlog {
-                    tail: self.query(|c, timeout| {
-                        last_id(&lane.spec.key)
-                            .map(Option::unwrap_or_default)
-                            .run(c, timeout)
-                    })?,
-                    required_empty_reads: empty_reads(&lane) + 2,
-                    lane,
-                });
+                remaining.push(self.read_backlog(lane)?);
             }
         }
 
@@ -342,14 +358,16 @@ impl Drain<'_> {
         };
 
         let ownership = self.state.ownership();
-        let mut is_drained = self
-            .query(|c, timeout| group.is_drained(c, &spec.key, end, &ownership.members, timeout))?;
+        let last_job = backlog.last_job;
+        let mut is_drained = self.query(|c, timeout| {
+            group.is_drained(c, &spec.key, end, last_job, &ownership.members, timeout)
+        })?;
         if is_drained && self.state.env.is_work_queue() {
             for member in other_members(&ownership) {
                 let name = format!("{}#{}", member.pod, member.epoch);
-                let all = StreamId::MIN..=StreamId::MAX;
+                let jobs = StreamId::MIN..=last_job;
                 let oldest =
-                    commands::xpending(&spec.key, &self.state.env.name, all, 1, Some(&name));
+                    commands::xpending(&spec.key, &self.state.env.name, jobs, 1, Some(&name));
                 if let Some(entry) = self.query(|c, timeout| oldest.run(c, timeout))?.first() {
                     is_drained &= self.is_active(member, spec.id, [Some(entry.id), None])?;
                 }
@@ -358,8 +376,9 @@ impl Drain<'_> {
             // This instance may have claimed the entries in the meantime.
             if is_drained && ownership.members.len() > 1 {
                 let members = self.state.ownership().members;
-                return self
-                    .query(|c, timeout| group.is_drained(c, &spec.key, end, &members, timeout));
+                return self.query(|c, timeout| {
+                    group.is_drained(c, &spec.key, end, last_job, &members, timeout)
+                });
             }
         }
 

@@ -151,8 +151,12 @@ impl Consumer {
     /// instance of a queue, scheduled retries. Partitions added before the call are included.
     ///
     /// [Delayed messages](crate::guide::timers) that are due at the call are published first, and are included. Later
-    /// ones cause no wait. The call can also wait for the due messages of the topic's other partitions, and for about 4 s
-    /// if the process that was publishing them has just exited. A live reader neither publishes them nor waits for them.
+    /// ones cause no wait. The call can also wait for the due messages of the topic's other partitions. A live reader
+    /// neither publishes them nor waits for them.
+    ///
+    /// Messages that are published after the call are not awaited, even if its own handlers publish them. The stop
+    /// cancels their running calls, and the unprocessed ones stay for the next run. If such a job fails in a queue, its
+    /// retries are awaited like any others.
     ///
     /// A backlog is left to another instance only after that instance makes progress or renews its lease, which
     /// takes up to 2 s by default, or 10 s in a work queue.

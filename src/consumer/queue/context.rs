@@ -26,6 +26,7 @@ use crate::{
         scripts::{EvalMode, NO_ARGS, Script, scripts},
     },
     services::ConsumerEnv,
+    topic::Member,
     wire::{StreamId, resp, slot_of},
 };
 
@@ -192,36 +193,73 @@ impl GroupContext {
         }
     }
 
-    /// Returns `true` if the group has read up to `tail` and this member has no pending entries.
+    /// Returns the ID up to which the group has read a stream. Blocks for one round trip.
+    pub(crate) fn last_delivered(
+        &self,
+        connection: &mut Connection,
+        stream: &[u8],
+        timeout: Duration,
+    ) -> Result<StreamId> {
+        let groups = commands::xinfo_groups(stream).run(connection, timeout)?;
+        let own_group = groups.iter().find(|g| *g.name == *self.env.name.as_bytes());
+        Ok(own_group.map_or(StreamId::MIN, |g| g.delivered))
+    }
+
+    /// Returns `true` if the group has read up to `tail` and this member has no pending entries up to `last_job`.
     /// Pending entries that it is about to take over count too; `members` are the live instances.
-    /// Blocks for two round trips.
+    /// Blocks for a few round trips, and one more for each departed member that has pending entries.
     pub(crate) fn is_drained(
         &self,
         connection: &mut Connection,
         stream: &[u8],
         tail: StreamId,
-        members: &[crate::topic::Member],
+        last_job: StreamId,
+        members: &[Member],
         timeout: Duration,
     ) -> Result<bool> {
-        let summary = commands::xpending_summary(stream, &*self.env.name);
         // Query in this order, so that an entry delivered in between shows up as pending.
-        let groups = commands::xinfo_groups(stream).run(connection, timeout)?;
-        let holders = summary.run(connection, timeout)?.members;
+        let delivered = self.last_delivered(connection, stream, timeout)?;
+        let has_pending = self.has_pending(connection, stream, last_job, members, timeout)?;
+        Ok(!has_pending && commands::has_reached(connection, stream, delivered, tail, timeout)?)
+    }
+
+    /// Returns whether an entry up to `last_job` is pending, and is or will be this member's.
+    fn has_pending(
+        &self,
+        connection: &mut Connection,
+        stream: &[u8],
+        last_job: StreamId,
+        members: &[Member],
+        timeout: Duration,
+    ) -> Result<bool> {
+        let group = &*self.env.name;
+        let summary = commands::xpending_summary(stream, group).run(connection, timeout)?;
+        if summary.first.is_none_or(|oldest| oldest > last_job) {
+            return Ok(false);
+        }
+
         let is_exclusive = self.lease.is_some() && stream != self.env.keys.retries.as_bytes();
+        if is_exclusive {
+            return Ok(true);
+        }
 
         let is_live = |name: &str| {
             members
                 .iter()
                 .any(|m| name.rsplit_once('#') == Some((&m.pod, &m.epoch)))
         };
-        let has_pending = holders.iter().any(|name| {
-            is_exclusive
-                || **name == *self.env.member
-                || is_streamlane_member(name) && !is_live(name)
-        });
-        let own_group = groups.iter().find(|g| *g.name == *self.env.name.as_bytes());
-        let last = own_group.map_or(StreamId::MIN, |g| g.delivered);
-        Ok(!has_pending && commands::has_reached(connection, stream, last, tail, timeout)?)
+        let holders = summary.members.iter().map(String::as_str);
+        let departed = holders.filter(|name| is_streamlane_member(name) && !is_live(name));
+
+        // This member comes last, because it can claim the entries of a departed one between two queries.
+        for name in departed.chain([&*self.env.member]) {
+            let oldest = commands::xpending(stream, group, StreamId::MIN..=last_job, 1, Some(name));
+            if !oldest.run(connection, timeout)?.is_empty() {
+                return Ok(true);
+            }
+        }
+
+        Ok(false)
     }
 
     /// Counts the retries that are scheduled, due or in flight. A script reads both keys atomically, because

@@ -3,6 +3,8 @@
 //! An expiring lock selects one process per delay queue. Publishing is a single script, so
 //! overlapping lock holders are harmless. Each queue is polled about once per second with `EXISTS`.
 //!
+//! The holder may have exited, so a woken scheduler publishes due items even without the lock, until its next poll.
+//!
 //! It runs even if this process schedules nothing, because another one can schedule a message and exit.
 
 use std::{
@@ -44,7 +46,7 @@ const MAX_KEYS_PER_POLL: usize = 64;
 /// How long a queue is skipped after a `NOPERM` error. Only an operator can fix it, so frequent retries would not help.
 const NOPERM_BACKOFF: Duration = Duration::from_mins(1);
 
-/// Publishes delayed messages. Wake it when a new message is due earlier than it expects.
+/// Publishes delayed messages. Wake it when a new message is due earlier than it expects, or a caller waits for one.
 pub(crate) struct DelayScheduler {
     topics: TopicStates<TopicQueues>,
     next_poll: Instant,
@@ -73,7 +75,7 @@ struct QueueState {
     lock: BackgroundLock,
     /// Whether the queue had items at the last poll.
     has_items: bool,
-    /// The next due time, if it is soon and the lock is held.
+    /// The next due time, if it is soon and this process publishes the items.
     next: Option<Instant>,
     suspended_until: Option<Instant>,
     skip: Skip,
@@ -269,7 +271,7 @@ impl DelayScheduler {
             round.for_each_server(&mut topics, ServedTopic::server, |c, topics, errors| {
                 check_for_items(c, topics, counts, errors, timeout)?;
                 if topics.iter().any(|t| t.state.has_items()) {
-                    acquire_locks(c, topics, counts, errors, timeout)?;
+                    acquire_locks(c, topics, counts, errors, is_woken, timeout)?;
                     refresh_partitions(c, topics, &self.token, errors, timeout)?;
                 }
                 Ok(())
@@ -369,6 +371,7 @@ fn acquire_locks(
     topics: &mut [ScheduledTopic<'_>],
     counts: &PublishCountsByTopic,
     errors: &mut RoundErrors,
+    is_woken: bool,
     timeout: Duration,
 ) -> Result<()> {
     let mut on_error = |topic: &Topic, queue: &mut QueueState, e| {
@@ -402,6 +405,7 @@ fn acquire_locks(
     for ((topic, queue), reply) in due_soon.into_iter().zip(replies) {
         match queue.lock.on_reply(reply) {
             Ok(true) => {}
+            Ok(false) if is_woken && queue.is_due() => {}
             Ok(false) => queue.next = None,
             Err(e) => on_error(topic, queue, e),
         }

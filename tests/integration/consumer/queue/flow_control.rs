@@ -1,8 +1,10 @@
 //! Pausing and draining queues.
 
-use streamlane::*;
+use std::thread::{self, Scope, ScopedJoinHandle};
 
-use crate::support::{queue::*, *};
+use streamlane::{consumer::LaneState, *};
+
+use crate::support::{case::Case, instance::Instance, queue::*, *};
 
 #[test]
 fn paused_member_does_not_reclaim() {
@@ -72,3 +74,79 @@ fn drain_polls_over_one_connection() {
     let opened = next_client_id() - before;
     assert!(opened < 12, "{opened} connections");
 }
+
+/// Starts a drain, and returns when it has found a pending job in its backlog.
+fn begin_drain<'a>(
+    scope: &'a Scope<'a, '_>,
+    case: &Case,
+    instance: &'a Instance,
+) -> ScopedJoinHandle<'a, Result<()>> {
+    let drain = scope.spawn(|| instance.with(|c| c.drain(WAIT_TIMEOUT)));
+    wait_until("the drain to wait", || {
+        let clients = case.redis("CLIENT LIST").text();
+        let is_waiting = |c: &str| c.contains("name=streams-admin") && c.contains("cmd=xpending");
+        clients.lines().any(is_waiting)
+    });
+    drain
+}
+
+fn drain_waits_for_its_backlog_and_leaves_later_jobs(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let instance = case.start(|b| b);
+    instance.wait_for_all(LaneState::Running);
+    let backlog = case.publish(0, &["hold"]);
+    case.gate.wait_for(0);
+
+    let later = thread::scope(|scope| {
+        let drain = begin_drain(scope, &case, &instance);
+        let later = case.publish(0, &["hold"; 10]);
+        thread::sleep(3 * SHORT);
+        assert!(!drain.is_finished());
+
+        case.gate.release(1);
+        drain.join().unwrap().unwrap();
+        later
+    });
+
+    let ids = |calls: Vec<case::Call>| sorted(calls.iter().map(|call| call.id).collect());
+    assert_eq!(ids(case.processed.all()), backlog);
+    assert_eq!(ids(case.restart()), later);
+}
+in_modes!(drain_waits_for_its_backlog_and_leaves_later_jobs: work_queue, pool, pool_timed, batch_queue, leased_queue);
+
+#[test]
+fn drain_does_not_wait_for_a_later_job_of_another_member() {
+    const ID: &str = "11c7db43-78ec-ec85-be43-a32aea5fd96e";
+    const PEER: &str = "peer#0a1b2c3d";
+
+    // The peer never renews its lease, so it may have crashed.
+    let case = Case::new(Mode::POOL, 1);
+    case.redis(&format!(
+        "HSET re:o:{{{}}}:c i:{ID} {ID}|{PEER}",
+        case.topic
+    ));
+    let instance = case.start(|b| b);
+    case.publish(0, &["hold"]);
+    case.gate.wait_for(0);
+
+    thread::scope(|scope| {
+        let drain = begin_drain(scope, &case, &instance);
+        add_pending_for(&case.server, &stream_key(&case.topic, 0), PEER, 0..1);
+        case.gate.open();
+        drain.join().unwrap().unwrap();
+    });
+    assert_eq!(case.processed.len(), 1);
+}
+
+/// The stop would cancel the job, and no later run could read it.
+fn drain_waits_for_a_running_job_whose_entry_was_trimmed(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let instance = case.start(|b| b);
+    case.publish(0, &["hold"]);
+    case.gate.wait_for(0);
+    case.redis(&format!("XTRIM {} MAXLEN 0", stream_key(&case.topic, 0)));
+
+    let e = instance.with(|c| c.drain(5 * SHORT)).unwrap_err();
+    assert_eq!(e.kind(), ErrorKind::Timeout);
+}
+in_modes!(drain_waits_for_a_running_job_whose_entry_was_trimmed: work_queue, pool, leased_queue);

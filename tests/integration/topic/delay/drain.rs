@@ -1,6 +1,6 @@
 //! `drain` includes the delayed messages that are due at its call.
 
-use std::time::UNIX_EPOCH;
+use std::{thread, time::UNIX_EPOCH};
 
 use streamlane::{
     config::{OnError, TopicSettings},
@@ -43,9 +43,23 @@ impl Job {
         }
     }
 
+    /// Leaves the lock of each delay queue to a process that has exited. It outlasts the test.
+    fn abandon_locks(&self) {
+        const LOCK: &str = "
+            for _, key in ipairs(redis.call('KEYS', 're:dl:*')) do
+              redis.call('SET', key .. ':mover', 'exited', 'PX', 3600000)
+            end";
+
+        run_command(&self.server, &["EVAL", LOCK, "0"]);
+    }
+
     fn start(&self, mode: Mode) -> Consumer {
+        self.start_on(&self.streams, mode)
+    }
+
+    fn start_on(&self, streams: &Streams, mode: Mode) -> Consumer {
         let seen = self.seen.clone();
-        let builder = mode.set_handler(mode.builder(&self.streams, "t"), move |m| {
+        let builder = mode.set_handler(mode.builder(streams, "t"), move |m| {
             seen.push(body_text(m));
             Ok(())
         });
@@ -80,6 +94,64 @@ fn drain_includes_the_timers_of_a_crashed_instance() {
 
     job.start(Mode::ORDERED).drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(job.seen.all(), ["0"]);
+}
+
+fn drain_does_not_wait_for_the_lock_of_an_exited_process(mode: Mode) {
+    let spread = TopicSettings::default()
+        .partitions(3)
+        .co_locate_partitions(false);
+    for (settings, due) in [(one_partition(), 1), (spread, 30)] {
+        let job = Job::new(settings, due);
+        job.abandon_locks();
+
+        job.start(mode).drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(sort_numeric(job.seen.all()), numbers(0..due));
+    }
+}
+in_modes!(drain_does_not_wait_for_the_lock_of_an_exited_process: ordered, pool);
+
+#[test]
+fn long_drain_does_not_wait_for_the_lock_either() {
+    let job = Job::new(one_partition().max_backlog(100), 500);
+    job.abandon_locks();
+    let consumer = job.start(Mode::ORDERED);
+    consumer.pause();
+
+    // The topic stays full for longer than the scheduler's poll interval.
+    thread::scope(|scope| {
+        let drain = scope.spawn(|| consumer.drain(WAIT_TIMEOUT));
+        thread::sleep(2 * SECOND);
+        consumer.resume();
+        drain.join().unwrap().unwrap();
+    });
+    assert_eq!(job.seen.all(), numbers(0..500));
+}
+
+#[test]
+fn concurrent_drains_publish_each_timer_once_and_in_order() {
+    let job = Job::new(one_partition(), 1000);
+    job.abandon_locks();
+    let pods = ["a", "b"].map(|pod| open_as_pod(&job.server, "t", 1, pod));
+    let consumers = pods.each_ref().map(|s| job.start_on(s, Mode::WORK_QUEUE));
+
+    thread::scope(|scope| {
+        for consumer in &consumers {
+            scope.spawn(|| consumer.drain(WAIT_TIMEOUT).unwrap());
+        }
+    });
+    let stored = entries(&job.server, "t", 0).into_iter();
+    let bodies: Vec<_> = stored.map(|(_, fields)| fields[1].clone()).collect();
+    assert_eq!(bodies, numbers(0..1000));
+}
+
+#[test]
+fn running_consumer_leaves_due_timers_to_the_lock_holder() {
+    let job = Job::new(one_partition(), 1);
+    job.abandon_locks();
+    let _consumer = job.start(Mode::ORDERED);
+
+    thread::sleep(2 * SECOND); // The scheduler polls at least once per second.
+    assert_eq!(timers(&job.streams, "t"), ["0"]);
 }
 
 #[test]
