@@ -156,10 +156,11 @@ impl Health {
     /// Returns `false` if the process should be restarted. Served at `/healthz` (feature `http`).
     ///
     /// Liveness fails if a thread exited unexpectedly, a panic has dropped a consumer, a handler call exceeds
-    /// `degraded_stalled`, a pool has abandoned too many calls after `handler_timeout`, or
-    /// a position exceeds `unhealthy_behind`. It does not fail because of a Redis outage, a
-    /// pause, an idle topic or a partition stopped by its error policy, since a restart would not
-    /// help.
+    /// `degraded_stalled`, a pool has abandoned too many calls after `handler_timeout`, a position exceeds
+    /// `unhealthy_behind`, or `on_error = "fail"` has stopped all consumers.
+    ///
+    /// It does not fail because of a Redis outage, a pause, an idle topic or a partition stopped by its error policy,
+    /// since a restart would not help. Nor does it fail for a consumer whose `on_fail` hook was called.
     pub fn is_live(&self) -> bool {
         self.liveness_failures.is_empty()
     }

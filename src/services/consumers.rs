@@ -173,7 +173,8 @@ impl ConsumerSet {
         self.dropped.lock().insert(name, problem);
     }
 
-    /// Returns a health context with only the consumers that are starting, have failed to start or were dropped.
+    /// Returns a health context with only the consumers that are starting, have failed to start, were dropped or were
+    /// stopped by [`fail`](Self::fail).
     pub(crate) fn not_running(&self) -> HealthContext {
         let mut context = HealthContext::default();
         for (name, start) in &*self.starts.lock() {
@@ -192,6 +193,12 @@ impl ConsumerSet {
                 context.liveness_failures.push(problem.reason.clone());
             }
             context.problems.push(problem.clone());
+        }
+
+        // The handler's error is not included, because formatting it runs user code.
+        if self.shutdown.lock().error.is_some() {
+            let reason = "all consumers have stopped, because a handler failed and on_error is fail; fix the cause and restart";
+            context.liveness_failures.push(reason.into());
         }
 
         context

@@ -471,9 +471,40 @@ fn dropping_a_failed_consumer_does_not_restore_health() {
             batch.unwrap().fail(0, "bad");
         }
         end_owner(consumer, panics);
-        assert_drop_is_reported(&streams, panics);
+
+        let health = streams.health();
+        assert!(health.description.contains("t/c was dropped"), "{health}");
+        assert!(!health.is_live(), "{health}");
     }
 }
+
+fn failure_that_stops_all_consumers_fails_liveness(mode: Mode) {
+    for (policy, has_hook, is_live) in [
+        (OnError::Fail, false, false),
+        (OnError::Fail, true, true),
+        (OnError::StopPartition, false, true),
+    ] {
+        let case = case::Case::new(mode, 1);
+        let instance = case.start(|builder| {
+            let builder = builder.on_error(policy);
+            if has_hook {
+                return builder.on_fail(|_| {});
+            }
+            builder
+        });
+        case.publish(0, &["fail"]);
+        instance.wait_for_state(LaneState::Stopped);
+
+        let streams = &instance.streams;
+        wait_until("the liveness", || streams.health().is_live() == is_live);
+
+        // Only `wait` returns the handler's error, and a stop does not change the liveness.
+        streams.stop().unwrap();
+        assert_eq!(streams.wait().is_ok(), is_live);
+        assert_eq!(streams.health().is_live(), is_live);
+    }
+}
+in_modes!(failure_that_stops_all_consumers_fails_liveness: ordered, pool, polling, transactional);
 
 #[test]
 fn health_ignores_the_drop_of_a_live_reader_or_a_stopped_consumer() {
