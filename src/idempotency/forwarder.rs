@@ -218,7 +218,7 @@ impl Forwarder {
     ///
     /// # Errors
     ///
-    /// Fails if a name is blank, `sources` is empty, or two partitions have the same source.
+    /// Fails if a name is blank, `sources` is empty, two partitions have the same source, or this is called twice.
     pub fn replace_redis_events(
         mut self,
         name: &str,
@@ -227,6 +227,12 @@ impl Forwarder {
     ) -> Result<Self> {
         if name.trim().is_empty() {
             return Err(Error::config("the name of a forwarder is blank"));
+        }
+
+        if matches!(self.source_names, SourceNames::RedisEvents { .. }) {
+            return Err(Error::config(
+                "`replace_redis_events` was called twice; create a forwarder for each consumer",
+            ));
         }
 
         let sources = sources.into_iter().map(Into::into).collect();

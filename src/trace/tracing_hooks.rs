@@ -44,11 +44,20 @@ impl TracingHooks {
 
     /// Calls `callback` before an enabled span is entered, for example to set its OpenTelemetry
     /// parent and links.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a callback is already set.
     #[must_use]
+    #[track_caller]
     pub fn on_start(
         mut self,
         callback: impl Fn(&tracing::Span, &Span<'_>) + Send + Sync + 'static,
     ) -> Self {
+        assert!(
+            self.on_start.is_none(),
+            "`on_start` was called twice; combine the functions in one call"
+        );
         self.on_start = Some(Box::new(callback));
         self
     }

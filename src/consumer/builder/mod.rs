@@ -31,6 +31,9 @@ use crate::{
 /// Created by [`Streams::consumer`](crate::Streams::consumer) or [`Streams::reader`](crate::Streams::reader).
 /// Set one handler, then call [`start`](ConsumerBuilder::start).
 ///
+/// Call each method that takes a function at most once. Starting fails after a second call, so that it cannot
+/// silently replace the first.
+///
 /// # Examples
 ///
 /// ```no_run
@@ -57,9 +60,10 @@ pub struct ConsumerBuilder {
     overrides: Vec<SettingsOverride>,
     hooks: Hooks,
     handler: Option<HandlerFactory>,
-    has_filter: bool,
-    /// Why starting must fail. A second handler or filter looks like an addition, so it must not replace the first.
-    conflict: Option<&'static str>,
+    /// The methods that were passed to [`Self::once`].
+    called: Vec<&'static str>,
+    /// Why starting must fail. A second function or filter looks like an addition, so it must not replace the first.
+    conflict: Option<String>,
 }
 
 /// A builder option that overrides the loaded settings.
@@ -91,7 +95,7 @@ impl ConsumerBuilder {
             overrides: Vec::new(),
             hooks: Hooks::default(),
             handler: None,
-            has_filter: false,
+            called: Vec::new(),
             conflict: None,
         }
     }
@@ -275,13 +279,22 @@ impl ConsumerBuilder {
 
     fn with_handler(mut self, factory: HandlerFactory) -> Self {
         if self.handler.is_some() {
-            self.conflict = Some(
-                "the consumer has more than one handler; to handle several types, use one `variant_handler`",
-            );
+            let message = "the consumer has more than one handler; to handle several types, use one `variant_handler`";
+            self.conflict = Some(message.into());
         }
 
         self.handler = Some(factory);
         self
+    }
+
+    /// Records a call of `method`, and makes the start fail if it is not the first.
+    fn once(&mut self, method: &'static str) {
+        if self.called.contains(&method) {
+            self.conflict = Some(format!(
+                "the consumer has more than one `{method}`; combine them in one call"
+            ));
+        }
+        self.called.push(method);
     }
 
     fn take_handler(&mut self) -> Result<HandlerFactory> {
@@ -326,6 +339,7 @@ impl ConsumerBuilder {
     where
         F: Fn(&Failure) -> Option<Action> + Send + Sync + 'static,
     {
+        self.once("classify");
         self.hooks.classify = Some(Arc::new(classify));
         self
     }
@@ -336,6 +350,7 @@ impl ConsumerBuilder {
     /// It runs on the partition's lane, also for a polling consumer. If it panics, nothing is delivered and it is
     /// called again after one second. A `work_queue` has no assignments and refuses to start with this hook.
     pub fn on_assigned(mut self, f: impl Fn(u32) + Send + Sync + 'static) -> Self {
+        self.once("on_assigned");
         self.hooks.rebalance.on_assigned = Some(Arc::new(f));
         self
     }
@@ -370,6 +385,7 @@ impl ConsumerBuilder {
     /// }
     /// ```
     pub fn on_revoked(mut self, f: impl Fn(u32, RevokeCause) + Send + Sync + 'static) -> Self {
+        self.once("on_revoked");
         self.hooks.rebalance.on_revoked = Some(Arc::new(f));
         self
     }
@@ -399,6 +415,7 @@ impl ConsumerBuilder {
     /// # drop(consumer); Ok(()) }
     /// ```
     pub fn on_gap(mut self, f: impl Fn(&Gap) + Send + Sync + 'static) -> Self {
+        self.once("on_gap");
         self.hooks.on_gap = Some(Arc::new(f));
         self
     }
@@ -406,15 +423,17 @@ impl ConsumerBuilder {
     /// Sets a hook that is called once when the consumer fails under `on_error = "fail"`.
     ///
     /// It runs on the failed lane, after the other lanes were signalled to stop. Without a hook,
-    /// all consumers of the [`Streams`](crate::Streams) stop and [`Streams::wait`](crate::Streams::wait) returns the error.
+    /// all consumers of the [`Streams`](crate::Streams) stop, [liveness](crate::health::Health::is_live) fails, and
+    /// [`Streams::wait`](crate::Streams::wait) returns the error.
     pub fn on_fail(mut self, f: impl Fn(&Error) + Send + Sync + 'static) -> Self {
+        self.once("on_fail");
         self.hooks.on_fail = Some(Arc::new(f));
         self
     }
 
     /// Applies the builder options to the base settings.
     fn take_settings(&mut self) -> Result<ConsumerSettings> {
-        if let Some(message) = self.conflict {
+        if let Some(message) = self.conflict.take() {
             return Err(Error::new(ErrorKind::Config, "start", message));
         }
 
@@ -443,8 +462,9 @@ impl ConsumerBuilder {
     ///
     /// # Errors
     ///
-    /// Fails if there is not exactly one handler, the settings are invalid or do not match the existing topic, a consumer with this
-    /// topic and name is already running in this process, or the server is unreachable. Returns
+    /// Fails if there is not exactly one handler, another function or the filter was set twice, the settings are invalid or
+    /// do not match the existing topic, a consumer with this topic and name is already running in this process, or the
+    /// server is unreachable. Returns
     /// [`ErrorKind::Stopped`] if [`Streams::stop`](crate::Streams::stop) is called while
     /// waiting for the server.
     pub fn start(mut self) -> Result<Consumer> {

@@ -47,12 +47,7 @@ impl ConsumerBuilder {
     /// Each item is one type, even if it has a comma. Starting fails if an item has brackets, quotes or spaces around it,
     /// or if this is called twice.
     pub fn filter(mut self, types: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        if self.has_filter {
-            self.conflict =
-                Some("the consumer has more than one filter; list all types in one call");
-        }
-        self.has_filter = true;
-
+        self.once("filter");
         let types: Vec<String> = types.into_iter().map(Into::into).collect();
         self.with(move |s| s.filter(types))
     }
@@ -64,7 +59,11 @@ impl ConsumerBuilder {
     ///
     /// Together with [`max_partitions`](Self::max_partitions), a partition can stay unassigned although a swap between two
     /// instances would make room for it.
-    pub fn partition_filter(self, accepts: impl Fn(u32) -> bool + Send + Sync + 'static) -> Self {
+    pub fn partition_filter(
+        mut self,
+        accepts: impl Fn(u32) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.once("partition_filter");
         self.with(move |mut s| {
             s.partition_filter = Some(PartitionFilter(Arc::new(accepts)));
             s
@@ -79,6 +78,7 @@ impl ConsumerBuilder {
         mut self,
         backoff: impl Fn(u32) -> Duration + Send + Sync + 'static,
     ) -> Self {
+        self.once("retry_backoff_with");
         self.hooks.backoff = Some(Arc::new(backoff));
         self
     }

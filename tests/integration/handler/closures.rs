@@ -111,6 +111,42 @@ fn second_handler_or_filter_is_refused() {
 }
 
 #[test]
+fn second_call_of_a_method_that_takes_a_function_is_refused() {
+    type Method = fn(ConsumerBuilder) -> ConsumerBuilder;
+
+    let server = crate::support::server();
+    let streams = crate::support::open(&server.url(), "orders", 1);
+    let methods: [(_, Method); _] = [
+        ("classify", |c| c.classify(|_| None)),
+        ("on_assigned", |c| c.on_assigned(|_| {})),
+        ("on_revoked", |c| c.on_revoked(|_, _| {})),
+        ("on_gap", |c| c.on_gap(|_| {})),
+        ("on_fail", |c| c.on_fail(|_| {})),
+        ("partition_filter", |c| c.partition_filter(|_| true)),
+        ("retry_backoff_with", |c| {
+            c.retry_backoff_with(|_| crate::support::SOON)
+        }),
+    ];
+
+    let call_each = |c: ConsumerBuilder| methods.iter().fold(c.name("c"), |c, (_, call)| call(c));
+    let once = || call_each(streams.consumer("orders"));
+    for (name, call) in methods {
+        for e in [
+            call(once()).handler(|_| Ok(())).start().unwrap_err(),
+            call(once()).start_polling().unwrap_err(),
+            TestConsumer::new("orders", |c| call(call_each(c)).handler(|_| Ok(()))).unwrap_err(),
+        ] {
+            assert_eq!(e.kind(), streamlane::ErrorKind::Config);
+            assert!(e.to_string().contains(&format!("`{name}`")), "{e}");
+        }
+    }
+
+    // A later value of a setting still replaces an earlier one.
+    let builder = once().retries(1).retries(2).handler(|_| Ok(()));
+    builder.start().unwrap().stop().into_result().unwrap();
+}
+
+#[test]
 fn only_an_explicit_call_decodes_another_type() {
     #[derive(serde::Deserialize)]
     enum Known {

@@ -205,6 +205,16 @@ fn blank_name_or_one_name_for_two_partitions_is_refused() {
 }
 
 #[test]
+fn second_function_for_dedupe_ids_is_refused() {
+    let (_server, _streams, to) = start();
+    let replace = |to: Forwarder| to.replace_redis_events("old", ["a"], |m| Ok(body_text(m)));
+    replace(to.clone()).unwrap();
+
+    let e = replace(replace(to).unwrap()).unwrap_err();
+    assert_eq!(e.kind(), ErrorKind::Config);
+}
+
+#[test]
 fn memory_publisher_stores_all_outputs_or_none() {
     let to = MemoryPublisher::new(1);
     let order = message(0, 1, "a b");

@@ -97,3 +97,9 @@ fn context_crosses_topics_and_does_not_outlive_its_message() {
             .all(|line| line.matches("streams.process{").count() <= 1)
     );
 }
+
+#[test]
+#[should_panic(expected = "`on_start` was called twice")]
+fn second_start_callback_is_refused() {
+    let _ = TracingHooks::new().on_start(|_, _| {}).on_start(|_, _| {});
+}
