@@ -298,7 +298,22 @@ impl StdError for HandlerPanic {}
 ///     Ok(())
 /// }
 /// ```
-pub trait OrAction<T> {
+///
+/// This trait is sealed: it cannot be implemented outside this crate.
+///
+/// ```compile_fail,E0277
+/// # use streamlane::{HandlerResult, OrAction};
+/// struct Done;
+///
+/// impl OrAction<()> for Done {
+///     // ...
+/// #   fn or_block(self) -> HandlerResult { Ok(()) }
+/// #   fn or_retry_after(self, _: std::time::Duration) -> HandlerResult { Ok(()) }
+/// #   fn or_dead_letter(self) -> HandlerResult { Ok(()) }
+/// #   fn or_stop(self) -> HandlerResult { Ok(()) }
+/// }
+/// ```
+pub trait OrAction<T>: sealed::Sealed<T> {
     /// Retries the message until it succeeds.
     ///
     /// # Errors
@@ -329,6 +344,13 @@ pub trait OrAction<T> {
     ///
     /// Returns the original error with [`Action::Stop`].
     fn or_stop(self) -> HandlerResult<T>;
+}
+
+mod sealed {
+    pub trait Sealed<T> {}
+
+    impl<T, E: Into<super::BoxError>> Sealed<T> for Result<T, E> {}
+    impl<T> Sealed<T> for Option<T> {}
 }
 
 impl<T, E: Into<Box<dyn StdError + Send + Sync>> + 'static> OrAction<T> for Result<T, E> {
