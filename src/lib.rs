@@ -74,6 +74,9 @@
 //! | `testing` | The `testing` module: [unit tests without Redis](guide::testing), temporary servers and fault injection |
 //! | `cli` | The [`streamlane` command-line tool](guide::tool) |
 
+// On docs.rs, each item shows the feature that it needs.
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
 #[cfg(feature = "admin")]
 pub mod admin;
 mod background;
