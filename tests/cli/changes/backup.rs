@@ -41,6 +41,7 @@ fn failed_backup_exits_with_an_error_and_keeps_earlier_backups() {
         (&[SLOW, "BGSAVE"], "", "already in progress"),
         (&["CONFIG SET requirepass secret"], "", "NOAUTH"),
         (&["CONFIG SET port 0"], "", "Could not connect"),
+        (&["ACL SETUSER default -info"], "", "NOPERM"),
         (&[], r#"cp() { head -c 200 "$1" >"$2"; }"#, "RDB ERROR"),
         (
             &[],
@@ -77,4 +78,46 @@ fn failed_backup_exits_with_an_error_and_keeps_earlier_backups() {
         // Unlike a kill, this also ends a running save.
         server.stop().unwrap();
     }
+}
+
+#[test]
+fn backup_of_a_replica_fails_while_it_is_cut_off() {
+    if !has_redis_cli() {
+        return;
+    }
+
+    let builder = PrivateServer::builder().tcp();
+    let builder = builder.config("repl-diskless-sync no");
+    let [primary, replica] = [(); 2].map(|()| builder.clone().start().unwrap());
+    let replicate = format!("REPLICAOF 127.0.0.1 {}", primary.port());
+    let is_linked = || {
+        let info = query(&replica, "INFO replication").text();
+        info.contains("master_link_status:up")
+    };
+    query(&replica, &replicate);
+    crate::time::wait_until("the replication link", is_linked);
+
+    let mut page = Procedure::new(TITLE, &replica);
+    install(&page, &replica);
+    page.run();
+    page.skip_rest();
+    let before = read_backups(&replica);
+
+    let assert_fails = || {
+        let output = page.shell(&page.script());
+        assert!(
+            output.status != 0 && output.err.contains("cut off"),
+            "{output:?}"
+        );
+        assert!(read_backups(&replica) == before);
+    };
+    primary.kill();
+    crate::time::wait_until("the loss of the link", || !is_linked());
+    assert_fails();
+
+    // A replica that has never reached its primary has no data at all.
+    query(&replica, "REPLICAOF NO ONE");
+    query(&replica, "FLUSHALL");
+    query(&replica, &replicate);
+    assert_fails();
 }
