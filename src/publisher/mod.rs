@@ -54,6 +54,8 @@ mod traits;
 
 #[cfg(feature = "admin")]
 pub(crate) use self::dedupe::PUBLISH_DEDUPED;
+#[cfg(feature = "testing")]
+pub(crate) use self::topic_writer::not_sent_error;
 pub use self::{
     buffered::{BufferedPublisher, CloseReport, FlushReport, Receipt},
     dedupe::PublishAck,

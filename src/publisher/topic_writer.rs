@@ -384,14 +384,7 @@ impl TopicWriter {
                 .entry(*partition)
                 .or_insert_with(|| match result {
                     SendResult::Unsent(e) if e.outcome() == Outcome::NotApplied => e.clone(),
-                    _ => {
-                        let message = "not sent, because an earlier message may not be stored";
-                        // The outcome of the earlier message does not apply to this one.
-                        let e = Error::new(ErrorKind::Io, "publish", message)
-                            .with_source(cause.clone())
-                            .with_reason(format!("{message}: {}", cause.reason()));
-                        encoder.add_context(e, *partition)
-                    }
+                    _ => encoder.add_context(not_sent_error(cause), *partition),
                 });
             if !encoder.is_spread() && cause.is_outage() {
                 outage.get_or_insert_with(|| e.clone());
@@ -400,6 +393,14 @@ impl TopicWriter {
 
         outage
     }
+}
+
+/// Returns the error of a message that must not overtake an earlier one, whose outcome does not apply to it.
+pub(crate) fn not_sent_error(earlier: &Error) -> Error {
+    let message = "not sent, because an earlier message may not be stored";
+    Error::new(ErrorKind::Io, "publish", message)
+        .with_source(earlier.clone())
+        .with_reason(format!("{message}: {}", earlier.reason()))
 }
 
 /// Returns the deadline for the reply to `bytes` of messages. Large ones may need all the time for one attempt.

@@ -52,10 +52,11 @@ pub trait Publish: Send + Sync {
     fn cancel_named(&self, name: &str) -> Result<bool>;
 
     /// Publishes messages in order and returns a result for each. See [`Publisher::send_batch`].
+    ///
+    /// After a [retryable](crate::Error::is_retryable) error, the later messages of that partition must fail too, or a
+    /// retry would reorder them. A wrapper must therefore call the inner `send_batch`, and not `send` in a loop.
     #[must_use = "individual messages may have failed"]
-    fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
-        records.iter().map(|record| self.send(record)).collect()
-    }
+    fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>>;
 
     /// Publishes a message and returns its stream ID.
     ///
@@ -77,8 +78,8 @@ pub trait Publish: Send + Sync {
 
 /// A buffered publisher for one topic.
 ///
-/// Take a `&impl Enqueue` or `&dyn Enqueue`, so that [unit tests](crate::guide::testing)
-/// can pass a `testing::MemoryPublisher` instead of a [`BufferedPublisher`].
+/// Take a `&impl Enqueue`, so that [unit tests](crate::guide::testing) can pass a `testing::MemoryPublisher` instead of
+/// a [`BufferedPublisher`]. To [`flush`](Self::flush), take a `&mut impl Enqueue` or store a `Box<dyn Enqueue>`.
 pub trait Enqueue: Send + Sync {
     /// Copies a message into the queue. May block while the queue is full.
     ///

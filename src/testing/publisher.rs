@@ -19,6 +19,7 @@ use crate::{
         DeliveryTime, Enqueue, FlushReport, Publish, PublishAck, Receipt, Record, ScheduledMessage,
         check_marker,
         delayed::{check_name, check_named_record},
+        not_sent_error,
         routing::{check_partition, check_routing, route},
     },
     wire::{
@@ -251,8 +252,10 @@ impl MemoryPublisher {
 
     /// Makes the next publish, enqueue or cancellation return `error` and have no effect.
     ///
-    /// Each call adds one failure, and each message of a batch takes one. Create the error with
-    /// [`error`](super::error()) or [`server_error`](super::server_error).
+    /// Each call adds one failure, and each message of a batch takes one. After a retryable error, the batch's later
+    /// messages for that partition fail too, without taking one.
+    ///
+    /// Create the error with [`error`](super::error()) or [`server_error`](super::server_error).
     pub fn fail_next(&self, error: Error) {
         self.0.lock().failures.push_back(error);
     }
@@ -368,6 +371,24 @@ impl MemoryTopic {
         id
     }
 
+    /// Stores the prepared `message` of `record`, unless it is a duplicate or a failure was injected.
+    fn send(&mut self, record: &Record<'_>, message: TestMessage) -> Result<PublishAck> {
+        let key = self.marker_key(record, message.message().partition());
+        self.request(|topic| match topic.marker(key.as_ref()) {
+            Some(MemoryMarker::Stored(id)) => Ok(PublishAck { id, repeated: true }),
+            Some(MemoryMarker::Scheduled(_)) => {
+                reject("this dedupe id belongs to a delayed message")
+            }
+            None => {
+                let id = topic.store(message);
+                if let Some(key) = key {
+                    topic.markers.insert(key, MemoryMarker::Stored(id));
+                }
+                Ok(PublishAck::new(id))
+            }
+        })
+    }
+
     fn enqueue(&mut self, record: &Record<'_>) -> Result<()> {
         if record.message_type.is_empty() || record.dedupe_marker().is_some() {
             return reject("a buffered message needs a type and cannot have a dedupe id");
@@ -408,20 +429,34 @@ impl Publish for MemoryPublisher {
     fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
         let mut topic = self.0.lock();
         let message = topic.prepare(record)?;
-        let key = topic.marker_key(record, message.message().partition());
-        topic.request(|topic| match topic.marker(key.as_ref()) {
-            Some(MemoryMarker::Stored(id)) => Ok(PublishAck { id, repeated: true }),
-            Some(MemoryMarker::Scheduled(_)) => {
-                reject("this dedupe id belongs to a delayed message")
+        topic.send(record, message)
+    }
+
+    fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
+        let mut topic = self.0.lock();
+        // The error for the rest of each partition that has had a retryable one.
+        let mut blocked = HashMap::<u32, Error>::new();
+
+        let send = |record| {
+            let message = topic.prepare(record)?;
+            let partition = message.message().partition();
+            if let Some(e) = blocked.get(&partition) {
+                return Err(e.clone());
             }
-            None => {
-                let id = topic.store(message);
-                if let Some(key) = key {
-                    topic.markers.insert(key, MemoryMarker::Stored(id));
-                }
-                Ok(PublishAck::new(id))
+
+            let result = topic.send(record, message);
+            if let Err(e) = &result
+                && e.is_retryable()
+            {
+                let later = match e.outcome() {
+                    Outcome::NotApplied => e.clone(),
+                    _ => not_sent_error(e),
+                };
+                blocked.insert(partition, later);
             }
-        })
+            result
+        };
+        records.iter().map(send).collect()
     }
 
     fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {

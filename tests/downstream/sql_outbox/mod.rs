@@ -102,6 +102,10 @@ impl<F: Fn(&[u8]) + Send + Sync> Publish for AfterSend<F> {
         Ok(ack)
     }
 
+    fn send_batch(&self, _: &[Record<'_>]) -> Vec<Result<PublishAck>> {
+        panic!("the relay must delete each row before it sends the next");
+    }
+
     fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
         self.publisher.schedule(record, when)
     }

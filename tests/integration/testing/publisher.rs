@@ -36,7 +36,7 @@ fn exercise(publisher: &impl Publish, buffered: &mut impl Enqueue) {
     let message = || Record::new("T", "B");
     let full = message().partition(3).header("a", "b").correlation_id("c");
     publisher
-        .send(&full.traceparent("p").max_attempts(2))
+        .send(&full.traceparent("p").max_retries(2))
         .unwrap();
 
     let once = |id| message().dedupe(id, DAY);
@@ -172,6 +172,54 @@ fn injected_failures_apply_once() {
     assert_eq!(publisher.queued_messages().len(), 1);
     assert!(publisher.flush(HOUR).is_clean());
     assert_eq!(take_bodies(&publisher), ["c", "e"]);
+}
+
+#[test]
+fn retry_of_a_failed_batch_keeps_the_order_of_each_partition() {
+    type Inject = fn(&MemoryPublisher);
+
+    let records = [("first", 0), ("other", 1), ("second", 0)];
+    let records = records.map(|(body, p)| Record::new("T", body).partition(p).dedupe(body, DAY));
+    let failures: [(Inject, _); _] = [
+        (
+            |p| p.fail_next(error(ErrorKind::Connect, Outcome::NotApplied)),
+            ["other", "first", "second"],
+        ),
+        (
+            |p| p.fail_next(server_error("OOM no memory")),
+            ["other", "first", "second"],
+        ),
+        (
+            MemoryPublisher::lose_next_reply,
+            ["first", "other", "second"],
+        ),
+    ];
+
+    for (inject, expected) in failures {
+        let memory = MemoryPublisher::new(2);
+        let publisher: Arc<dyn Publish> = Arc::new(memory.clone());
+        inject(&memory);
+
+        let results = publisher.send_batch(&records);
+        assert!(results[0].is_err() && results[1].is_ok());
+        let e = results[2].as_ref().unwrap_err();
+        assert!(
+            e.is_retryable() && e.outcome() == Outcome::NotApplied,
+            "{e}"
+        );
+
+        assert!(publisher.send_batch(&records).iter().all(Result::is_ok));
+        assert_eq!(take_bodies(&memory), expected);
+    }
+}
+
+#[test]
+fn batch_continues_after_a_permanent_error() {
+    let publisher = MemoryPublisher::new(1);
+    publisher.fail_next(error(ErrorKind::TooLarge, Outcome::NotApplied));
+    let results = publisher.send_batch(&[Record::new("T", "a"), Record::new("T", "b")]);
+    assert!(results[0].is_err());
+    assert_eq!(take_bodies(&publisher), ["b"]);
 }
 
 #[test]
