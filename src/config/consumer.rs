@@ -135,7 +135,7 @@ section! {
         /// stops all consumers. Unset: `dead_letter` for an ordered consumer, and `discard` for a live reader.
         on_error: Option<OnError> = None, Opt(OnError::CODEC),
             set(policy: OnError) Some(policy);
-        /// Number of retries before a message is dead-lettered. The `streamlane-max-attempts` header can lower the
+        /// Number of retries before a message is dead-lettered. The `streamlane-max-retries` header can lower the
         /// limit. Unset: 5 under `retry`, and 0 under `dead_letter`.
         ///
         /// See `Admin::dead_letters` to inspect and replay dead letters.

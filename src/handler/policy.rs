@@ -42,7 +42,7 @@ pub(crate) struct FailedCall {
     /// Retries of the failed message so far, under the dead-letter or retry policy.
     pub(crate) attempts: u32,
     /// The limit for `attempts`.
-    pub(crate) max_attempts: u32,
+    pub(crate) max_retries: u32,
     /// Whether the message may be deferred out of order.
     pub(crate) out_of_order: bool,
 }
@@ -165,7 +165,7 @@ pub(crate) fn decide(call: &FailedCall) -> FailureDecision {
             OnError::StopPartition => NextAction::StopPartition,
             OnError::Fail => NextAction::Fail,
             OnError::DeadLetter if done == call.delivered => NextAction::Continue,
-            OnError::DeadLetter if call.attempts < call.max_attempts && !call.is_permanent() => {
+            OnError::DeadLetter if call.attempts < call.max_retries && !call.is_permanent() => {
                 NextAction::RetryWithBackoff
             }
             OnError::DeadLetter => dead_letter(call, done),
@@ -201,7 +201,7 @@ fn defer(call: &FailedCall, done: usize, delay: Duration) -> NextAction {
 
 /// Schedules a retry of the failed messages, or dead-letters them if no attempts remain.
 fn retry(call: &FailedCall, done: usize) -> NextAction {
-    if call.attempts < call.max_attempts && !call.is_permanent() {
+    if call.attempts < call.max_retries && !call.is_permanent() {
         return for_failed_messages(call, done, |n| NextAction::ScheduleRetry(n, None));
     }
     dead_letter(call, done)
@@ -239,7 +239,7 @@ mod tests {
         done: None,
         is_chunked: false,
         attempts: 0,
-        max_attempts: 1,
+        max_retries: 1,
         out_of_order: false,
     };
 
@@ -329,7 +329,7 @@ mod tests {
                 delivered: 5,
                 done,
                 is_chunked,
-                max_attempts: 0,
+                max_retries: 0,
                 ..CALL
             };
             let finished = done.unwrap_or(0);
@@ -406,7 +406,7 @@ mod tests {
                 delivered,
                 done,
                 attempts: 0,
-                max_attempts: 0,
+                max_retries: 0,
                 out_of_order: false,
                 ..CALL
             };
@@ -426,7 +426,7 @@ mod tests {
         let m = 1;
         let b = 5;
         let later = Some(RetryAfter(DELAY));
-        let max_attempts = 2;
+        let max_retries = 2;
 
         #[rustfmt::skip]
         let table = [
@@ -483,7 +483,7 @@ mod tests {
                 delivered,
                 done,
                 attempts,
-                max_attempts,
+                max_retries,
                 out_of_order: false,
                 ..permanent_if(malformed)
             };
@@ -506,7 +506,7 @@ mod tests {
         let b = 5;
         let after = Some(RetryAfter(DELAY));
         let own = Some(DELAY);
-        let max_attempts = 2;
+        let max_retries = 2;
 
         #[rustfmt::skip]
         let table = [
@@ -578,7 +578,7 @@ mod tests {
                 delivered,
                 done,
                 attempts,
-                max_attempts,
+                max_retries,
                 out_of_order,
                 ..permanent_if(is_permanent)
             };
@@ -615,7 +615,7 @@ mod tests {
                                 delivered,
                                 done,
                                 attempts,
-                                max_attempts: 2,
+                                max_retries: 2,
                                 out_of_order,
                                 ..permanent_if(malformed)
                             };

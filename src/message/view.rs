@@ -94,7 +94,7 @@ impl MessageContext {
 
     /// Records the current cause of a cancellation, if there is one, as seen by the call.
     ///
-    /// The caller reads the fence first, because a renewal signals the lanes that it has lost before it extends the fence.
+    /// The caller reads the fence first; see `base::fence`.
     #[inline]
     fn observe_cancellation(&self, allows_calls: bool) {
         let has_expired = !allows_calls && !self.fence.is_valid_strict();
@@ -110,8 +110,9 @@ impl MessageContext {
 
     /// Returns `true` if the lane must abandon its batch after an error, even if the call has seen no cancellation.
     pub(crate) fn is_interrupted(&self) -> bool {
-        self.interrupt.bits() & STOP != 0
-            || !self.fence.is_valid_at(clock::coarse_ms())
+        // The order matters; see `base::fence`.
+        !self.fence.is_valid_at(clock::coarse_ms())
+            || self.interrupt.bits() & STOP != 0
             || self.cancellation.get() == Some(Cancellation::Interrupted)
     }
 
@@ -501,9 +502,9 @@ impl<'a> Message<'a> {
     }
 
     /// Returns the retry limit set by the publisher. See
-    /// [`Record::max_attempts`](crate::Record::max_attempts).
-    pub fn max_attempts(&self) -> Option<u32> {
-        self.headers().max_attempts()
+    /// [`Record::max_retries`](crate::Record::max_retries).
+    pub fn max_retries(&self) -> Option<u32> {
+        self.headers().max_retries()
     }
 
     /// Returns the entry's raw fields as name and value, in stored order, including unknown and repeated ones.

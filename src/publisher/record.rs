@@ -8,7 +8,7 @@ use super::{body::Body, marker::Dedupe};
 use crate::{
     error::{Error, ErrorKind, Result},
     message::{MessageType, Text, encode_variant},
-    wire::{self, Entry, MAX_ATTEMPTS_LEN},
+    wire::{self, Entry, MAX_RETRIES_LEN},
 };
 
 /// A message to publish, with its options. The setters can be called in any order.
@@ -45,7 +45,7 @@ pub struct Record<'a> {
     other_headers: Vec<[Cow<'a, [u8]>; 2]>,
     pub(crate) partition: Option<u32>,
     dedupe: Option<(Cow<'a, [u8]>, Duration)>,
-    max_attempts: Option<u32>,
+    max_retries: Option<u32>,
 }
 
 /// A borrowed or owned part of a [`Record`].
@@ -103,7 +103,7 @@ impl<'a> Record<'a> {
             other_headers: Vec::new(),
             partition: None,
             dedupe: None,
-            max_attempts: None,
+            max_retries: None,
         }
     }
 
@@ -228,10 +228,10 @@ impl<'a> Record<'a> {
     /// 0, the first failure dead-letters the message. If a whole batch fails, the lowest limit in
     /// it applies, and each message is then [delivered alone](crate::handler::BatchHandler::handle).
     ///
-    /// The value is stored in decimal in the `streamlane-max-attempts` header, which counts towards
+    /// The value is stored in decimal in the `streamlane-max-retries` header, which counts towards
     /// the header limits.
-    pub fn max_attempts(mut self, attempts: u32) -> Self {
-        self.max_attempts = Some(attempts);
+    pub fn max_retries(mut self, retries: u32) -> Self {
+        self.max_retries = Some(retries);
         self
     }
 
@@ -298,7 +298,7 @@ impl<'a> Record<'a> {
             traceparent: self.traceparent.map(own),
             partition: self.partition,
             dedupe: self.dedupe.map(|(id, ttl)| (own(id), ttl)),
-            max_attempts: self.max_attempts,
+            max_retries: self.max_retries,
         }
     }
 
@@ -325,7 +325,7 @@ impl<'a> Record<'a> {
     ) -> Result<Entry<'e>> {
         headers.clear();
         let has_headers = self.inline_headers[0].is_some() || !self.other_headers.is_empty();
-        if has_headers || self.max_attempts.is_some() {
+        if has_headers || self.max_retries.is_some() {
             self.pack_headers(headers)?;
         }
 
@@ -345,10 +345,10 @@ impl<'a> Record<'a> {
         Ok(entry)
     }
 
-    /// Encodes the attempt limit first, so that it overrides a user header of the same name.
+    /// Encodes the retry limit first, so that it overrides a user header of the same name.
     fn pack_headers(&self, out: &mut Vec<u8>) -> Result<()> {
-        let mut buf = [0; MAX_ATTEMPTS_LEN];
-        let limit = self.max_attempts.map(|n| wire::max_attempts(n, &mut buf));
+        let mut buf = [0; MAX_RETRIES_LEN];
+        let limit = self.max_retries.map(|n| wire::max_retries(n, &mut buf));
         wire::pack(out, limit.into_iter().chain(self.headers()))
     }
 

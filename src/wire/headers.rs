@@ -12,15 +12,15 @@ const MAX_HEADERS: usize = 64;
 const MAX_PACKED: usize = 8192;
 
 /// The header that lowers the retry limit for one message.
-const MAX_ATTEMPTS_HEADER: &str = "streamlane-max-attempts";
+const MAX_RETRIES_HEADER: &str = "streamlane-max-retries";
 
-/// Buffer size for the value of [`MAX_ATTEMPTS_HEADER`].
-pub(crate) const MAX_ATTEMPTS_LEN: usize = decimal::MAX_DIGITS;
+/// Buffer size for the value of [`MAX_RETRIES_HEADER`].
+pub(crate) const MAX_RETRIES_LEN: usize = decimal::MAX_DIGITS;
 
-/// Returns the name and value of the [`MAX_ATTEMPTS_HEADER`] header.
-pub(crate) fn max_attempts(attempts: u32, buf: &mut [u8; MAX_ATTEMPTS_LEN]) -> (&[u8], &[u8]) {
-    let end = decimal::write(buf, 0, attempts.into());
-    (MAX_ATTEMPTS_HEADER.as_bytes(), &buf[..end])
+/// Returns the name and value of the [`MAX_RETRIES_HEADER`] header.
+pub(crate) fn max_retries(retries: u32, buf: &mut [u8; MAX_RETRIES_LEN]) -> (&[u8], &[u8]) {
+    let end = decimal::write(buf, 0, retries.into());
+    (MAX_RETRIES_HEADER.as_bytes(), &buf[..end])
 }
 
 /// Appends the encoded `headers` to `out`.
@@ -112,9 +112,9 @@ impl<'a> Headers<'a> {
         Ok(None)
     }
 
-    /// Returns the [`MAX_ATTEMPTS_HEADER`] value, or `None` if it is absent or invalid.
-    pub(crate) fn max_attempts(self) -> Option<u32> {
-        let text = self.get(MAX_ATTEMPTS_HEADER).ok()??;
+    /// Returns the [`MAX_RETRIES_HEADER`] value, or `None` if it is absent or invalid.
+    pub(crate) fn max_retries(self) -> Option<u32> {
+        let text = self.get(MAX_RETRIES_HEADER).ok()??;
         let attempts = decimal::parse(text)?;
         Some(u32::try_from(attempts).unwrap_or(u32::MAX))
     }
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_max_attempts_is_ignored() {
+    fn invalid_max_retries_is_ignored() {
         for (text, cap) in [
             ("0", Some(0)),
             ("3", Some(3)),
@@ -275,13 +275,13 @@ mod tests {
         ] {
             let block = packed(&[
                 ("a", "9"),
-                (MAX_ATTEMPTS_HEADER, text),
-                (MAX_ATTEMPTS_HEADER, "7"),
+                (MAX_RETRIES_HEADER, text),
+                (MAX_RETRIES_HEADER, "7"),
             ]);
-            assert_eq!(Headers::new(&block).max_attempts(), cap, "{text:?}");
+            assert_eq!(Headers::new(&block).max_retries(), cap, "{text:?}");
         }
-        assert_eq!(Headers::default().max_attempts(), None);
-        assert_eq!(Headers::new(b"broken").max_attempts(), None);
+        assert_eq!(Headers::default().max_retries(), None);
+        assert_eq!(Headers::new(b"broken").max_retries(), None);
     }
 
     #[test]

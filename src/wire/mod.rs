@@ -54,7 +54,7 @@ pub(crate) use self::{
     dead_letter::{DeadLetterMetadata, FIRST_ID, MAX_FIELDS, PAYLOAD_MISSING, ParsedDeadLetter},
     entry::{Entry, Field, REFERENCE, TOKEN},
     existing::{ExistingStreams, FieldMap, invalid_stream_keys},
-    headers::{MAX_ATTEMPTS_LEN, max_attempts, pack, pack_one},
+    headers::{MAX_RETRIES_LEN, max_retries, pack, pack_one},
     id::MAX_ID_BYTES,
     identity::{InstanceId, client_name, host_name, pod_name},
     key_table::{KeyKind, KeyName, KeyOwner, KeyRow},

@@ -69,14 +69,14 @@ pub fn message_has_the_published_contents_in_every_attempt(mode: Mode) {
         .key("k")
         .header("a", "b:c")
         .correlation_id("d");
-    let id = case.send(&record.traceparent(trace).max_attempts(7).partition(1));
+    let id = case.send(&record.traceparent(trace).max_retries(7).partition(1));
     let record = seen.clone();
 
     let handler = move |m: &Message<'_>| {
         let header = m.headers().get("a")?.unwrap();
         let trace = m.traceparent().unwrap();
         let origin = (m.topic(), m.consumer(), m.partition(), m.id());
-        let limit = m.max_attempts();
+        let limit = m.max_retries();
         let body = m.body().escape_ascii();
         let header = header.escape_ascii();
         let kind = m.message_type().as_bytes().escape_ascii();

@@ -280,11 +280,11 @@ pub fn publisher_can_only_lower_the_retry_limit(mode: Mode) {
     for policy in retrying_policies(mode).chain([OnError::Discard]) {
         let case = Case::new(mode, 1);
         let record = |body| Record::new("T", body).partition(0);
-        case.send(&record("fail none").max_attempts(0));
-        case.send(&record("fail one").header("a", "b").max_attempts(1));
-        case.send(&record("fail more").max_attempts(100));
+        case.send(&record("fail none").max_retries(0));
+        case.send(&record("fail one").header("a", "b").max_retries(1));
+        case.send(&record("fail more").max_retries(100));
         for garbage in ["", "-1", "x", "99999999999999999999999"] {
-            case.send(&record("fail odd").header("streamlane-max-attempts", garbage));
+            case.send(&record("fail odd").header("streamlane-max-retries", garbage));
         }
 
         if policy == OnError::Discard {
@@ -556,7 +556,7 @@ pub fn lowest_retry_limit_applies_to_a_whole_batch(mode: Mode) {
         let case = Case::new(mode, 1);
         let seen = Seen::default();
         for (body, limit) in [("a", 9), ("b", 1), ("c", 9)] {
-            case.send(&Record::new("T", body).partition(0).max_attempts(limit));
+            case.send(&Record::new("T", body).partition(0).max_retries(limit));
         }
 
         let record = seen.clone();

@@ -131,8 +131,8 @@ impl StoredEntry {
     }
 
     /// Returns the retry limit set by the publisher.
-    pub fn max_attempts(&self) -> Option<u32> {
-        self.headers().max_attempts()
+    pub fn max_retries(&self) -> Option<u32> {
+        self.headers().max_retries()
     }
 
     /// Returns the reason the entry is not a valid message in the standard format, if any. Always `None` for an

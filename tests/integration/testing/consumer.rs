@@ -81,7 +81,7 @@ fn settings_apply_and_delays_are_recorded() {
         assert_eq!(report.retry_delays[..3], [1, 2, 4].map(Duration::from_secs));
     }
 
-    let limited = TestMessage::from_record(&Record::new("T", "fail").max_attempts(1));
+    let limited = TestMessage::from_record(&Record::new("T", "fail").max_retries(1));
     assert_eq!(consumer.deliver(&limited).errors, ["no", "no"]);
 
     let unused_hook = TestConsumer::new("t", |c| {

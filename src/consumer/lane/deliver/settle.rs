@@ -216,7 +216,7 @@ impl RetryState {
         let policy = env.settings.on_error;
         let remaining = &batch.records()[index..];
         let failed = range.failed(remaining);
-        let own_limit = |record| Message::new(batch.bytes(), record, context).max_attempts();
+        let own_limit = |record| Message::new(batch.bytes(), record, context).max_retries();
         let own_limits = failed.iter().filter_map(own_limit);
 
         let is_invalid =
@@ -242,7 +242,7 @@ impl RetryState {
             done: range.done,
             is_chunked: range.is_chunked,
             attempts: self.policy_retries,
-            max_attempts: own_limits.fold(env.settings.retries, u32::min),
+            max_retries: own_limits.fold(env.settings.retries, u32::min),
             out_of_order: (env.is_work_queue() || policy == OnError::Retry)
                 && failed.iter().all(|r| r.pairs as usize <= MAX_FIELDS),
         }

@@ -1,4 +1,4 @@
-//! Delivery counting (`max_deliveries`) and per-message attempt limits.
+//! Delivery counting (`max_deliveries`) and per-message retry limits.
 
 use streamlane::{
     admin::dead_letters::DeadLetterReason,
