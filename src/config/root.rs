@@ -308,8 +308,8 @@ impl Settings {
 
     /// Returns the default consumer name: `consumer_name` if set, otherwise the executable's name.
     ///
-    /// Without `/proc`, that name comes from the command line. If it is missing there too, the result is empty, and an
-    /// unnamed consumer fails to start.
+    /// Without `/proc`, that name comes from the command line, and symbolic links are not resolved. If it is missing
+    /// there too, the result is empty, and an unnamed consumer fails to start.
     pub fn default_consumer_name(&self) -> String {
         let given = self
             .consumer_name

@@ -17,7 +17,7 @@ use super::{
     state::ConsumerState,
 };
 use crate::{
-    base::{Deadline, log},
+    base::{Deadline, clock, log},
     error::{Error, ErrorKind, Result},
     metrics::{LaneCounter, LaneState},
     net::{
@@ -27,8 +27,9 @@ use crate::{
     },
     services::{ConsumerStatus, Context},
     topic::{
-        LeaseState, Member, Ownership, count_streams, delay::first_due_ms, read_metadata,
-        read_positions,
+        LeaseState, Member, Ownership, count_streams,
+        delay::{WAKE_INTERVAL, first_due_ms},
+        read_metadata, read_positions,
     },
     wire::{LeaseHolder, PRESENCE, StreamId, client_name},
 };
@@ -195,15 +196,19 @@ impl Drain<'_> {
         let cutoff_ms = self.query(|c, timeout| commands::time().run(c, timeout))? + 1;
 
         let mut interval = POLL_INTERVAL;
+        let mut next_wake = clock::now();
         while due_ms <= cutoff_ms {
             if let Some(summary) = self.describe_first(LaneState::Stopped) {
                 return Err(Error::new(ErrorKind::Stopped, "drain", summary));
             }
-
-            // Without the lock, a wake-up lasts only until the scheduler's next poll.
-            self.context.delays.wake();
             if self.expires_within(interval) {
                 return Err(self.unpublished_error());
+            }
+
+            // The cutoff has passed during the first wait, so the scheduler finds all these messages due.
+            if next_wake <= clock::now() {
+                self.context.delays.wake();
+                next_wake = clock::after(WAKE_INTERVAL);
             }
 
             interval = (interval + POLL_INTERVAL).min(MAX_POLL_INTERVAL);

@@ -154,9 +154,9 @@ impl Consumer {
     /// ones cause no wait. The call can also wait for the due messages of the topic's other partitions. A live reader
     /// neither publishes them nor waits for them.
     ///
-    /// Messages that are published after the call are not awaited, even if its own handlers publish them. The stop
-    /// cancels their running calls, and the unprocessed ones stay for the next run. If such a job fails in a queue, its
-    /// retries are awaited like any others.
+    /// Messages that are published during the call may stay for the next run, even if its own handlers publish them.
+    /// Some of them can start: the stop cancels those calls, and fails if one outlasts `shutdown_timeout`. If such a job
+    /// fails in a queue, its retries are awaited like any others.
     ///
     /// A backlog is left to another instance only after that instance makes progress or renews its lease, which
     /// takes up to 2 s by default, or 10 s in a work queue.

@@ -34,7 +34,7 @@ impl DecodeBuffers {
             buffer.clear();
         }
         self.recent_peak = used.max(self.recent_peak - self.recent_peak / 64);
-        if self.capacity > Self::MAX_RETAINED_BYTES.max(4 * self.recent_peak) {
+        if self.capacity > Self::MAX_RETAINED_BYTES.max(self.recent_peak.saturating_mul(4)) {
             *self = Self::default();
         }
     }

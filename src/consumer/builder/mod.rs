@@ -312,6 +312,8 @@ impl ConsumerBuilder {
     /// [blocks the message](crate::guide::error_handling#outages) unless the message can have caused it, and the error
     /// policy applies to all others. Return [`Action::ApplyPolicy`] to apply the policy to both.
     ///
+    /// Check all error types in one function. Starting fails if this is called twice.
+    ///
     /// # Examples
     ///
     /// [`Failure::is`] and [`Failure::downcast_ref`] search the whole chain of causes, including errors inside

@@ -42,6 +42,9 @@ use crate::{
 /// The look-ahead, in full reads.
 const LOOK_AHEAD_READS: usize = 32;
 
+/// Keeps the window within the address space. Only a 32-bit target reaches it.
+const MAX_LOOK_AHEAD_BYTES: usize = usize::MAX / 8;
+
 /// The minimum look-ahead, in messages per worker.
 const LOOK_AHEAD_PER_WORKER: usize = 4;
 
@@ -109,10 +112,9 @@ impl Shared {
 fn has_room(window: &Window, settings: &ResolvedSettings) -> bool {
     let (messages, bytes) = window.size();
     let min = LOOK_AHEAD_PER_WORKER * settings.concurrency.unwrap_or(0) as usize;
-
-    // A multiple of `batch_bytes` could overflow on 32 bits.
+    let max_bytes = LOOK_AHEAD_READS.saturating_mul(settings.batch_bytes as usize);
     messages < min.max(LOOK_AHEAD_READS * settings.batch_size as usize)
-        && bytes / LOOK_AHEAD_READS < settings.batch_bytes as usize
+        && bytes < max_bytes.min(MAX_LOOK_AHEAD_BYTES)
 }
 
 /// The lane's side. Dropping it waits for the lane's running handler calls.

@@ -257,7 +257,7 @@ impl Window {
                 end += slot.len;
             }
             self.bytes.truncate(end);
-            self.bytes.shrink_to(keep_bytes.max(4 * end));
+            self.bytes.shrink_to(keep_bytes.max(end.saturating_mul(4)));
         }
 
         mem::take(&mut self.has_changed)

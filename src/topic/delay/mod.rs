@@ -22,5 +22,5 @@ pub(crate) use self::{
         CHECK_DELAYS, DelayQueue, DelayQueueKeys, LOCK_TTL, SCHEDULE, Skip, UPDATE_DELAYS,
         first_due_ms,
     },
-    scheduler::DelayScheduler,
+    scheduler::{DelayScheduler, WAKE_INTERVAL},
 };

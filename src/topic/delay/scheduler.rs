@@ -34,6 +34,10 @@ use crate::{
 /// Poll interval before jitter. Jitter adds up to a quarter, so the interval is at most one second.
 const POLL_INTERVAL: Duration = Duration::from_millis(800);
 
+/// How often to wake the scheduler so that it keeps publishing without the lock. Must be below the poll interval.
+/// Each wake-up polls all queues, so a much shorter one would slow the publishing down.
+pub(crate) const WAKE_INTERVAL: Duration = Duration::from_millis(500);
+
 /// The lock is acquired when an item is due within this time. Must exceed the poll interval.
 const LOCK_HORIZON: Duration = Duration::from_secs(2);
 

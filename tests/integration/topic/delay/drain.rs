@@ -1,6 +1,6 @@
 //! `drain` includes the delayed messages that are due at its call.
 
-use std::{thread, time::UNIX_EPOCH};
+use std::{iter, thread, time::UNIX_EPOCH};
 
 use streamlane::{
     config::{OnError, TopicSettings},
@@ -142,6 +142,25 @@ fn concurrent_drains_publish_each_timer_once_and_in_order() {
     let stored = entries(&job.server, "t", 0).into_iter();
     let bodies: Vec<_> = stored.map(|(_, fields)| fields[1].clone()).collect();
     assert_eq!(bodies, numbers(0..1000));
+}
+
+/// Each poll takes several round trips, during which the scheduler publishes nothing.
+#[test]
+fn waiting_drain_rarely_makes_the_scheduler_poll() {
+    let job = Job::new(one_partition().max_backlog(100), 500);
+    let consumer = job.start(Mode::ORDERED);
+    consumer.pause();
+
+    let mut monitor = job.server.client().unwrap();
+    monitor.command(&["MONITOR"]).unwrap();
+    consumer.drain(2 * SECOND).unwrap_err();
+    run_command(&job.server, &["ECHO", "end of the drain"]);
+
+    let lines = iter::repeat_with(|| monitor.receive().unwrap().text());
+    let lines = lines.take_while(|line| !line.contains("end of the drain"));
+    let is_poll = |line: &String| line.contains(":mover") && !line.contains(" lua]");
+    let polls = lines.filter(is_poll).count();
+    assert!((1..15).contains(&polls), "{polls}");
 }
 
 #[test]
