@@ -89,6 +89,7 @@ pub mod event_sourcing;
 #[cfg(all(fuzzing, feature = "fuzz-targets"))]
 mod fuzzing;
 #[cfg(any(doc, doctest))]
+#[cfg_attr(docsrs, doc(auto_cfg = false))] // The conditions of its pages only select examples.
 #[path = "docs/guide.rs"]
 pub mod guide;
 pub mod handler;
