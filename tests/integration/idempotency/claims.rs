@@ -14,6 +14,7 @@ use streamlane::{
 
 use crate::support::{
     harness::{Stub, StubResponse},
+    proxy::{forward, has_arg, intercepting_proxy, is_command},
     *,
 };
 
@@ -257,6 +258,8 @@ fn lost_reply_reports_unknown_and_keeps_marker() {
         command_text(&server, &["GET", MARKER]) == "1"
     });
 
+    // The retries fail too.
+    relay.refuse_new(true).unwrap();
     relay.close();
     let e = done.join().unwrap().unwrap_err();
     assert_eq!(
@@ -265,6 +268,62 @@ fn lost_reply_reports_unknown_and_keeps_marker() {
         "{e}"
     );
     assert!(marked(&server), "a completed claim must not be released");
+}
+
+#[test]
+fn complete_is_retried_after_a_brief_outage() {
+    use Completion::{InTime, Late};
+    let error = |text: &str| StubResponse::Bytes(format!("-{text}\r\n").into_bytes());
+
+    // Columns: the response to the first attempt, whether that is executed, the claim's TTL and the result.
+    for (response, is_executed, ttl, expected) in [
+        (StubResponse::Close, false, HOUR, InTime),
+        (StubResponse::Close, true, HOUR, InTime),
+        (StubResponse::Close, true, ms(1), Late),
+        (StubResponse::Nothing, false, HOUR, InTime),
+        (
+            error("READONLY You can't write against a read only replica."),
+            false,
+            HOUR,
+            InTime,
+        ),
+        (
+            error("LOADING Redis is loading the dataset in memory"),
+            false,
+            HOUR,
+            InTime,
+        ),
+        (
+            error("BUSY Redis is busy running a script."),
+            false,
+            HOUR,
+            InTime,
+        ),
+    ] {
+        let server = server();
+        let mut response = Some(response);
+        let proxy = intercepting_proxy(&server, move |args, client| {
+            let response =
+                response.take_if(|_| is_command(args, "EVALSHA") && has_arg(args, MARKER))?;
+            if is_executed {
+                assert!(forward(client, args).int().is_some());
+            }
+            Some(response)
+        });
+
+        let claim = bets(&proxy.url())
+            .claim("id", ttl)
+            .unwrap()
+            .acquired()
+            .unwrap();
+        if expected == Late {
+            expire_marker(&server);
+        }
+
+        assert_eq!(claim.complete(HOUR).unwrap(), expected);
+        assert_eq!(command_text(&server, &["GET", MARKER]), "1");
+        assert_eq!(proxy.count("EVALSHA"), 2);
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fs,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     thread,
@@ -13,12 +13,12 @@ use std::{
 
 use streamlane::{
     config::{BufferedPublisherSettings, TopicSettings},
-    publisher::{FlushReport, Receipt},
+    publisher::{BufferedPublisher, FlushReport, Receipt},
     testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };
 
-use crate::support::{process::run_isolated, *};
+use crate::support::{harness::PrivateCluster, process::run_isolated, *};
 
 /// Allowed overrun of a timeout. The documented limit is 0.5 s; this allows for slow machines.
 const MARGIN: Duration = Duration::from_secs(3);
@@ -45,6 +45,14 @@ fn message(body: &str) -> Record<'_> {
 fn numbers(server: &PrivateServer, topic: &str, partition: u32) -> Vec<u64> {
     let bodies = stored_bodies(server, topic, partition);
     bodies.iter().map(|b| b.parse().unwrap()).collect()
+}
+
+fn enqueue_numbers(publisher: &BufferedPublisher, numbers: std::ops::Range<u32>) {
+    for n in numbers {
+        publisher
+            .enqueue_timeout(&message(&n.to_string()), WAIT_TIMEOUT)
+            .unwrap();
+    }
 }
 
 fn is_increasing(numbers: &[u64]) -> bool {
@@ -169,6 +177,31 @@ fn full_batch_is_sent_and_partial_batch_waits() {
     let closed = orders.close(WAIT_TIMEOUT);
     assert!(report_counts(&closed.report) == [1, 0, 0, 0, 0, 0] && closed.undelivered.is_empty());
     assert_eq!(numbers(&server, "orders", 0), [0, 1, 2, 3, 4, 5]);
+}
+
+#[test]
+fn lingering_sender_keeps_room_in_a_buffer_smaller_than_its_batch() {
+    let server = server();
+    for (buffer, batch) in [(200, 500), (1, 20), (7, 50), (50, 50)] {
+        let topic = unique_topic();
+        let settings = lingering().buffer_size(buffer).batch_size(batch);
+        let streams = open_with_publisher(&server.url(), &topic, 1, settings);
+        let publisher = streams.buffered(&topic).unwrap();
+
+        // The sender starts to linger with one message.
+        enqueue_numbers(&publisher, 0..1);
+        thread::sleep(SOON);
+        enqueue_numbers(&publisher, 1..batch - 1);
+        assert_eq!(stream_len(&server, &topic, 0), 0, "the batch is not full");
+
+        enqueue_numbers(&publisher, batch - 1..batch);
+        wait_until("the batch", || publisher.queued() == 0);
+        assert!(
+            numbers(&server, &topic, 0)
+                .into_iter()
+                .eq(0..u64::from(batch))
+        );
+    }
 }
 
 #[test]
@@ -554,6 +587,139 @@ fn close_aborts_unresponsive_connection() {
     );
 }
 
+/// Returns a publisher of `orders`, whose partition 0 is full. It needs a new measurement, but gets no replies.
+fn publisher_without_credit(
+    server: &PrivateServer,
+    relay: &Relay,
+    buffering: BufferedPublisherSettings,
+) -> BufferedPublisher {
+    let topic = TopicSettings::default().partitions(2).max_backlog(10);
+    let all = Settings::default()
+        .url(relay.url())
+        .publish_timeout(TOO_LONG)
+        .with_topic("orders", topic)
+        .with_buffered_publisher("orders", buffering);
+    let streams = Streams::open(all).unwrap();
+    let buffered = streams.buffered("orders").unwrap();
+    run_command(server, &["HSET", "re:c:{orders}", "c", "positions"]);
+
+    let blocking = streams.publisher("orders").unwrap();
+    wait_until("a full partition", || {
+        let sent = blocking.send(&message("0").partition(0));
+        sent.is_err_and(|e| e.kind() == ErrorKind::TopicFull)
+    });
+
+    relay.fault(Direction::Replies, Fault::BlackHole);
+    thread::sleep(5 * SHORT); // The last measurement expires.
+    buffered
+}
+
+#[test]
+fn close_returns_the_messages_that_wait_for_credit() {
+    let batches = || lingering().batch_size(4);
+    // With two partitions, the first message of the batch has credit.
+    for (buffering, partitions) in [
+        (batches(), 1),
+        (batches(), 2),
+        (batches().delivery_timeout(SOON), 1),
+    ] {
+        let server = server();
+        let relay = Relay::to(&server).unwrap();
+        let orders = publisher_without_credit(&server, &relay, buffering);
+        for n in 1..=9 {
+            orders
+                .enqueue(&message(&n.to_string()).partition(n % partitions))
+                .unwrap();
+        }
+
+        let closed = orders.close(SHORT);
+        assert_eq!(report_counts(&closed.report), [0, 0, 0, 0, 9, 0]);
+        let bodies: Vec<_> = closed.undelivered.iter().map(Record::body).collect();
+        assert_eq!(bodies.concat(), b"123456789");
+    }
+}
+
+#[test]
+fn slow_measurement_does_not_end_the_wait_for_credit() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let one_attempt = lingering().delivery_timeout(Duration::ZERO);
+    let orders = publisher_without_credit(&server, &relay, one_attempt);
+    orders.enqueue(&message("1").partition(0)).unwrap();
+
+    let closing = thread::spawn(move || orders.close(WAIT_TIMEOUT));
+    thread::sleep(5 * SHORT);
+    relay.heal();
+
+    let report = closing.join().unwrap().report;
+    assert_eq!(report.error.unwrap().kind(), ErrorKind::TopicFull);
+}
+
+/// Asserts that a sender whose set-up fails sends few commands to `server`, and stores its message after `repair`.
+fn assert_set_up_backs_off(
+    mut publisher: BufferedPublisher,
+    server: &PrivateServer,
+    repair: impl FnOnce(),
+) {
+    publisher.enqueue(&message("0")).unwrap();
+    let topic = format!("topic={} ", publisher.topic());
+    wait_for_log(&["event=buffered_publish_retry", &topic]);
+
+    let before = server_stat(server, "total_commands_processed");
+    thread::sleep(SECOND);
+    let commands = server_stat(server, "total_commands_processed") - before;
+    assert!(commands < 1000, "{commands} commands");
+
+    repair();
+    assert_eq!(
+        report_counts(&publisher.flush(WAIT_TIMEOUT)),
+        [1, 0, 0, 0, 0, 0]
+    );
+}
+
+#[test]
+fn set_up_of_a_spread_topic_backs_off_until_a_node_restarts() {
+    capture_logs();
+    let cluster = PrivateCluster::start(2, 0).unwrap();
+    for node in cluster.nodes() {
+        run_command(node, &["CONFIG", "SET", "cluster-node-timeout", "60000"]);
+    }
+
+    let topic = "half-down";
+    let spread = TopicSettings::default()
+        .partitions(4)
+        .co_locate_partitions(false);
+    let all = Settings::default()
+        .url(cluster.url())
+        .with_topic(topic, spread);
+    let streams = Streams::open(all).unwrap();
+    let home = cluster.owner(topic).unwrap();
+    let other = cluster
+        .nodes()
+        .iter()
+        .find(|n| n.port() != home.port())
+        .unwrap();
+    other.kill();
+
+    let publisher = streams.buffered(topic).unwrap();
+    assert_set_up_backs_off(publisher, home, || other.restart().unwrap());
+}
+
+#[test]
+fn set_up_backs_off_while_a_key_has_the_wrong_type() {
+    for (topic, key) in [
+        ("bad-meta", "re:m:{bad-meta}"),
+        ("bad-stream", "re:s:{bad-stream}:0"),
+    ] {
+        let server = server();
+        set_wrong_type(&server, key);
+        let publisher = open(&server.url(), topic, 1).buffered(topic).unwrap();
+        assert_set_up_backs_off(publisher, &server, || {
+            run_command(&server, &["DEL", key]);
+        });
+    }
+}
+
 #[test]
 fn transient_rejections_are_retried_in_order() {
     let server = server();
@@ -652,6 +818,111 @@ fn handles_share_one_queue_per_topic_until_closed() {
     wait_until("the thread and connection to close", || {
         connections(&server, "streams-sender").is_empty() && lane_threads("solo").0 == 0
     });
+}
+
+/// Ends a publisher with the messages 0 to 4 on another thread. Returns when that has started. The server
+/// rejects writes until [`accept_writes`].
+fn start_closing(
+    server: &PrivateServer,
+    streams: &Streams,
+    topic: &str,
+    end: fn(BufferedPublisher),
+) -> thread::JoinHandle<()> {
+    let publisher = streams.buffered(topic).unwrap();
+    enqueue_numbers(&publisher, 0..5);
+    run_command(server, &["CONFIG", "SET", "maxmemory", "1"]);
+
+    // A lingering sender makes its first attempt when it is closed.
+    let closing = thread::spawn(move || end(publisher));
+    wait_for_log(&[&format!("event=buffered_publish_retry topic={topic} ")]);
+    closing
+}
+
+fn accept_writes(server: &PrivateServer) {
+    run_command(server, &["CONFIG", "SET", "maxmemory", "0"]);
+}
+
+const CLOSE: fn(BufferedPublisher) = |publisher| {
+    assert!(publisher.close(TOO_LONG).report.is_clean());
+};
+
+#[test]
+fn order_and_flush_hold_while_another_thread_closes_the_publisher() {
+    let server = server();
+    // Without a message of its own, the new handle only flushes.
+    for (end, total) in [(CLOSE, 5), (CLOSE, 6), (drop, 5), (drop, 6)] {
+        let topic = unique_topic();
+        let streams = open_with_publisher(
+            &server.url(),
+            &topic,
+            1,
+            lingering().shutdown_timeout(TOO_LONG),
+        );
+        let closing = start_closing(&server, &streams, &topic, end);
+        streams.buffered("unrelated").unwrap();
+
+        thread::scope(|s| {
+            s.spawn(|| {
+                thread::sleep(2 * SHORT);
+                accept_writes(&server);
+            });
+
+            let mut next = streams.buffered(&topic).unwrap();
+            enqueue_numbers(&next, 5..total);
+            assert!(next.flush(WAIT_TIMEOUT).is_clean());
+            let expected: Vec<_> = (0..u64::from(total)).collect();
+            assert_eq!(numbers(&server, &topic, 0), expected);
+        });
+        closing.join().unwrap();
+    }
+}
+
+#[test]
+fn wait_for_a_closing_publisher_has_a_deadline_and_exempts_its_logger() {
+    let server = server();
+    let topic = "slow-close";
+    let settings = lingering().shutdown_timeout(SHORT);
+    let streams = Arc::new(open_with_publisher(&server.url(), topic, 1, settings));
+
+    let client = Arc::downgrade(&streams);
+    let in_logger = Arc::new(OnceLock::new());
+    let result = Arc::clone(&in_logger);
+    on_log(move |line| {
+        if line.contains("event=buffered_publish_retry topic=slow-close ")
+            && let Some(streams) = client.upgrade()
+        {
+            let _ = result.set(streams.buffered(topic).err().map(|e| e.kind()));
+        }
+    });
+
+    let closing = start_closing(&server, &streams, topic, CLOSE);
+    let e = streams.buffered(topic).unwrap_err();
+    assert_eq!(e.kind(), ErrorKind::Timeout, "{e}");
+
+    accept_writes(&server);
+    closing.join().unwrap();
+    assert_eq!(in_logger.get(), Some(&Some(ErrorKind::Stopped)));
+    streams.buffered(topic).unwrap();
+}
+
+#[test]
+fn handle_for_each_message_keeps_the_order_of_each_thread() {
+    let server = server();
+    let streams = open_with_publisher(&server.url(), "orders", 1, lingering().buffer_size(100));
+    thread::scope(|s| {
+        for start in [0, 100, 200] {
+            let streams = &streams;
+            s.spawn(move || {
+                for n in start..start + 10 {
+                    enqueue_numbers(&streams.buffered("orders").unwrap(), n..n + 1);
+                }
+            });
+        }
+    });
+
+    let mut stored = numbers(&server, "orders", 0);
+    stored.sort_by_key(|n| n / 100);
+    assert!(stored.len() == 30 && is_increasing(&stored), "{stored:?}");
 }
 
 #[test]
