@@ -162,7 +162,10 @@ impl BatchSender {
             if !self.batch.is_empty() && (flush_now || more == 0 || wait.is_zero()) {
                 return true;
             }
-            shared.notifier.wait(more, wait, || shared.queue.len());
+
+            // The queue can be smaller than a batch, and must be emptied before it overflows.
+            let threshold = more.min(shared.settings.buffer_size.div_ceil(2) as usize);
+            shared.notifier.wait(threshold, wait, || shared.queue.len());
         }
 
         false
@@ -208,7 +211,7 @@ impl BatchSender {
             && !self.is_stopped()
         {
             self.shared.context.counts.record_error(&e);
-            self.back_off(&e);
+            self.back_off(&e, is_connected);
         }
     }
 
@@ -431,7 +434,7 @@ impl BatchSender {
         retry_error
     }
 
-    fn back_off(&mut self, e: &Error) {
+    fn back_off(&mut self, e: &Error, is_connected: bool) {
         // Release the lock before logging: the logger may block or publish to this queue.
         let queued = self.shared.accounting.lock().queued();
         log::warn_throttled!(
@@ -441,11 +444,12 @@ impl BatchSender {
             self.shared.context.topic.name
         );
 
-        if e.is_node_failure()
+        // Only the deferred partitions wait, or the attempt has already waited. Neither applies to a failed set-up.
+        let has_own_delay = e.is_node_failure()
             || e.is_wrong_type()
-            || matches!(e.kind(), ErrorKind::TopicFull | ErrorKind::NotDurable)
-        {
-            return; // Only the deferred partitions wait, or the attempt has already waited.
+            || matches!(e.kind(), ErrorKind::TopicFull | ErrorKind::NotDurable);
+        if is_connected && has_own_delay {
+            return;
         }
 
         let delay = jittered(self.backoff.next_delay());
