@@ -20,7 +20,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     metrics::PublishCounter,
     net::{
-        Connection, Target,
+        Connection, Interrupt, Target,
         scripts::{EvalMode, Script, scripts},
     },
     topic::{PartitionCredit, PartitionTail, RetentionLimits, Size, StreamKeys, retention},
@@ -298,10 +298,21 @@ impl Encoder {
     /// credit for it.
     #[inline]
     pub(crate) fn admit(&self, partition: u32, deadline: Deadline) -> Result<()> {
+        self.admit_interruptibly(partition, deadline, None)
+    }
+
+    /// Like [`Self::admit`], but stops waiting when `interrupt` is aborted.
+    #[inline]
+    pub(super) fn admit_interruptibly(
+        &self,
+        partition: u32,
+        deadline: Deadline,
+        interrupt: Option<&Interrupt>,
+    ) -> Result<()> {
         if self.has_credit(partition) {
             return Ok(());
         }
-        retention::admit(&self.context().topic, partition, deadline)
+        retention::admit(&self.context().topic, partition, deadline, interrupt)
             .map_err(|e| self.add_context(e, partition))
     }
 

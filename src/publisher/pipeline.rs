@@ -22,7 +22,7 @@ use crate::{
     base::{Deadline, log},
     error::{Error, ErrorKind, Outcome, Result},
     net::{
-        WriteSocket,
+        Interrupt, WriteSocket,
         scripts::{EvalMode, Script, is_missing_script},
     },
     topic::Stamp,
@@ -160,6 +160,7 @@ impl Pipeline {
         encoder: &Encoder,
         partition: u32,
         deadline: Deadline,
+        interrupt: Option<&Interrupt>,
     ) -> Result<()> {
         if let Some(Some(Ok(()))) = self.admissions.get(partition as usize) {
             return Ok(());
@@ -168,7 +169,7 @@ impl Pipeline {
         self.admissions.resize(len, None);
         let admission = &mut self.admissions[partition as usize];
         admission
-            .get_or_insert_with(|| encoder.admit(partition, deadline))
+            .get_or_insert_with(|| encoder.admit_interruptibly(partition, deadline, interrupt))
             .clone()
     }
 

@@ -257,7 +257,7 @@ impl TopicWriter {
             if let Some(e) = self.blocked.get(&partition) {
                 return Err(e.clone());
             }
-            self.pipeline.admit(encoder, partition, deadline)?;
+            self.pipeline.admit(encoder, partition, deadline, None)?;
             self.pipeline.push(encoder, partition, &entry, dedupe);
             Ok(())
         });

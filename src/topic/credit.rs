@@ -32,6 +32,9 @@ use crate::{
 /// The approximate memory that Redis uses for an entry besides its contents.
 const ENTRY_OVERHEAD: u64 = 32;
 
+/// How often a wait for a renewal checks its interrupt, which cannot notify the condition variable.
+const ABORT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// A number of messages and their size.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Size {
@@ -257,14 +260,19 @@ impl PartitionCredit {
         seen: u64,
         since: Instant,
         timeout: Duration,
+        interrupt: Option<&Interrupt>,
     ) -> Option<Error> {
         self.renewals.lock().waiting += 1;
         self.request_renewal();
 
         let until = clock::after(timeout);
+        let step = interrupt.map_or(timeout, |_| ABORT_POLL_INTERVAL);
+        let is_aborted = || interrupt.is_some_and(Interrupt::is_aborted);
+
         let mut renewals = self.renewals.lock();
-        while renewals.count == seen && clock::now() < until {
-            self.renewed.wait_until(&mut renewals, until);
+        while renewals.count == seen && clock::now() < until && !is_aborted() {
+            self.renewed
+                .wait_for(&mut renewals, clock::until(until).min(step));
         }
         renewals.waiting -= 1;
 

@@ -188,6 +188,10 @@ impl BatchSender {
                     self.resolve_doubts(&encoder);
                 } else {
                     self.fill_pipeline(&encoder, deadline);
+                    if self.is_stopped() {
+                        return; // A write to the closed socket could leave unsent messages in doubt.
+                    }
+
                     if self.shared.context.trace.has_spans() {
                         self.with_span(|sender| sender.exchange(&encoder));
                     } else {
@@ -258,6 +262,7 @@ impl BatchSender {
     /// Encodes the commands of one chunk.
     fn fill_pipeline(&mut self, encoder: &Encoder, deadline: Deadline) {
         let exempt_until_ms = self.shared.exempt_until_ms();
+        let interrupt = Some(&*self.shared.interrupt);
         self.pipeline.begin_batch();
         self.pipeline.begin(encoder);
         for message in &self.batch {
@@ -273,7 +278,7 @@ impl BatchSender {
             match routed {
                 Ok(partition) => {
                     let admitted = if message.queued_ms > exempt_until_ms {
-                        self.pipeline.admit(encoder, partition, deadline)
+                        self.pipeline.admit(encoder, partition, deadline, interrupt)
                     } else {
                         Ok(())
                     };

@@ -24,13 +24,19 @@ pub(crate) const FULL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 ///
 /// # Errors
 ///
-/// Fails with [`ErrorKind::TopicFull`], or if the renewal fails or does not finish in time.
+/// Fails with [`ErrorKind::TopicFull`], or if the renewal fails or does not finish in time. An abort of `interrupt` ends
+/// the wait.
 #[cold]
-pub(crate) fn admit(topic: &Arc<Topic>, partition: u32, by: Deadline) -> Result<()> {
+pub(crate) fn admit(
+    topic: &Arc<Topic>,
+    partition: u32,
+    by: Deadline,
+    interrupt: Option<&Interrupt>,
+) -> Result<()> {
     let credit = topic.credit(partition);
     let has_credit = || credit.is_available();
-    while let Some(backlog) =
-        wait_for_credit(topic, partition, has_credit, |m| m.backlog.is_full(), by)?
+    let is_full = |m: &Measurement| m.backlog.is_full();
+    while let Some(backlog) = wait_for_credit(topic, partition, has_credit, is_full, by, interrupt)?
     {
         // A handler whose output for one message exceeds the reserve would otherwise fail halfway on every attempt.
         let waits = backlog.exceeds_reserve && TopicId::is_handler_thread();
@@ -52,7 +58,8 @@ pub(crate) fn admit_delayed(
 ) -> Result<()> {
     let queue = topic.delay_queue_credit(partition);
     let has_credit = || queue.delayed.is_available();
-    let full = match wait_for_credit(topic, partition, has_credit, |m| m.is_delay_queue_full, by) {
+    let is_full = |m: &Measurement| m.is_delay_queue_full;
+    let full = match wait_for_credit(topic, partition, has_credit, is_full, by, None) {
         // The scheduler reports a stream key of the wrong type.
         Err(e) if e.is_wrong_type() => None,
         full => full?,
@@ -81,6 +88,7 @@ fn wait_for_credit(
     has_credit: impl Fn() -> bool,
     is_full: fn(&Measurement) -> bool,
     by: Deadline,
+    interrupt: Option<&Interrupt>,
 ) -> Result<Option<Backlog>> {
     let credit = topic.credit(partition);
     let mut since = None;
@@ -107,10 +115,13 @@ fn wait_for_credit(
             let reason = format!("waited {waited} ms for a measurement of the backlog");
             return Err(Error::new(ErrorKind::Timeout, "publish", reason));
         }
+        if interrupt.is_some_and(Interrupt::is_aborted) {
+            return Err(Error::new(ErrorKind::Stopped, "publish", "interrupted"));
+        }
 
         start_renewer(topic, partition)?;
         let since = *since.get_or_insert_with(clock::now);
-        last_error = credit.wait_for_renewal(seen, since, by.remaining());
+        last_error = credit.wait_for_renewal(seen, since, by.remaining(), interrupt);
     }
 }
 
