@@ -65,7 +65,7 @@ pub use self::{
     traits::{Enqueue, Publish},
 };
 pub(crate) use self::{
-    buffered::{BufferedShutdown, SenderHandle},
+    buffered::{BufferedRegistry, BufferedShutdown},
     call_slots::{CallSlot, CallSlots, MAX_CONCURRENT_CALLS, SlotGuard},
     connections::PublisherConnections,
     context::{EncodeBuffers, PublishContext},

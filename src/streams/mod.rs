@@ -9,7 +9,6 @@ mod status;
 mod tracing;
 
 use std::{
-    collections::BTreeMap,
     fmt,
     sync::{Arc, Weak},
 };
@@ -25,8 +24,8 @@ use crate::{
     error::Result,
     idempotency::{Forwarder, Idempotency},
     publisher::{
-        BufferedPublisher, BufferedShutdown, PublishContext, Publisher, PublisherConnections,
-        SenderHandle,
+        BufferedPublisher, BufferedRegistry, BufferedShutdown, PublishContext, Publisher,
+        PublisherConnections,
     },
     services::Context,
     state::{EventStore, KeyedState, Outbox, StateReader},
@@ -75,8 +74,7 @@ pub struct Streams {
 #[derive(Default)]
 struct OpenPublishers {
     connections: Mutex<Weak<PublisherConnections>>,
-    /// By topic.
-    buffered: Mutex<BTreeMap<String, Weak<SenderHandle>>>,
+    buffered: BufferedRegistry,
     shutdown: Arc<BufferedShutdown>,
 }
 
@@ -153,29 +151,22 @@ impl Streams {
     /// Uses the topic's entries in `buffered_publishers` and `topics`, or defaults.
     /// Blocks like [`publisher`](Self::publisher).
     ///
+    /// If another thread is closing the topic's publisher or dropping its last handle, first waits up to 6 s for that
+    /// to finish. This keeps the messages in order.
+    ///
     /// # Errors
     ///
-    /// Fails like `publisher`, or if the sender thread cannot be spawned.
+    /// Fails like `publisher`, if the sender thread cannot be spawned, or if the previous publisher is still closing.
     pub fn buffered(&self, topic: impl Into<String>) -> Result<BufferedPublisher> {
         let topic = topic.into();
-        let settings = self.settings().buffered_publisher_for(&topic);
-        let known = self.publishers.buffered.lock().get(&topic).cloned();
-        if let Some(publisher) = known.as_ref().and_then(BufferedPublisher::upgrade) {
-            return Ok(publisher);
-        }
+        self.context.target.process().check()?;
 
-        let publish =
-            PublishContext::new(&self.context, "streams-sender", AclRole::Publisher, &topic)?;
-        let publisher =
-            BufferedPublisher::start(&self.context, publish, settings, &self.publishers.shutdown)?;
-
-        // The lock was not held during the set-up, so another thread may have been faster.
-        let mut open = self.publishers.buffered.lock();
-        if let Some(first) = open.get(&topic).and_then(BufferedPublisher::upgrade) {
-            return Ok(first);
-        }
-        open.insert(topic, publisher.downgrade());
-        Ok(publisher)
+        self.publishers.buffered.get_or_start(&topic, || {
+            let settings = self.settings().buffered_publisher_for(&topic);
+            let publish =
+                PublishContext::new(&self.context, "streams-sender", AclRole::Publisher, &topic)?;
+            BufferedPublisher::start(&self.context, publish, settings, &self.publishers.shutdown)
+        })
     }
 
     /// Creates an outbox for a topic.

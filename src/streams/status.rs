@@ -1,9 +1,6 @@
 //! Status, metrics and health accessors of `Streams`.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Weak},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use super::Streams;
 use crate::{
@@ -156,14 +153,7 @@ impl Streams {
     }
 
     fn snapshot(&self) -> MetricsSnapshot {
-        let buffered: Vec<String> = self
-            .publishers
-            .buffered
-            .lock()
-            .iter()
-            .filter(|(_, sender)| Weak::strong_count(sender) > 0)
-            .map(|(topic, _)| topic.clone())
-            .collect();
+        let buffered = self.publishers.buffered.topics();
         let topics = self
             .context
             .counters

@@ -251,6 +251,10 @@ impl Accounting {
         self.drain()
     }
 
+    pub(super) fn is_sealed(&self) -> bool {
+        self.sealed
+    }
+
     /// Removes the calling thread's message if it was enqueued after the final drain.
     ///
     /// Only that message will do: the caller's own may already have been stored or returned.

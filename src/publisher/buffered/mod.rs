@@ -3,6 +3,7 @@
 //! Callers encode a `queued_message` and push it to the `queue`. The `notifier` wakes the `sender`,
 //! which records each outcome in `accounting` and in the message's `receipt`. `deferred` holds the
 //! messages whose partitions are unavailable. A flush returns a `report`, and `shutdown` flushes all queues of a client.
+//! The `registry` finds the queue of a topic.
 
 mod accounting;
 mod deferred;
@@ -10,6 +11,7 @@ mod notifier;
 mod queue;
 mod queued_message;
 mod receipt;
+mod registry;
 mod report;
 mod sender;
 mod shutdown;
@@ -22,7 +24,6 @@ use std::{
     time::Duration,
 };
 
-pub(crate) use self::shutdown::BufferedShutdown;
 use self::{
     accounting::{FlushResult, Totals},
     queue::{OverflowPolicy, SharedQueue},
@@ -30,6 +31,7 @@ use self::{
     sender::BatchSender,
 };
 pub use self::{receipt::Receipt, report::FlushReport};
+pub(crate) use self::{registry::BufferedRegistry, shutdown::BufferedShutdown};
 use super::{context::PublishContext, record::Record};
 use crate::{
     base::{
@@ -114,7 +116,7 @@ pub struct CloseReport {
 }
 
 /// Owns the sender thread and closes the publisher on drop.
-pub(crate) struct SenderHandle {
+struct SenderHandle {
     shared: Arc<SharedQueue>,
     thread: Mutex<Option<thread::JoinHandle<()>>>,
     shutdown: Arc<BufferedShutdown>,
@@ -153,13 +155,9 @@ impl BufferedPublisher {
     }
 
     /// Returns another handle, or `None` if the publisher is closed.
-    pub(crate) fn upgrade(handle: &Weak<SenderHandle>) -> Option<Self> {
+    fn upgrade(handle: &Weak<SenderHandle>) -> Option<Self> {
         let handle = handle.upgrade().filter(|h| !h.shared.is_closing())?;
         Some(Self::from_handle(handle))
-    }
-
-    pub(crate) fn downgrade(&self) -> Weak<SenderHandle> {
-        Arc::downgrade(&self.handle)
     }
 
     fn context(&self) -> &PublishContext {
@@ -241,6 +239,8 @@ impl BufferedPublisher {
     /// It always covers the messages that the calling thread has enqueued since its own last flush, through any handle. It can
     /// also count the losses of other threads. Give each thread its own clone, or use
     /// [`enqueue_tracked`](Self::enqueue_tracked) for the result of one message.
+    ///
+    /// Keep a handle until the flush. After the last one is dropped, a new publisher does not report the losses of the old one.
     pub fn flush(&mut self, timeout: Duration) -> FlushReport {
         if let Some(report) = self.report_after_fork() {
             return report;

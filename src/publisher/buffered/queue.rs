@@ -373,12 +373,29 @@ impl SharedQueue {
 
         self.interrupt.abort(STOP);
         if !exits_within(GRACE) {
+            // Seal first, because a logger that opens a publisher waits for that.
+            self.seal(&mut self.accounting.lock());
             log::error!(
                 "sender thread did not stop in time (event=buffered_stop_timeout topic={})",
                 self.context.topic.name
             );
-            self.seal(&mut self.accounting.lock());
         }
+    }
+
+    /// Returns how long a drop can take, with a margin for [`GRACE`] and a busy machine.
+    pub(super) fn max_drop_time(&self) -> Duration {
+        self.settings.shutdown_timeout + Duration::from_secs(1)
+    }
+
+    /// Returns whether the sender can send nothing more, because it has exited or was aborted.
+    pub(super) fn has_ended(&self) -> bool {
+        self.is_closing() && self.accounting.lock().is_sealed()
+    }
+
+    /// Waits for [`Self::has_ended`].
+    pub(super) fn ends_within(&self, timeout: Duration) -> bool {
+        self.note_wait();
+        self.wait_until(timeout, Accounting::is_sealed).is_sealed()
     }
 
     fn wait_until(
