@@ -18,11 +18,11 @@ use redis::{Cmd, Value};
 
 pub use self::{forwarder::Forwarder, outputs::Outputs};
 use crate::{
-    base::{clock, log},
+    base::{Deadline, clock, log},
     config::AclRole,
-    error::{Error, ErrorKind, Result},
+    error::{Error, ErrorKind, Outcome, Result},
     net::{
-        Repeat,
+        RedirectState, Repeat,
         commands::{
             self,
             lock::{Lock, RELEASE_LOCK},
@@ -45,7 +45,7 @@ scripts! {
 /// Cloning is cheap. Clones run [up to 64 calls](crate::guide::publishing#sharing-a-handle) at the same time.
 ///
 /// IDs are compared bytewise within a scope and are shared with other RedisEvents clients. Each call takes one round
-/// trip and blocks for at most `publish_timeout`. A connection that was unused for longer than that is checked first.
+/// trip and blocks for at most `publish_timeout`. A connection that was unused for longer than half of that may be checked first.
 ///
 /// A marker cannot be set atomically with work outside Redis, so neither method guarantees
 /// exactly-once execution:
@@ -235,7 +235,7 @@ pub enum ClaimResult {
 pub enum Completion {
     /// The claim was still held, so no other caller could have claimed the ID.
     InTime,
-    /// The claim had expired. Another caller may have done, or be doing, the same work.
+    /// The claim had expired, or may have if a reply was lost. Another caller may have done, or be doing, the same work.
     Late,
 }
 
@@ -271,6 +271,8 @@ impl Claim {
 
     /// Marks the ID as completed for the next `ttl`, unless the claim has expired and another caller has marked it.
     ///
+    /// Retries for up to `publish_timeout` during an outage, and after a lost reply.
+    ///
     /// # Errors
     ///
     /// See [`Idempotency::try_begin`]. Because the work is done, an error leaves the claim in place
@@ -281,8 +283,29 @@ impl Claim {
 
         let args = (&self.token, DONE, clock::ceil_ms(ttl));
         let command = |mode| COMPLETE_CLAIM.command(mode, &self.key[..], args);
-        let was_held = self.run("complete", command)?;
-        Ok(if was_held {
+        let deadline = self.shared.deadline();
+        let mut retries = RedirectState::default();
+        let mut may_be_applied = false;
+
+        // The script is safe to repeat, and the work would run again after an error.
+        let was_held = loop {
+            let mut e = match self.run("complete", command, deadline.for_attempt()) {
+                Ok(was_held) => break was_held,
+                Err(e) => e,
+            };
+
+            may_be_applied |= e.outcome() != Outcome::NotApplied;
+            if may_be_applied {
+                e = e.with_outcome(Outcome::Unknown);
+            }
+            if !e.is_retryable() || !retries.back_off(&e, deadline) {
+                return Err(e);
+            }
+        };
+
+        // An attempt without a reply may have replaced the token already.
+        let is_in_time = was_held || (may_be_applied && !self.remaining().is_zero());
+        Ok(if is_in_time {
             Completion::InTime
         } else {
             Completion::Late
@@ -302,11 +325,16 @@ impl Claim {
     fn release_now(&mut self) -> Result<bool> {
         self.release_on_drop = false;
         let lock = Lock::new(&self.key, &self.token);
-        self.run("release", |mode| lock.with_mode(mode).release().into_cmd())
+        let command = |mode| lock.with_mode(mode).release().into_cmd();
+        self.run("release", command, self.shared.deadline())
     }
 
-    fn run(&self, operation: &'static str, command: impl Fn(EvalMode) -> Cmd) -> Result<bool> {
-        let deadline = self.shared.deadline();
+    fn run(
+        &self,
+        operation: &'static str,
+        command: impl Fn(EvalMode) -> Cmd,
+        deadline: Deadline,
+    ) -> Result<bool> {
         let run = |mode| {
             self.shared
                 .call(&command(mode), Repeat::IfNotApplied, deadline)
