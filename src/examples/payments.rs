@@ -34,7 +34,7 @@ impl MessageType for Payment {
 fn pay(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
     let Payment { from, to, cents } = m.typed()?;
     let funds = tx.get(BALANCES, &from)?.unwrap_or(OPENING_BALANCE);
-    if funds < cents {
+    if cents < 0 || funds < cents {
         return Ok(tx.send("results", &Record::new("Declined", m.body()))?);
     }
 
