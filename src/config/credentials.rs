@@ -31,7 +31,7 @@ impl Credentials {
     }
 
     /// Sets the expiry time. The provider is called again halfway to that time, and open
-    /// connections then authenticate with the result.
+    /// connections then authenticate with the result, or [reconnect](crate::guide::security#credentials).
     #[must_use]
     pub fn expires_at(mut self, time: SystemTime) -> Self {
         self.expiry = Some(time);

@@ -349,10 +349,11 @@ impl Publisher {
 
     /// Creates a publisher with the same timeout, whose small, plain messages have their own connection to each server.
     ///
-    /// They then never wait for the callers of other publishers. Create one for each
+    /// They then do not wait for the I/O of other publishers' callers. Create one for each
     /// [latency-critical thread](crate::guide::low_latency), because clones share the connection.
     ///
     /// It does not speed up an uncontended call. Calls that borrow a connection, such as batches, still use the shared pool.
+    /// A call also takes a short shared lock, and can wait for a measurement of the topic's backlog.
     ///
     /// Blocks for up to `connect_timeout` to connect. If Redis is unreachable, it connects in the background.
     #[must_use]
