@@ -71,7 +71,7 @@ section! {
         wait_for_replicas: u32 = 0, integer(0, 100);
         /// Whether a publish also waits until the primary and `wait_for_replicas` replicas have
         /// flushed the message to disk (`WAITAOF`). Requires Redis 7.2 or Valkey, and
-        /// `appendonly yes` on those servers.
+        /// an AOF on those servers: see "Turn on the AOF" in the guide.
         wait_for_fsync: bool = false, FLAG;
         /// Whether state streams also store each event's correlation ID, trace context and headers.
         /// Published messages always include them.

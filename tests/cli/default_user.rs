@@ -11,7 +11,15 @@ use streamlane::{
     testing::{Aof, PrivateServer, Reply},
 };
 
-use crate::{logs::*, support::*, time::HOUR};
+use crate::{
+    changes::{
+        page::Procedure,
+        servers::{ENABLE_AOF, enable_aof, replace_line},
+    },
+    logs::*,
+    support::*,
+    time::HOUR,
+};
 
 const REMEDY: &str = "user default off ~* &* +@all";
 
@@ -129,6 +137,7 @@ impl Site {
                     text.contains("default user") && text.contains(REMEDY),
                     "{text}"
                 );
+                assert!(text.contains("stop each server, replace"), "{text}");
                 assert!(!text.contains("SETUSER"), "{text}");
             }
         }
@@ -206,4 +215,63 @@ fn remedy_restores_the_data_at_the_next_restart_and_admits_no_client() {
     assert_eq!(site.data(), before);
     site.server.command(&["DBSIZE"]).unwrap_err();
     site.server.command(&["AUTH", "default", ""]).unwrap_err();
+}
+
+#[test]
+fn steps_of_the_guide_survive_a_rewritten_file_and_a_restart() {
+    if !has_redis_cli() {
+        return;
+    }
+
+    for lines in [
+        "user default off",
+        "user default on nopass ~* +@read +@connection",
+        "user default off\nappendonly no",
+    ] {
+        let site = Site::start(lines);
+        let server = &site.server;
+        site.run_service();
+
+        let mut page = Procedure::new("The default user", server);
+        page.follow("If the AOF is off, [turn it on]", || {
+            let mut page = Procedure::new(ENABLE_AOF, server);
+            page.replace("redis-cli", "REDISCLI_AUTH=pw redis-cli --user app");
+            enable_aof(&mut page, server);
+        });
+        site.run_service();
+        let before = site.data();
+
+        // Sentinel can do this whenever the server runs.
+        let rewrite_file = || {
+            if server.pid().is_some() {
+                site.query(&["CONFIG", "REWRITE"]);
+            }
+        };
+        rewrite_file();
+        page.follow("Stop the server before you edit", || server.stop().unwrap());
+        page.follow(REMEDY, || replace_line(server, "user default ", REMEDY));
+
+        for _ in 0..2 {
+            rewrite_file();
+            server.kill();
+            site.restart();
+            assert_eq!(site.data(), before, "{lines}");
+        }
+    }
+}
+
+#[test]
+fn doctor_postpones_a_rewrite_that_would_make_the_loss_permanent() {
+    for line in ["user default off", REMEDY] {
+        let site = Site::start(&format!("{line}\naof-load-truncated yes"));
+        let output = program(&["doctor", "--url", &site.url("app")]).output();
+        let text = CliOutput::of(&output.unwrap()).out;
+
+        let fix = text.lines().find(|l| l.contains("BGREWRITEAOF")).unwrap();
+        assert_eq!(
+            fix.contains("default user"),
+            text.contains(REMEDY),
+            "{text}"
+        );
+    }
 }

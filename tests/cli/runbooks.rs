@@ -1,6 +1,6 @@
 //! Runs every command in the documented runbooks and checks its effect.
 
-use std::{process::Command, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use streamlane::{
@@ -11,7 +11,14 @@ use streamlane::{
     testing::{PrivateServer, Reply, eventually},
 };
 
-use crate::{changes::page::Procedure, harness::PrivateCluster, support::*};
+use crate::{
+    changes::{
+        page::Procedure,
+        servers::{CLUSTER, COPY, with_aof},
+    },
+    harness::PrivateCluster,
+    support::*,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const HOUR: Duration = Duration::from_hours(1);
@@ -30,11 +37,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("Find the bad message of a batch", stuck_batch),
     ("Free memory", full),
     ("Replay dead letters", dead_letters),
-    ("Migrate to a cluster", cluster),
 ];
-
-/// The placeholder cluster URL in the runbooks.
-const NODES: &str = "redis://10.0.0.1:7000,10.0.0.2:7000,10.0.0.3:7000";
 
 /// One command of a runbook.
 struct Line {
@@ -46,8 +49,6 @@ struct Line {
 struct Runbook {
     title: String,
     lines: Vec<Line>,
-    /// Placeholders other than the server URL, with their replacements.
-    names: Vec<(&'static str, String)>,
 }
 
 impl Runbook {
@@ -58,29 +59,17 @@ impl Runbook {
         self.lines[n].has_run = true;
 
         let url = server.url();
-        let mut line = self.lines[n].text.replace(URL, &url);
-        for (name, replacement) in &self.names {
-            line = line.replace(name, replacement);
-        }
-
+        let line = self.lines[n].text.replace(URL, &url);
         assert!(
-            line.starts_with("redis-cli ") || !line.contains(['"', '\'', '$', '#', '|', '\\']),
+            !line.contains(['"', '\'', '$', '#', '|', '\\']),
             "shell syntax is not supported: {line}"
         );
 
         let words: Vec<_> = line.split_whitespace().collect();
+        assert_eq!(words[0], "streamlane", "{line}");
         let output = |more: &[&str]| {
             let args = [&words[1..], more].concat();
-            let mut command = match words[0] {
-                "streamlane" => program(&args),
-                other => {
-                    assert_eq!(other, "redis-cli", "{line}");
-                    let mut command = Command::new("sh");
-                    command.args(["-c", &line]);
-                    command
-                }
-            };
-
+            let mut command = program(&args);
             CliOutput::of(&command.env(VARIABLE, &url).output().unwrap())
         };
 
@@ -133,7 +122,6 @@ fn runbooks() -> Vec<Runbook> {
             all.push(Runbook {
                 title: title.to_owned(),
                 lines: Vec::new(),
-                names: Vec::new(),
             });
         } else if line.starts_with("```") {
             assert_eq!(line, "```");
@@ -163,14 +151,6 @@ fn runbook_commands_work_as_documented() {
 
     for (runbook, (title, scenario)) in all.iter_mut().zip(SCENARIOS) {
         println!("{title}");
-        let needs_cli = runbook
-            .lines
-            .iter()
-            .any(|line| line.text.starts_with("redis-cli"));
-        if needs_cli && !has_redis_cli() {
-            continue;
-        }
-
         scenario(runbook);
         for Line { text, has_run } in &runbook.lines {
             assert!(has_run, "{title}: command was not run: {text:?}");
@@ -353,12 +333,12 @@ fn pause(runbook: &mut Runbook) {
 }
 
 #[test]
-fn move_copies_the_whole_prefix_and_its_check_finds_a_missing_key() {
+fn copy_of_the_whole_prefix_survives_a_restart_and_its_check_finds_a_missing_key() {
     if !has_redis_cli() {
         return;
     }
 
-    let [old, new] = [(); 2].map(|()| PrivateServer::builder().tcp().start().unwrap());
+    let [old, new] = [(); 2].map(|()| with_aof().start().unwrap());
     let streams = seed_topic(&old, "orders", 2, 0);
     drop(seed_topic(&old, "orders2", 1, 1));
     for (n, body) in [(1, "x"), (2, "poison"), (3, "retry")] {
@@ -407,13 +387,15 @@ fn move_copies_the_whole_prefix_and_its_check_finds_a_missing_key() {
     }
     query(&old, "SET unrelated 1");
 
-    let mut page = Procedure::new("By copying keys", &old);
+    let mut page = Procedure::new(COPY, &old);
     page.set_host("10.0.0.2", &new);
     page.run_until("unassigned");
     assert_eq!(page.run().replace("NOKEY\n", ""), "OK\n");
     let check = format!("{}; {}", page.take(), page.take());
     assert_eq!(page.shell(&check).stdout(0), "");
+    page.run_until("unassigned");
 
+    new.restart().unwrap();
     for key in keys {
         assert_eq!(new.command(&[b"GET", key]).unwrap().text(), "100");
         assert!(new.command(&[b"TTL", key]).unwrap().int() > Some(0));
@@ -660,7 +642,41 @@ fn dead_letters(runbook: &mut Runbook) {
     assert_eq!(ids(&server, "re:rt:{orders}:billing"), replays);
 }
 
-fn cluster(runbook: &mut Runbook) {
+/// Follows "To a cluster", and returns the output of its last `status`.
+fn copy_to_cluster(server: &PrivateServer, cluster: &PrivateCluster) -> String {
+    let mut page = Procedure::new(CLUSTER, server);
+    for (host, node) in ["10.0.0.2", "10.0.0.3", "10.0.0.4"]
+        .iter()
+        .zip(cluster.nodes())
+    {
+        page.set_host(host, node);
+    }
+    let list_copied = page.take();
+
+    let mut status = String::new();
+    for (n, node) in cluster.nodes().iter().enumerate() {
+        let mut page = Procedure::new(COPY, server);
+        page.set_host("10.0.0.2", node);
+        page.run_until("unassigned");
+        let is_expected =
+            |line: &str| ["", "OK", "NOKEY"].contains(&line) || line.contains("MOVED");
+        assert!(page.run().lines().all(is_expected));
+
+        // The check passes only after the last primary.
+        page.take();
+        page.shell(&list_copied).stdout(0);
+        assert_eq!(page.run().is_empty(), n == 2);
+        status = page.take();
+    }
+    page.shell(&status).stdout(1)
+}
+
+#[test]
+fn copy_to_a_cluster_has_binary_keys_and_survives_a_restart() {
+    if !has_redis_cli() {
+        return;
+    }
+
     let server = PrivateServer::builder().tcp().start().unwrap();
     topic(&server, "orders", 2);
     let streams = Streams::connect(server.url()).unwrap();
@@ -683,40 +699,37 @@ fn cluster(runbook: &mut Runbook) {
     drop(streams);
     let unread = add(&server, 1, "1726000000004-0", "x");
 
-    let cluster = PrivateCluster::start(3, 0).unwrap();
-    let port = |n: usize| cluster.nodes()[n].port();
-    runbook.names = vec![
-        (NODES, cluster.url()),
-        ("10.0.0.1:7000", format!("127.0.0.1:{}", port(0))),
-        ("127.0.0.1:6379", format!("127.0.0.1:{}", server.port())),
-    ];
-    assert!(
-        runbook
-            .run_unconfirmed(&server, 0, 1)
-            .contains("unassigned")
-    );
+    // Each primary gets one of these tables.
+    let state_keys = ["a", "b", "c"].map(|table| format!("re:kv:{{{table}}}:\0\n \"&"));
+    for key in &state_keys {
+        server.command(&["SET", key, "100"]).unwrap();
+    }
 
-    let keys = query(&server, "DBSIZE").int();
-    runbook.run_unconfirmed(&server, 1, 0);
-    assert_eq!(
-        query(&server, "DBSIZE").int(),
-        keys,
-        "the import must not change the source server"
-    );
-    let key_count = |n: &PrivateServer| query(n, "DBSIZE").int().unwrap();
-    assert_eq!(Some(cluster.nodes().iter().map(key_count).sum()), keys);
-
-    // `doctor` exits with 1 because the test cluster has persistence disabled.
-    assert!(
-        runbook
-            .run_unconfirmed(&server, 2, 1)
-            .contains("part of a cluster")
-    );
-    let status = runbook.run_unconfirmed(&server, 3, 1);
+    let cluster = PrivateCluster::start_with(&with_aof(), 3, 0).unwrap();
+    let key_count = |server: &PrivateServer| number(server, "DBSIZE");
+    let keys = key_count(&server);
+    let status = copy_to_cluster(&server, &cluster);
+    assert_eq!(key_count(&server), keys, "the source must not change");
     assert!(
         status.contains("1726000000003-0") && status.contains("dead letters 1"),
         "{status}"
     );
+
+    assert_eq!(cluster.nodes().iter().map(key_count).sum::<i64>(), keys);
+    let doctor = program(&["doctor", "orders", "--url", &cluster.url()]).output();
+    assert!(
+        CliOutput::of(&doctor.unwrap())
+            .stdout(0)
+            .contains("part of a cluster")
+    );
+
+    for node in cluster.nodes() {
+        node.restart().unwrap();
+    }
+    cluster.wait_healthy().unwrap();
+    for key in &state_keys {
+        assert_eq!(cluster.command(key, &["GET", key]).unwrap().text(), "100");
+    }
 
     let streams = Streams::connect(cluster.url()).unwrap();
     let (consumer, handled) = consume(&streams, "billing");

@@ -12,11 +12,7 @@ pub(super) const TITLE: &str = "Back up and restore";
 /// Saves the script, and provides the `redis-check-rdb` of the server's version.
 pub(super) fn install(page: &Procedure, server: &PrivateServer) {
     fs::write(server.dir().join("backup.sh"), page.script()).unwrap();
-
-    // The server runs as that tool if it has its name.
-    let link =
-        r#"ln -sf "$(command -v "${STREAMLANE_TEST_SERVER:-redis-server}")" redis-check-rdb"#;
-    page.shell(link).stdout(0);
+    page.install_tool("redis-check-rdb");
 }
 
 fn read_backups(server: &PrivateServer) -> BTreeMap<PathBuf, Vec<u8>> {

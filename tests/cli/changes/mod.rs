@@ -4,24 +4,26 @@
 mod backup;
 mod ledger;
 pub(crate) mod page;
+mod restarts;
+pub(crate) mod servers;
 mod service;
 
 use std::{fs, ops::Range};
 
 use streamlane::{
     Record, Streams,
-    testing::{Aof, PrivateServer, eventually},
+    testing::{PrivateServer, eventually},
 };
 
 use self::{
     ledger::{ACCOUNTS, Effects, Ledger},
     page::Procedure,
+    servers::{CLUSTER, COPY, ENABLE_AOF, FAILOVER, REPAIR, REPLICATION, SENTINEL},
     service::{Release, Service, Usage},
 };
 use crate::support::*;
 
 const RENAME: &str = "Rename a consumer";
-const FAILOVER: &str = "Without Sentinel";
 
 type Step = fn(&mut Site, &mut Procedure);
 
@@ -31,18 +33,21 @@ const STEPS: &[(&str, Step)] = &[
     ("Add partitions", add_partitions),
     (RENAME, rename),
     ("Rebuild state", rebuild),
+    (ENABLE_AOF, enable_aof),
     (backup::TITLE, back_up_and_restore),
-    ("By replication", move_by_replication),
-    ("By copying keys", move_by_copying),
+    (REPLICATION, move_by_replication),
+    (COPY, move_by_copying),
     (FAILOVER, fail_over_to_replica),
-    ("With Sentinel", fail_over_with_sentinel),
+    (SENTINEL, fail_over_with_sentinel),
     ("Clone a site", clone_site),
 ];
 
 #[test]
 fn service_matches_its_ledger_after_every_change() {
     let covered: Vec<_> = STEPS.iter().map(|(title, _)| *title).collect();
-    assert_eq!(page::titles(), covered, "every procedure needs a step");
+    let mut titles = page::titles();
+    titles.retain(|title| ![REPAIR, CLUSTER].contains(title)); // These have their own tests.
+    assert_eq!(titles, covered, "every procedure needs a step");
     if !has_redis_cli() {
         return;
     }
@@ -55,12 +60,16 @@ fn service_matches_its_ledger_after_every_change() {
         step(&mut site, &mut procedure);
         site.check();
     }
+
+    site.stop();
+    site.primary.restart().unwrap();
+    site.start();
+    site.check();
     site.stop();
 }
 
 fn start_server() -> PrivateServer {
-    let builder = PrivateServer::builder().tcp().aof(Aof::EverySecond);
-    builder.config("repl-diskless-sync no").start().unwrap()
+    servers::with_aof().start().unwrap()
 }
 
 struct Site {
@@ -75,7 +84,7 @@ struct Site {
 
 impl Site {
     fn new() -> Self {
-        let primary = start_server();
+        let primary = servers::without_aof().start().unwrap();
         let archive = server();
         let client = Streams::connect(archive.url()).unwrap();
         Self {
@@ -171,11 +180,8 @@ impl Site {
         self.ledger.under_load(|| self.service.deploy().unwrap());
         self.check();
 
-        page.set_host("10.0.0.2", &replica);
-        self.ledger.under_load(|| {
-            page.run_until("OK");
-            page.run_until("role:master");
-        });
+        self.ledger
+            .under_load(|| servers::fail_over(page, &self.primary, &replica, &[]));
         self.replica = Some(std::mem::replace(&mut self.primary, replica));
     }
 }
@@ -265,6 +271,15 @@ fn rebuild(site: &mut Site, page: &mut Procedure) {
     }
 }
 
+fn enable_aof(site: &mut Site, page: &mut Procedure) {
+    site.ledger
+        .under_load(|| servers::enable_aof(page, &site.primary));
+
+    site.stop();
+    site.primary.restart().unwrap();
+    site.start();
+}
+
 fn back_up_and_restore(site: &mut Site, page: &mut Procedure) {
     let before_backup = site.ledger.entries.len();
     backup::install(page, &site.primary);
@@ -276,19 +291,9 @@ fn back_up_and_restore(site: &mut Site, page: &mut Procedure) {
 
     site.ledger.stop_publisher();
     site.service.stop();
-    site.primary.stop().unwrap();
-    fs::remove_file(site.primary.dir().join("dump.rdb")).unwrap();
-    page.run();
-    site.primary.restart_with(&["--appendonly", "no"]).unwrap();
-    assert!(eventually(TIMEOUT, || site
-        .primary
-        .command(&["DBSIZE"])
-        .is_ok()));
-    assert_eq!(page.run(), "OK\n");
-    page.run_until("aof_rewrite_in_progress:0");
+    servers::restore(page, &site.primary, &[], None);
 
     // The old append-only file must not return.
-    site.primary.restart().unwrap();
     let length = |p| number(&site.primary, &format!("XLEN re:s:{{usage}}:{p}"));
     let restored = usize::try_from((0..16).map(length).sum::<i64>()).unwrap();
     let published = site.ledger.entries.len();
@@ -305,11 +310,8 @@ fn back_up_and_restore(site: &mut Site, page: &mut Procedure) {
 
 fn move_by_replication(site: &mut Site, page: &mut Procedure) {
     let new = start_server();
-    page.set_host("10.0.0.2", &new);
-    site.ledger.under_load(|| {
-        assert_eq!(page.run(), "OK\n");
-        page.run_until("master_link_status:up");
-    });
+    site.ledger
+        .under_load(|| servers::replicate(page, &site.primary, &new));
 
     let mut failover = Procedure::new(FAILOVER, &site.primary);
     site.fail_over(new, &mut failover);
@@ -327,6 +329,8 @@ fn move_by_copying(site: &mut Site, page: &mut Procedure) {
     assert_eq!(page.run().replace("NOKEY\n", ""), "OK\n");
     page.run();
     assert_eq!(page.run(), "");
+    page.run_until("unassigned");
+    new.restart().unwrap();
 
     site.service.url = new.url();
     site.primary = new;
@@ -335,50 +339,21 @@ fn move_by_copying(site: &mut Site, page: &mut Procedure) {
 }
 
 fn fail_over_to_replica(site: &mut Site, page: &mut Procedure) {
-    let replica = start_server();
-    query(
-        &replica,
-        &format!("REPLICAOF 127.0.0.1 {}", site.primary.port()),
-    );
-    site.fail_over(replica, page);
-}
-
-fn replication_offset(info: &str) -> u64 {
-    let offset = info
-        .lines()
-        .find_map(|l| l.strip_prefix("master_repl_offset:"));
-    offset.unwrap().parse().unwrap()
+    let builder = servers::with_aof().config(servers::replicaof(&site.primary));
+    site.fail_over(builder.start().unwrap(), page);
 }
 
 fn fail_over_with_sentinel(site: &mut Site, page: &mut Procedure) {
     let replica = site.replica.take().unwrap();
-    let monitor = format!(
-        "sentinel monitor mymaster 127.0.0.1 {} 1",
-        site.primary.port()
-    );
-    let sentinel = PrivateServer::builder().tcp().arg("--sentinel");
-    let sentinel = sentinel.config(monitor).start().unwrap();
+    let sentinel = servers::start_sentinel(&site.primary);
     site.deploy_url(format!(
         "redis+sentinel://127.0.0.1:{}/mymaster",
         sentinel.port()
     ));
     site.check();
 
-    page.set_host("10.0.0.2", &replica);
-    page.set_host("10.0.0.3", &sentinel);
-    site.ledger.under_load(|| {
-        assert_eq!(page.run(), "OK\n");
-        let paused_at = replication_offset(&page.run());
-        let info = page.take();
-        let has_caught_up = || replication_offset(&page.shell(&info).out) >= paused_at;
-        assert!(eventually(TIMEOUT, has_caught_up));
-
-        page.run_until("OK");
-        page.run_until(&replica.port().to_string());
-
-        assert!(page.run().starts_with("OK"));
-        assert_eq!(page.run(), "OK\n");
-    });
+    site.ledger
+        .under_load(|| servers::fail_over_with_sentinel(page, &replica, &sentinel));
     site.replica = Some(std::mem::replace(&mut site.primary, replica));
     site.check();
 

@@ -13,6 +13,7 @@ use streamlane::testing::{PrivateServer, eventually};
 use crate::support::{CliOutput, TIMEOUT};
 
 const PAGE: &str = include_str!("../../../src/docs/changes.md");
+const SECURITY: &str = include_str!("../../../src/docs/security.md");
 
 fn title_of(section: &str) -> &str {
     let heading = section.lines().next().unwrap();
@@ -35,6 +36,8 @@ pub(crate) fn titles() -> Vec<&'static str> {
 pub(crate) struct Procedure {
     text: &'static str,
     commands: VecDeque<&'static str>,
+    /// The text after the last instruction that was followed, on one line.
+    unread: String,
     /// Placeholders, with their replacements.
     names: Vec<(String, String)>,
     url: String,
@@ -44,10 +47,12 @@ pub(crate) struct Procedure {
 impl Procedure {
     /// `server` is `10.0.0.1`. Its directory is the working directory, and the first in `PATH`.
     pub(crate) fn new(title: &str, server: &PrivateServer) -> Self {
-        let text = PAGE.split("\n##").find(|s| title_of(s) == title).unwrap();
+        let mut sections = PAGE.split("\n##").chain(SECURITY.split("\n##"));
+        let text = sections.find(|s| title_of(s) == title).unwrap();
         let mut procedure = Self {
             text,
             commands: commands_of(text),
+            unread: text.split_whitespace().collect::<Vec<_>>().join(" "),
             names: Vec::new(),
             url: server.url(),
             dir: server.dir().display().to_string(),
@@ -77,6 +82,27 @@ impl Procedure {
             assert!(!line.contains(flag), "not safe to paste: {line}");
         }
         self.fill_in(line)
+    }
+
+    /// Performs an instruction that has no command. The section must have it after the previous one.
+    #[track_caller]
+    pub(crate) fn follow(&mut self, instruction: &str, action: impl FnOnce()) {
+        let start = self.unread.find(instruction).expect(instruction);
+        self.unread.drain(..start + instruction.len());
+
+        println!("{instruction}");
+        action();
+    }
+
+    /// Returns the section's inline code and code blocks.
+    pub(crate) fn code_spans(&self) -> impl Iterator<Item = &'static str> {
+        self.text.split('`').skip(1).step_by(2)
+    }
+
+    /// Provides a tool of the server's version. The server runs as that tool if it has its name.
+    pub(crate) fn install_tool(&self, name: &str) {
+        let server = r#""$(command -v "${STREAMLANE_TEST_SERVER:-redis-server}")""#;
+        self.shell(&format!("ln -sf {server} {name}")).stdout(0);
     }
 
     /// Returns the section's script.
