@@ -149,6 +149,7 @@ pub mod __private {
         base::{
             command_line::CommandBuilder,
             escape::{Escaped, escape_json},
+            remedy::ENABLE_AOF,
         },
         config::{acl::acl_table, display::settings_table, suggestion::command_builder},
         net::KnownServerBug,

@@ -267,7 +267,7 @@ impl AclRules {
 
         let rules = self.list();
         e.with_advice(format!(
-            "grant everything needed{note} with ACL SETUSER <user> {rules}"
+            "grant everything needed{note} in the stored ACL rules and with ACL SETUSER <user> {rules}"
         ))
     }
 

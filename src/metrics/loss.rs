@@ -14,7 +14,7 @@ use crate::{
 const MAX_LOGGED_IDS: usize = 10;
 
 /// A consumer cannot know whether the publisher of a lost message has sent it again.
-const FAILOVER_REMEDY: &str = "republish only those that are still missing, and set wait_for_replicas, or appendonly yes with appendfsync always";
+const FAILOVER_REMEDY: &str = "republish only those that are still missing; to prevent this, set wait_for_replicas, or see 'Durability' in the guide";
 
 /// Stored messages that were found to be missing.
 #[derive(Clone, Copy)]

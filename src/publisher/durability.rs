@@ -6,7 +6,7 @@ use redis::Value;
 
 use super::delayed::ScheduledMessage;
 use crate::{
-    base::{Deadline, clock},
+    base::{Deadline, clock, remedy::ENABLE_AOF},
     config::TopicSettings,
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     net::{Connection, commands},
@@ -174,13 +174,18 @@ impl<'a> DurableWait<'a> {
         };
 
         let requirement = if self.settings.wait_for_fsync {
-            "wait_for_fsync requires Redis 7.2 or Valkey, and `appendonly yes`"
+            "wait_for_fsync requires Redis 7.2 or Valkey, and an AOF"
         } else {
             "wait_for_replicas requires the WAIT command"
         };
-        let message = format!("{requirement}: {}", e.message());
         let is_unsupported = e.server_error_kind() == Some(ServerErrorKind::UnknownCommand)
             || e.reply_contains("appendonly");
+        let cause = e.message();
+        let message = if is_unsupported && self.settings.wait_for_fsync {
+            format!("{requirement}: {cause}; if the AOF is off, {ENABLE_AOF}")
+        } else {
+            format!("{requirement}: {cause}")
+        };
         let e = e.with_outcome(Outcome::NotApplied);
 
         Err(match e.kind() {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::Context;
 use crate::{
-    base::log,
+    base::{log, remedy::ENABLE_AOF},
     net::{Connection, KnownServerBug, commands, replays_aof_as_default_user},
 };
 
@@ -29,10 +29,10 @@ impl AofReplay {
         with the ACL permissions of the default user, which cannot make those writes";
 
     /// The remedy for [`Self::LosesData`]. `ACL SETUSER` would give open anonymous connections all permissions, and
-    /// the next start would still read the old rules.
-    pub const REMEDY: &str = "upgrade to at least Redis 8.6 or Valkey 9.1.2, or put `user default off ~* &* +@all` in \
-        the configuration or ACL file of every server and restart it; if one has already restarted, first see the \
-        security guide to recover its data";
+    /// the next start would still read the old rules. Sentinel can rewrite the file of a running server.
+    pub const REMEDY: &str = "give clients, replicas and sentinels their own users; then stop each server, replace \
+        the default user's line in its configuration or ACL file with `user default off ~* &* +@all`, and start it; \
+        if one has already restarted, first see the security guide to recover its data";
 
     /// Checks the keys with `prefix`. `info` returns a field of `INFO`. Blocks for one round trip if the
     /// AOF is on and the version is affected.
@@ -119,11 +119,10 @@ pub(super) fn check_server(context: &Context, connection: &mut Connection) {
 fn durability_warnings<'c>(get: impl Fn(&str) -> Option<&'c str>) -> Vec<String> {
     let mut lines = Vec::new();
     if get("save") == Some("") && get("aof_enabled") == Some("0") {
-        lines.push(
+        lines.push(format!(
             "persistence is disabled: a server restart loses all messages, positions and \
-             leases; set appendonly yes"
-                .to_owned(),
-        );
+             leases; {ENABLE_AOF}"
+        ));
     }
 
     let limited = get("maxmemory") != Some("0");
@@ -136,7 +135,7 @@ fn durability_warnings<'c>(get: impl Fn(&str) -> Option<&'c str>) -> Vec<String>
         };
         lines.push(format!(
             "maxmemory-policy is {policy}: the server may evict {evicted} when memory is low; \
-             set maxmemory-policy noeviction"
+             run `CONFIG SET maxmemory-policy noeviction`, and store that in the server's configuration"
         ));
     }
 

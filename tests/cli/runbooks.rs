@@ -706,7 +706,17 @@ fn copy_to_a_cluster_has_binary_keys_and_survives_a_restart() {
     }
 
     let cluster = PrivateCluster::start_with(&with_aof(), 3, 0).unwrap();
-    let key_count = |server: &PrivateServer| number(server, "DBSIZE");
+
+    // Keys with a TTL can expire during the copy.
+    let key_count = |server: &PrivateServer| {
+        let is_persistent =
+            |key: &&Reply| server.command(&["TTL", &key.text()]).unwrap().int() == Some(-1);
+        query(server, "KEYS *")
+            .items()
+            .iter()
+            .filter(is_persistent)
+            .count()
+    };
     let keys = key_count(&server);
     let status = copy_to_cluster(&server, &cluster);
     assert_eq!(key_count(&server), keys, "the source must not change");
@@ -715,7 +725,7 @@ fn copy_to_a_cluster_has_binary_keys_and_survives_a_restart() {
         "{status}"
     );
 
-    assert_eq!(cluster.nodes().iter().map(key_count).sum::<i64>(), keys);
+    assert_eq!(cluster.nodes().iter().map(key_count).sum::<usize>(), keys);
     let doctor = program(&["doctor", "orders", "--url", &cluster.url()]).output();
     assert!(
         CliOutput::of(&doctor.unwrap())

@@ -622,7 +622,7 @@ impl Control {
         match found.as_deref() {
             Ok("stream" | "none") | Err(_) => e,
             Ok(found) => self.error_at(self.key(), e).with_message(format!(
-                "WRONGTYPE the key holds a {found}, not a stream; delete or rename it"
+                "WRONGTYPE the key holds a {found}, not a stream; rename it"
             )),
         }
     }

@@ -114,16 +114,18 @@ impl Discovery for Replication {
         let (primary, problem) = match (best, describe_conflict(&candidates)) {
             (_, Some(conflict)) => {
                 let message = format!(
-                    "{conflict} and none is a proven successor, so all commands are refused; stop \
-                     the outdated server or demote it with REPLICAOF"
+                    "{conflict} and none is a proven successor, so all commands are refused; back \
+                     up each server, demote the outdated one with REPLICAOF, which deletes its data, \
+                     and store the roles in their configurations"
                 );
                 (Err(refusal(message.clone())), Some(message))
             }
             (Some((Host { address, .. }, _)), None) => {
                 let problem = describe_conflict(&primaries).map(|conflict| {
                     format!(
-                        "{conflict}, using the successor {address}; demote the old primary with \
-                         REPLICAOF"
+                        "{conflict}, using the successor {address}; back up the old primary, demote it \
+                         with REPLICAOF, which deletes its data, and store both roles in their \
+                         configurations"
                     )
                 });
                 (Ok(address.clone()), problem)

@@ -104,6 +104,9 @@ fn remedies_for_a_missing_aof_keep_all_messages() {
         assert_survives_restarts(&server, &[]);
 
         assert!(remedy.contains("empties the server") && remedy.contains(ENABLE_AOF));
+
+        // A remedy of `doctor` can restart the server.
+        assert!(remedy.find(" store ") < remedy.find("doctor"), "{remedy}");
         if problem == "persistence is disabled" {
             wait_for_log(&[problem, &remedy, &format!(":{})", server.port())]);
         }

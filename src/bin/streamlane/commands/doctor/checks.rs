@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use streamlane::__private::{
-    AofReplay, KnownServerBug, MAX_PARTITIONS, WriteRejection, excess_partitions_error,
+    AofReplay, ENABLE_AOF, KnownServerBug, MAX_PARTITIONS, WriteRejection, excess_partitions_error,
 };
 use streamlane::metrics::Backlog;
 
@@ -130,8 +130,8 @@ fn role(facts: &ServerFacts) -> Finding {
             );
 
             CheckStatus::Warn.finding("role", message).with_fix(format!(
-                "run CLIENT PAUSE 60000 WRITE on the primary first (see the failover guide), or set \
-                 wait_for_replicas to {n}"
+                "set wait_for_replicas to {n}, or follow 'Fail over' in the guide, which pauses writes \
+                 until the old primary is a replica"
             ))
         }
         _ => CheckStatus::Unknown.finding("role", "the server does not report its role"),
@@ -151,7 +151,7 @@ fn persistence(facts: &ServerFacts) -> Vec<Finding> {
                 "AOF is enabled, but fsync is left to the operating system (appendfsync no)";
             CheckStatus::Warn
                 .finding("persistence", message)
-                .with_fix("appendfsync everysec")
+                .with_fix(set_and_store("appendfsync everysec"))
         }
         (Some(true), _) => {
             CheckStatus::Ok.finding("persistence", "AOF is enabled (appendonly yes)")
@@ -161,21 +161,21 @@ fn persistence(facts: &ServerFacts) -> Vec<Finding> {
                 "only RDB snapshots are enabled: a crash loses all writes since the last snapshot";
             CheckStatus::Warn
                 .finding("persistence", message)
-                .with_fix("appendonly yes")
+                .with_fix(ENABLE_AOF)
         }
         (Some(false), Some(false)) => {
             let message =
                 "persistence is disabled: a restart loses all messages, positions and leases";
             CheckStatus::Error
                 .finding("persistence", message)
-                .with_fix("appendonly yes")
+                .with_fix(ENABLE_AOF)
         }
         (Some(false), None) => {
             let message =
                 "AOF is disabled: a crash loses all writes since the last snapshot, if any";
             CheckStatus::Warn
                 .finding("persistence", message)
-                .with_fix("appendonly yes")
+                .with_fix(ENABLE_AOF)
         }
         _ => CheckStatus::Unknown
             .finding("persistence", "CONFIG GET is not permitted")
@@ -194,8 +194,7 @@ fn persistence(facts: &ServerFacts) -> Vec<Finding> {
     if aof == Some(true) && facts.config("aof-load-truncated") == Some("yes") {
         let message = "after a crash inside a transaction, the second restart can lose every write since the \
                        first, even with appendfsync always (aof-load-truncated yes)";
-        let fix = "aof-load-truncated no; after such a crash, Redis then starts only once an operator has run \
-                   redis-check-aof --fix";
+        let fix = torn_aof_remedy(facts.aof_replay);
         found.push(
             CheckStatus::Warn
                 .finding("persistence", message)
@@ -219,6 +218,27 @@ fn persistence(facts: &ServerFacts) -> Vec<Finding> {
     }
 
     found
+}
+
+/// Returns the remedy that changes a setting both now and after a restart.
+fn set_and_store(setting: &str) -> String {
+    format!("run `CONFIG SET {setting}`, and store that in the server's configuration")
+}
+
+fn torn_aof_remedy(replay: AofReplay) -> String {
+    // A rewrite removes a torn transaction, but also the writes that the default user could not replay.
+    let condition = match replay {
+        AofReplay::Safe => "",
+        AofReplay::LosesData | AofReplay::Unknown => {
+            "first resolve the finding about the default user; then "
+        }
+    };
+    let setting = set_and_store("aof-load-truncated no");
+
+    format!(
+        "{condition}{setting}; run `BGREWRITEAOF` in case the AOF is already torn; after such a crash, Redis \
+         stays down until you follow 'Repair the AOF' in the guide"
+    )
 }
 
 fn default_user(replay: AofReplay) -> Option<Finding> {
@@ -256,9 +276,13 @@ fn memory(facts: &ServerFacts) -> Finding {
         let message = format!(
             "{used_mb} MB are in use and maxmemory is not set: the OOM killer may stop the server"
         );
-        return CheckStatus::Warn
-            .finding("memory", message)
-            .with_fix("set maxmemory below the machine's available memory");
+
+        // With any other policy, a limit would start to evict keys.
+        let setting = set_and_store("maxmemory-policy noeviction maxmemory <bytes>");
+        let fix = format!(
+            "{setting}; choose well above the usage, and below the machine's available memory"
+        );
+        return CheckStatus::Warn.finding("memory", message).with_fix(fix);
     }
 
     let usage = format!("{used_mb} MB of {limit_mb} MB are in use");
@@ -310,7 +334,7 @@ fn eviction(facts: &ServerFacts) -> Finding {
 
             status
                 .finding("eviction", message)
-                .with_fix("maxmemory-policy noeviction")
+                .with_fix(set_and_store("maxmemory-policy noeviction"))
         }
     }
 }
@@ -374,7 +398,7 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
                 CheckStatus::Error
             };
             found.push(status.finding("acl", message).with_fix(format!(
-                "ACL SETUSER {user_name} {} and allow the topic keys, if the user needs this role",
+                "ACL SETUSER {user_name} {} and allow the topic keys, also in the stored ACL rules, if the user needs this role",
                 commands.join(" ")
             )));
         } else if role == AclRole::KillConnections && of_role().all(|p| p.access == Access::Allowed)
