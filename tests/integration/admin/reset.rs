@@ -530,3 +530,85 @@ fn session_runs_commands_and_recovers_from_errors() {
     let answer = session.call(&get, WAIT_TIMEOUT).unwrap();
     assert_eq!(answer.text(), Some(&b"a value"[..]));
 }
+
+#[test]
+fn created_consumer_reads_partitions_added_before_its_first_start() {
+    // A partition that existed, but was not reset, still follows `start_from`.
+    for (to, only, start_from, expected) in [
+        (ResetTo::End, None, StartFrom::Now, &["0", "1", "2"][..]),
+        (
+            ResetTo::Start,
+            None,
+            StartFrom::Timestamp(timestamp(9)),
+            &["0", "1", "2"],
+        ),
+        (ResetTo::End, Some(0), StartFrom::Now, &["0", "2"]),
+    ] {
+        let server = server();
+        let mut reset = admin_with_topic(&server, "t", 2).reset("t", "c", to);
+        if let Some(partition) = only {
+            reset = reset.partition(partition);
+        }
+        reset.create().apply().unwrap();
+
+        grow_topic(&server, "t", 3);
+        for (partition, n) in (0..3).zip(0..) {
+            add(&server, &stream_key("t", partition), n..n + 1);
+        }
+
+        let seen = Seen::default();
+        let streams = Streams::connect(server.url()).unwrap();
+        let builder = streams.consumer("t").name("c").start_from(start_from);
+        let consumer = recording(builder, &seen).start().unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(sorted(seen.all()), expected, "{to:?} {only:?}");
+    }
+}
+
+#[test]
+fn reset_succeeds_at_maxmemory() {
+    let server = server();
+    let admin = admin_with_topic(&server, "t", 3);
+    run_command(&server, &["HSET", "re:c:{t}", "queue", "group"]);
+    for partition in 0..3 {
+        add(&server, &stream_key("t", partition), 0..3);
+    }
+    // Partition 2 has lost its group.
+    for key in [0, 1].map(|p| stream_key("t", p)) {
+        run_command(&server, &["XGROUP", "CREATE", &key, "queue", "0"]);
+        run_command(
+            &server,
+            &[
+                "XREADGROUP",
+                "GROUP",
+                "queue",
+                "m",
+                "COUNT",
+                "1",
+                "STREAMS",
+                &key,
+                ">",
+            ],
+        );
+    }
+    run_command(&server, &["CONFIG", "SET", "maxmemory", "1"]);
+
+    for (reset, target) in [
+        (
+            admin.reset("t", "queue", ResetTo::Id(id(1))).keep_pending(),
+            id(1),
+        ),
+        (
+            admin.reset("t", "queue", ResetTo::End).drop_pending(),
+            id(2),
+        ),
+        (admin.reset("t", "new", ResetTo::End).create(), id(2)),
+    ] {
+        let reset = reset.discard().force();
+        reset.apply().unwrap();
+
+        let partitions = reset.preview().unwrap().partitions;
+        let positions: Vec<_> = partitions.iter().map(|p| p.current).collect();
+        assert_eq!(positions, [Some(target); 3]);
+    }
+}

@@ -1,5 +1,7 @@
 //! Manual trimming through the admin API.
 
+use std::sync::{Arc, Once};
+
 use streamlane::{
     admin::trim::{PartitionTrim, TrimTo},
     metrics::TrimReason,
@@ -192,4 +194,45 @@ fn million_entries_are_trimmed_in_small_steps() {
 
     // The stream is still usable.
     add_old_entries(&server, "million", 2_000_000..2_000_001);
+}
+
+#[test]
+fn trim_to_length_allows_for_changes_after_it_has_counted() {
+    // Columns: whether a consumer has processed all, the length to keep, the change, and the remaining messages.
+    type Change = fn(&PrivateServer);
+    let other_trim: Change = |server| {
+        let trim = connect_admin(server).trim("t", TrimTo::Length(330));
+        trim.apply().unwrap();
+    };
+    let append: Change = |server| add_old_entries(server, "t", 600..650);
+    let delete: Change = |server| {
+        run_command(server, &["XDEL", &stream_key("t", 0), &old_id(299)]);
+    };
+
+    for (is_processed, keep, change, remaining) in [
+        (true, 330, other_trim, 330),
+        (true, 250, other_trim, 250),
+        (true, 330, delete, 330),
+        (true, 300, delete, 300),
+        (true, 330, append, 380),
+        (false, 600, append, 650),
+    ] {
+        let server = Arc::new(server());
+        add_old_topic(&server, "t", 0);
+        add_many(&server, &stream_key("t", 0), 0..600);
+        if is_processed {
+            set_position(&server, "t", "c", 599);
+        }
+
+        let once = Once::new();
+        let shared = Arc::clone(&server);
+        let admin = connect_admin(&server).on_progress(move |_| {
+            once.call_once(|| change(&shared));
+            true
+        });
+        admin.trim("t", TrimTo::Length(keep)).apply().unwrap();
+
+        assert_eq!(command_text(&server, &["DEBUG", "RELOAD"]), "OK");
+        assert_eq!(stream_len(&server, "t", 0), remaining, "{keep}");
+    }
 }

@@ -486,3 +486,35 @@ fn advised_rules_confine_each_client() {
         assert_denied(&server, "app", OF_OTHER_TOPICS);
     }
 }
+
+#[test]
+fn documented_rules_suffice_for_a_backlog_without_a_count() {
+    use AclRole::{Admin, FieldExpiry, OrderedConsumer, Publisher, QueueConsumer};
+
+    for role in [Publisher, OrderedConsumer, QueueConsumer] {
+        let server = server();
+        let open = |roles: &[_]| Streams::open(user_with(&server, "t", roles)).unwrap();
+        let admin = open(&[Admin]).admin();
+        let of_topic = TopicSettings::default().partitions(1).max_backlog(400);
+        admin.create("t", of_topic).unwrap();
+        add_many(&server, &stream_key("t", 0), 0..600);
+        run_command(&server, &["HSET", "re:c:{t}", "slow", "positions"]);
+        retention::set_position(&server, "t", "slow", 400);
+
+        let streams = open(&[role, FieldExpiry]);
+        let builder = match role {
+            OrderedConsumer => Some(streams.consumer("t").name("c")),
+            QueueConsumer => Some(worker(&streams, "t")),
+            _ => None,
+        };
+        let _consumer = builder.map(|builder| builder.handler(|_| Ok(())).start().unwrap());
+        if role == Publisher {
+            publish(&streams, "t", 0..1);
+        }
+
+        wait_until("a baseline", || {
+            admin.backlogs("t").unwrap()[0].messages <= 200
+        });
+        assert_nothing_denied(&server);
+    }
+}

@@ -550,3 +550,124 @@ fn consumer_with_an_unknown_registration_keeps_its_messages() {
         assert_eq!(stream_len(&server, "t", 0), 61, "{value}");
     }
 }
+
+#[test]
+fn partitions_share_a_trim_for_memory() {
+    const FILL: &str = "local body = string.rep('x', 20000)
+        for n = 1, ARGV[2] do redis.call('XADD', KEYS[1], n .. '-0', 'b', body, 't', 'T') end
+        redis.call('HSET', 're:p:{t}:c', ARGV[1], ARGV[3] .. '-0')";
+
+    // The stored and the processed messages of partition 0, and of each of the 15 others.
+    for (name, first, others) in [
+        ("even", (100, 100), (100, 100)),
+        ("lagging", (100, 50), (100, 50)),
+        ("one hot partition", (1500, 1500), (2, 2)),
+        ("one processed partition", (400, 400), (80, 0)),
+    ] {
+        let server = server_with(TopicSettings::default().partitions(16));
+        for p in 0..16 {
+            let (stored, processed) = if p == 0 { first } else { others };
+            let args = [p, stored, processed].map(|n| n.to_string());
+            let key = stream_key("t", p);
+            run_command(
+                &server,
+                &["EVAL", FILL, "1", &key, &args[0], &args[1], &args[2]],
+            );
+        }
+        let total = || (0..16).map(|p| stream_len(&server, "t", p)).sum::<i64>();
+        let before = total();
+
+        let _publisher = open_fast(&server.url()).publisher("t").unwrap();
+        wait_for_refreshes(&server);
+        set_used_share(&server, 77);
+        wait_until(name, || total() * 100 / before < 97);
+        wait_for_refreshes(&server);
+
+        // 72% of `maxmemory` holds about 93% of the messages.
+        let kept = total() * 100 / before;
+        assert!(kept >= 86, "{name}: {kept}%");
+    }
+}
+
+#[test]
+fn alter_deletes_nothing_by_size_that_its_preview_omits() {
+    type Change = fn(admin::topics::AlterTopic) -> admin::topics::AlterTopic;
+    let dropping = one_partition().when_full(WhenFull::DropOldest);
+
+    // The last column is whether the size limit is in effect, both before and after the change.
+    let rows: [(TopicSettings, Change, bool); 5] = [
+        (
+            one_partition().max_len(9999).retention(HOUR),
+            |a| a.retention(None),
+            false,
+        ),
+        (
+            one_partition().trim(Trim::None),
+            |a| a.trim(Trim::Exact),
+            false,
+        ),
+        (dropping, |a| a.when_full(WhenFull::Reject), false),
+        (one_partition(), |a| a.retention(None), true),
+        (one_partition(), |a| a.max_backlog(5000), true),
+    ];
+    for (row, (of_topic, change, is_limited)) in rows.into_iter().enumerate() {
+        let server = server_with(of_topic);
+        // Stands for the default of 64 MiB.
+        run_command(&server, &["HSET", "re:m:{t}", "maxHistoryBytes", "50000"]);
+        let publisher = open_fast(&server.url()).publisher("t").unwrap();
+        send(&publisher, 100, 5000);
+        // Without a resend window.
+        run_command(
+            &server,
+            &[
+                "HSET",
+                "re:m:{t}",
+                "maxLen",
+                "9999",
+                "retentionVersion",
+                "9",
+            ],
+        );
+        keep_up(&server);
+
+        let alter = change(connect_admin(&server).alter("t"));
+        let preview = alter.preview().unwrap();
+        assert_eq!((preview.deleted, alter.apply().unwrap()), (0, 0));
+        if is_limited {
+            wait_until("the trim", || stream_len(&server, "t", 0) < 100);
+        } else {
+            wait_for_refreshes(&server);
+            assert_eq!(stream_len(&server, "t", 0), 100, "row {row}");
+        }
+        assert_eq!(preview.after.max_history_bytes.is_some(), is_limited);
+    }
+}
+
+#[test]
+fn alter_scans_only_if_the_change_can_delete() {
+    let server = server_with(one_partition().max_len(9999).retention(HOUR));
+    add_many(&server, &stream_key("t", 0), 0..10);
+    keep_up(&server);
+    retention::set_position(&server, "t", "unregistered", 3);
+    let admin = connect_admin(&server);
+    admin.share("t").unwrap();
+
+    for (alter, deleted) in [
+        (admin.alter("t").max_backlog(5), 0),
+        (admin.alter("t").max_backlog_bytes(1 << 30), 0),
+        (admin.alter("t").retention(None), 0),
+        (admin.alter("t").retention(Some(DAY)), 4),
+        (admin.alter("t").max_len(1), 4),
+    ] {
+        let scans = call_count(&server, "scan");
+        let preview = alter.preview().unwrap();
+        alter.apply().unwrap();
+
+        let has_scanned = call_count(&server, "scan") > scans;
+        assert_eq!(
+            (preview.deleted, has_scanned),
+            (deleted, deleted > 0),
+            "{preview}"
+        );
+    }
+}

@@ -2,7 +2,7 @@
 //!
 //! `background_trim`, `backlog` and `memory` test the limits on age, backlog and server memory.
 //! `history` tests which processed messages are kept.
-//! `measuring` tests the requests that those limits cost.
+//! `measuring` tests the requests that those limits cost. `uncounted` tests backlogs that have no entry count.
 //! `recreation` and `redis_events_defaults` test which rules a topic gets.
 
 mod background_trim;
@@ -12,3 +12,4 @@ mod measuring;
 mod memory;
 mod recreation;
 mod redis_events_defaults;
+mod uncounted;
