@@ -47,6 +47,9 @@ pub(crate) mod field {
     pub(crate) const SCANNED: &str = "scannedMs";
     /// When processed messages were last deleted to free memory, in Unix milliseconds. Informational only.
     pub(crate) const MEMORY_TRIMMED: &str = "memoryTrimmedMs";
+    /// After `<partition>:`, the [`Ordinal`](crate::wire::Ordinal) from which a backlog is counted if its slowest
+    /// reader has none.
+    pub(crate) const BACKLOG_BASELINE: &str = "backlogBaseline";
     /// When the next scan is due, in Unix milliseconds.
     pub(crate) const NEXT_SCAN: &str = "nextScanMs";
 }

@@ -350,6 +350,9 @@ fn parse_progress(position: &Value, ordinal: Option<&Value>) -> Option<ReaderPro
     let bytes = |value| redis::from_redis_value_ref::<Vec<u8>>(value).ok();
     let ordinal = ordinal.and_then(|value| Ordinal::parse(&bytes(value)?));
     let id = PositionValue::parse(&bytes(position)?)?.id;
+
+    // A reset or another implementation can move the position without its ordinal.
+    let ordinal = ordinal.filter(|o| o.id == id);
     Some(ReaderProgress::At(id, ordinal.map(|o| o.entries)))
 }
 

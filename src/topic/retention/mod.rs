@@ -28,6 +28,7 @@
 //! - `partition`: measures partitions, trims them and grants credit.
 //! - `low_watermark`: finds the readers of a partition and their progress, which bounds every deletion.
 //! - `usage`: measures partitions and their server, with `sizes`. `memory` has the thresholds of a nearly full server.
+//! - `baseline`: counts a backlog whose slowest reader has no ordinal.
 //! - `admission`: admits or rejects an append without credit. `renewal` renews credit in the background.
 //! - `janitor`: schedules trims and scans. `discovery` scans for the consumers that do not register.
 //! - `expiry`: loads age limits, expires dead letters, and decides whether a consumer may delete as it acknowledges.
@@ -35,6 +36,7 @@
 //! - `sweep`: trims by age. `report_log` logs the result.
 
 mod admission;
+mod baseline;
 mod discovery;
 mod expiry;
 mod forced;

@@ -176,7 +176,9 @@ impl Partition {
         }
 
         let limits = enforced_limits(topic);
-        let backlogs = measure_backlogs(c, &read, &usages, &limits, Purpose::Credit, timeout)?;
+        let keys = &topic.keys;
+        let backlogs =
+            measure_backlogs(c, keys, &read, &usages, &limits, Purpose::Credit, timeout)?;
 
         let mut all = Vec::new();
         for ((usage, backlog), partition) in usages.into_iter().zip(backlogs).zip(&read) {

@@ -4,6 +4,7 @@
 //! part is read. Otherwise the backlog is estimated from stored entry counts and the size of the newest messages.
 
 use super::{
+    baseline::Baseline,
     low_watermark::{PartitionReader, ReadPartition, ReaderProgress, slowest},
     memory::Memory,
     sizes::{measure_range, measure_stream},
@@ -232,17 +233,23 @@ impl UnprocessedPart<'_> {
         self.info.entries_after(self.low, ordinal)
     }
 
-    /// Assumes that the messages have the same mean size as `sample`.
-    fn extrapolate(&self, sample: Size) -> Size {
-        let messages = self.count().unwrap_or(self.stored.messages);
+    /// Assumes that `count` messages, or else all, have the same mean size as `sample`.
+    fn extrapolate(&self, count: Option<u64>, sample: Size) -> Size {
+        let messages = count.unwrap_or(self.stored.messages);
         let bytes = messages
             .saturating_mul(sample.mean())
             .min(self.stored.bytes);
         Size { messages, bytes }
     }
 
-    /// Reads entries at one or both ends of the partition, in a round trip each.
-    fn measure(&self, c: &mut Connection, by: impl Into<Deadline> + Copy) -> Result<Size> {
+    /// Reads entries at one or both ends of the partition, in a round trip each. Calls `estimate` for the number
+    /// of messages if neither those entries nor the stored counts determine it.
+    fn measure(
+        &self,
+        c: &mut Connection,
+        by: impl Into<Deadline> + Copy,
+        estimate: impl FnOnce(&mut Connection) -> Result<Option<u64>>,
+    ) -> Result<Size> {
         let mut read = |command, from, to| {
             measure_range(self.stream, command, from, to, SHORT_RANGE).run(c, by)
         };
@@ -253,7 +260,8 @@ impl UnprocessedPart<'_> {
             bytes: newest.bytes,
         };
         if !newest.is_complete {
-            size = self.extrapolate(size);
+            let sample = size;
+            size = self.extrapolate(self.count(), sample);
 
             // The processed part is of use only if all of it can be read.
             let skipped = self.stored.messages.saturating_sub(size.messages);
@@ -262,6 +270,10 @@ impl UnprocessedPart<'_> {
                 if processed.is_complete {
                     size.messages = self.stored.messages.saturating_sub(processed.messages);
                     size.bytes = self.stored.bytes.saturating_sub(processed.bytes);
+                } else if self.count().is_none() {
+                    let count = estimate(c)?;
+                    let count = count.map(|n| n.max(sample.messages).min(self.stored.messages));
+                    size = self.extrapolate(count, sample);
                 }
             }
         }
@@ -336,11 +348,12 @@ pub(crate) fn measure(
         });
     }
 
-    measure_backlogs(c, partitions, &usages, limits, Purpose::Report, by)
+    measure_backlogs(c, keys, partitions, &usages, limits, Purpose::Report, by)
 }
 
-/// Decides how the backlog of a [small](Usage::is_small) partition is estimated without reading its entries.
-#[derive(Clone, Copy)]
+/// Decides how the backlog of a [small](Usage::is_small) partition is estimated without reading its entries. A
+/// report also writes nothing.
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// All its messages count, because an upper bound is enough.
     Credit,
@@ -351,6 +364,7 @@ pub(super) enum Purpose {
 /// Returns the backlog of each partition.
 pub(super) fn measure_backlogs(
     c: &mut Connection,
+    keys: &Keys,
     partitions: &[ReadPartition<'_>],
     usages: &[Usage],
     limits: &RetentionLimits,
@@ -368,13 +382,25 @@ pub(super) fn measure_backlogs(
         };
 
         let is_small = usage.is_small(limits);
+        let count_from_baseline = |c: &mut Connection| {
+            if is_small || !limits.rejects() {
+                return Ok(None);
+            }
+
+            let mut baseline = Baseline::read(c, keys, p, by.into())?;
+            if purpose == Purpose::Credit {
+                baseline.advance(c, part.low, by.into())?;
+            }
+            Ok(baseline.added_since())
+        };
+
         let size = match (usage.all_or_nothing(part.low), purpose) {
             (Some(size), _) => size,
             (None, Purpose::Credit) if is_small => usage.stored,
             (None, Purpose::Report) if is_small && part.count().is_some() => {
-                part.extrapolate(usage.stored)
+                part.extrapolate(part.count(), usage.stored)
             }
-            (None, _) => part.measure(c, by)?,
+            (None, _) => part.measure(c, by, count_from_baseline)?,
         };
         backlogs.push(usage.describe(p.location.topic, size, &p.readers, limits));
     }
