@@ -34,6 +34,8 @@ pub(super) struct Memory {
     used: u64,
     limit: u64,
     free: u64,
+    /// The bytes above the target, or one partition's share of them.
+    excess: u64,
     /// The number of the topic's partitions.
     partitions: u64,
 }
@@ -42,7 +44,7 @@ impl Memory {
     /// Resend windows may fill the server up to this share, which is below the warning.
     pub(super) const WINDOW_PERCENT: u64 = 65;
     /// Processed messages are deleted down to this share. It is above the warning, so that the problem stays visible.
-    pub(super) const TARGET_PERCENT: u64 = 72;
+    const TARGET_PERCENT: u64 = 72;
 
     pub(super) fn new(used: u64, limit: u64, evicts: bool, partitions: u64) -> Self {
         let mut free = limit.saturating_sub(used);
@@ -55,6 +57,7 @@ impl Memory {
             used,
             limit,
             free,
+            excess: used.saturating_sub(limit / 100 * Self::TARGET_PERCENT),
             partitions: partitions.max(1),
         }
     }
@@ -104,6 +107,17 @@ impl Memory {
     /// Returns whether processed messages must be deleted.
     pub(super) fn is_scarce(self) -> bool {
         self.percent() >= Backlog::TRIM_MEMORY_PERCENT
+    }
+
+    /// Returns the number of bytes to delete while memory is scarce.
+    pub(super) fn excess(self) -> u64 {
+        self.excess
+    }
+
+    /// Reduces the excess to the fraction `part / total`.
+    pub(super) fn share_excess(&mut self, part: u64, total: u64) {
+        let share = u128::from(self.excess) * u128::from(part) / u128::from(total.max(1));
+        self.excess = u64::try_from(share).unwrap_or(self.excess);
     }
 
     /// Returns the size that a key of `held` bytes must have for the server to use `percent` of its memory.

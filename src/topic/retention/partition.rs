@@ -8,7 +8,7 @@ use std::{
 use super::{
     low_watermark::read_topic,
     payloads::PayloadSweeper,
-    plan::{Cut, Facts, Reason, is_final, plan},
+    plan::{Cut, Facts, Reason, is_final, plan, share_excess},
     trimmer::Trimmer,
     usage::{Purpose, Usage, low_watermark, measure_backlogs},
 };
@@ -179,6 +179,7 @@ impl Partition {
         let keys = &topic.keys;
         let backlogs =
             measure_backlogs(c, keys, &read, &usages, &limits, Purpose::Credit, timeout)?;
+        share_excess(&mut usages, &backlogs, &limits);
 
         let mut all = Vec::new();
         for ((usage, backlog), partition) in usages.into_iter().zip(backlogs).zip(&read) {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::{memory::Memory, usage::Usage};
 use crate::{
     config::{TopicSettings, Trim},
+    metrics::Backlog,
     topic::RetentionLimits,
     wire::StreamId,
 };
@@ -18,6 +19,8 @@ const RESEND_WINDOW: Duration = Duration::from_mins(2);
 const WINDOW_DIVISOR: u64 = 4;
 /// Limits the resend window of a partition.
 const MAX_WINDOW_BYTES: u64 = 64 << 20;
+/// A backlog can be overestimated, so at least a partition's size divided by this counts in [`share_excess`].
+const MIN_WEIGHT_DIVISOR: u64 = 16;
 
 /// The inputs of the rule for one partition.
 #[derive(Clone, Copy, Debug)]
@@ -185,11 +188,32 @@ fn bytes_that_fit(usage: &Usage) -> Option<u64> {
     let memory = usage
         .memory
         .filter(|m| m.is_scarce() && held > m.kept() / 2 * 3)?;
-    Some(
-        memory
-            .size_at(Memory::TARGET_PERCENT, held)
-            .max(memory.kept()),
-    )
+    Some(held.saturating_sub(memory.excess()).max(memory.kept()))
+}
+
+/// Divides each server's excess among the partitions that were measured together, by their processed bytes. Otherwise
+/// each of them would delete all of it.
+pub(super) fn share_excess(usages: &mut [Usage], backlogs: &[Backlog], limits: &RetentionLimits) {
+    let weigh = |(usage, backlog): (&Usage, &Backlog)| {
+        // The backlog of a small partition is not measured.
+        let unprocessed = if usage.is_small(limits) {
+            0
+        } else {
+            backlog.bytes
+        };
+        let processed = usage.stored.bytes.saturating_sub(unprocessed);
+        let weight = processed.max(usage.stored.bytes / MIN_WEIGHT_DIVISOR);
+        (usage.server, bytes_that_fit(usage).map_or(0, |_| weight))
+    };
+    let weights: Vec<_> = usages.iter().zip(backlogs).map(weigh).collect();
+
+    for (usage, &(server, weight)) in usages.iter_mut().zip(&weights) {
+        let on_server = weights.iter().filter(|(other, _)| *other == server);
+        let total = on_server.map(|(_, n)| *n).fold(0, u64::saturating_add);
+        if let Some(memory) = &mut usage.memory {
+            memory.share_excess(weight, total);
+        }
+    }
 }
 
 #[cfg(test)]

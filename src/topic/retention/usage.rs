@@ -36,6 +36,8 @@ pub(super) struct Usage {
     /// The ID of the newest entry. 0-0 if the partition is empty, and `None` until the readers are known.
     pub(super) newest: Option<StreamId>,
     pub(super) memory: Option<Memory>,
+    /// Identifies the server among the partitions that were measured together.
+    pub(super) server: usize,
     /// This process's debits before the measurement.
     pub(super) debited: Size,
     /// The size of the partition's delay queue. It only counts on a full server.
@@ -115,6 +117,7 @@ impl Usage {
                     stored: Size { messages, bytes },
                     payload_bytes,
                     memory,
+                    server: server_indexes[i],
                     delayed_bytes,
                     ..usages[i]
                 })
