@@ -13,10 +13,10 @@ use crate::{
     base::{Deadline, Escaped, log},
     error::{Error, ErrorKind, Result},
     metrics::TrimReason,
-    net::commands::{self, StreamInfo, TrimOptions, TrimStrategy, trim_oldest},
+    net::commands::{self, StreamInfo, TrimOptions, TrimStrategy},
     topic::{
         require_time_ids,
-        retention::{PayloadSweeper, expiry_cutoff, slowest, trim_packed},
+        retention::{PayloadSweeper, Surplus, expiry_cutoff, slowest, trim_processed},
     },
     wire::{PartitionStream, StreamId},
 };
@@ -258,15 +258,18 @@ impl TrimTopic {
                 TrimTo::Length(n) => n.max(plan.info.length() - plan.limit),
                 TrimTo::Age(_) => 0,
             };
+            let surplus = Surplus {
+                before: plan.from,
+                keep,
+                limit: plan.limit,
+            };
+            let is_packed = plan.info.is_packed;
             let trimmed = match self.to {
-                _ if plan.info.is_packed => {
-                    trim_packed(connection, stream, plan.from, keep, timeout, proceed)
+                TrimTo::Length(_) if !is_packed && self.operation.discard => {
+                    trim(TrimStrategy::MaxLen(keep))
                 }
-                TrimTo::Length(_) if self.operation.discard => trim(TrimStrategy::MaxLen(keep)),
-                TrimTo::Age(_) => trim(TrimStrategy::MinId(plan.from)),
-                TrimTo::Length(_) => {
-                    trim_oldest(connection, stream, plan.from, plan.limit, timeout, proceed)
-                }
+                TrimTo::Age(_) if !is_packed => trim(TrimStrategy::MinId(plan.from)),
+                _ => trim_processed(connection, stream, is_packed, surplus, options, proceed),
             };
 
             let trimmed = trimmed.map_err(|e| e.with_key(stream))?;

@@ -15,7 +15,7 @@ use crate::{
     net::{commands, scripts::write_despite_oom},
     topic::{
         RetentionLimits, RetentionRecord, UNLIMITED,
-        retention::{deletable_by_age, expiry_cutoff, trim_processed},
+        retention::{Surplus, deletable_by_age, expiry_cutoff, trim_processed},
     },
     wire::{StreamId, check_topic, topic::read_only_error},
 };
@@ -224,7 +224,11 @@ impl AlterTopic {
             .trim(client.topic, TrimTo::Length(limits.max_len));
         let mut deleted = 0;
         for plan in trim.plan(client)? {
-            let low = plan.low_watermark.map_or(StreamId::MIN, StreamId::next);
+            let surplus = Surplus {
+                before: plan.low_watermark.map_or(StreamId::MIN, StreamId::next),
+                keep: limits.max_len,
+                limit: u64::MAX,
+            };
             let stream = plan.stream.as_bytes();
             let timeout = client.timeout();
             let options = commands::TrimOptions {
@@ -235,8 +239,7 @@ impl AlterTopic {
                 client.connection,
                 stream,
                 plan.info.is_packed,
-                low,
-                limits.max_len,
+                surplus,
                 options,
                 &mut |_| true,
             )?;

@@ -86,7 +86,7 @@ pub(crate) fn trim(
         && StreamInfo::without_bodies(connection, stream, timeout)?.deleted >= Some(id)
     {
         loop {
-            let done = delete_oldest(connection, stream, id, MAX_XDEL_IDS, timeout)?;
+            let done = delete_oldest(connection, stream, id, timeout)?;
             all += done;
             if done == 0 || !should_continue(all) {
                 return Ok(all);
@@ -98,48 +98,15 @@ pub(crate) fn trim(
     Ok(all + exact.run(connection, timeout)?)
 }
 
-/// Like an exact [`trim`], but deletes a limited number of the oldest entries before `id`.
-pub(crate) fn trim_oldest(
-    connection: &mut Connection,
-    stream: &[u8],
-    id: StreamId,
-    max: u64,
-    timeout: Duration,
-    should_continue: &mut dyn FnMut(u64) -> bool,
-) -> Result<u64> {
-    let mut left = max;
-    while left > 0 {
-        let limit = left.min(MAX_TRIM_STEP.into());
-        let cmd = xtrim(stream, TrimStrategy::MinId(id), "~").arg(("LIMIT", limit));
-        let done = cmd.run(connection, timeout)?;
-        left = left.saturating_sub(done);
-        if done == 0 || !should_continue(max - left) {
-            break;
-        }
-    }
-
-    // The remainder is less than a node.
-    while left > 0 && should_continue(max - left) {
-        let count = left.min(MAX_XDEL_IDS as u64) as usize;
-        let done = delete_oldest(connection, stream, id, count, timeout)?;
-        left = left.saturating_sub(done);
-        if done == 0 {
-            break;
-        }
-    }
-
-    Ok(max - left)
-}
-
-/// Uses `XDEL` on up to `count` of the oldest entries before `id`.
+/// Uses `XDEL` on a few of the oldest entries before `id`.
 fn delete_oldest(
     connection: &mut Connection,
     stream: &[u8],
     id: StreamId,
-    count: usize,
     timeout: Duration,
 ) -> Result<u64> {
-    let entries = xrange(stream, StreamId::MIN, id.before(), count).run(connection, timeout)?;
+    let entries =
+        xrange(stream, StreamId::MIN, id.before(), MAX_XDEL_IDS).run(connection, timeout)?;
     let ids: Vec<_> = entries.iter().map(|(id, _)| *id).collect();
     if ids.is_empty() {
         return Ok(0);

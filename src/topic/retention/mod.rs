@@ -65,6 +65,6 @@ pub(crate) use self::{
     low_watermark::{PartitionReader, read_partitions, readers, slowest},
     payloads::PayloadSweeper,
     plan::expiry_cutoff,
-    trimmer::{trim_packed, trim_processed},
+    trimmer::{Surplus, trim_processed},
     usage::{measure, with_payload_bytes},
 };

@@ -2,10 +2,11 @@
 -- in the same script keeps two concurrent callers from both deleting the surplus.
 --
 -- KEYS: 1 stream.
--- ARGV: 1 the lowest ID to keep, 2 the length to keep, 3 `=` to also trim within a stream node.
+-- ARGV: 1 the lowest ID to keep, 2 the length to keep, 3 the most entries to delete, 4 how to trim
+--   within a stream node: `~` not at all, `=` with XTRIM, or `xdel` with XDEL if that is permitted.
 -- Reply: the number of deleted entries. Repeat the call until it is 0.
 local length = redis.call('XLEN', KEYS[1])
-local surplus = length - tonumber(ARGV[2])
+local surplus = math.min(length - tonumber(ARGV[2]), tonumber(ARGV[3]))
 if surplus <= 0 then return 0 end
 
 -- Freeing 8 MiB takes about a millisecond. The default sample is of the oldest nodes, which are deleted next.
@@ -21,7 +22,11 @@ for _, limit in ipairs(limits) do
   if deleted > 0 then return deleted end
 end
 
-if ARGV[3] ~= '=' then return 0 end
+if ARGV[4] == '~' then return 0 end
+if ARGV[4] == 'xdel' and not redis.acl_check_cmd('XDEL', KEYS[1], '0-0') then return 0 end
 
 local rest = redis.call('XRANGE', KEYS[1], '-', '(' .. ARGV[1], 'COUNT', surplus)
-return redis.call('XTRIM', KEYS[1], 'MAXLEN', length - #rest)
+if ARGV[4] == '=' then return redis.call('XTRIM', KEYS[1], 'MAXLEN', length - #rest) end
+
+for _, entry in ipairs(rest) do redis.call('XDEL', KEYS[1], entry[1]) end
+return #rest

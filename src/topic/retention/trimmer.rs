@@ -56,7 +56,12 @@ impl Trimmer<'_> {
         let deleted = if cut.keep == 0 && !is_packed {
             commands::trim(c, stream, TrimStrategy::MinId(cut.before), options, proceed)?
         } else {
-            trim_processed(c, stream, is_packed, cut.before, cut.keep, options, proceed)?
+            let surplus = Surplus {
+                before: cut.before,
+                keep: cut.keep,
+                limit: u64::MAX,
+            };
+            trim_processed(c, stream, is_packed, surplus, options, proceed)?
         };
 
         self.counts.add(counted_as, deleted);
@@ -64,33 +69,53 @@ impl Trimmer<'_> {
     }
 }
 
-/// Deletes the messages before `low`, but keeps at least `keep`. Returns their number. The timeout is for each round
-/// trip, and `should_continue` is called between them.
+/// The messages that [`trim_processed`] deletes.
+#[derive(Clone, Copy)]
+pub(crate) struct Surplus {
+    /// The lowest ID to keep.
+    pub(crate) before: StreamId,
+    /// The minimum number of messages that remain.
+    pub(crate) keep: u64,
+    /// The maximum number of messages to delete. A packed stream only obeys 0.
+    pub(crate) limit: u64,
+}
+
+/// Deletes the oldest messages, and returns their number. The timeout is for each round trip, and `should_continue` is
+/// called between them.
 pub(crate) fn trim_processed(
     c: &mut Connection,
     stream: &[u8],
     is_packed: bool,
-    low: StreamId,
-    keep: u64,
-    options: TrimOptions,
+    Surplus {
+        before,
+        keep,
+        limit,
+    }: Surplus,
+    TrimOptions { exact, timeout }: TrimOptions,
     should_continue: &mut dyn FnMut(u64) -> bool,
 ) -> Result<u64> {
-    let TrimOptions { mut exact, timeout } = options;
-    if low == StreamId::MIN {
+    if before == StreamId::MIN || limit == 0 {
         return Ok(0);
     }
     if is_packed {
-        return trim_packed(c, stream, low, keep, timeout, should_continue);
+        return trim_packed(c, stream, before, keep, timeout, should_continue);
     }
+
+    let mut within_node = "~";
     if exact {
-        // Trimming within a node that has deleted entries can corrupt it; see `commands::trim`.
+        // `XTRIM` within a node that has deleted entries can corrupt it; see `commands::trim`.
         let info = StreamInfo::without_bodies(c, stream, timeout)?;
-        exact = info.deleted < info.first;
+        within_node = if info.deleted < info.first {
+            "="
+        } else {
+            "xdel"
+        };
     }
 
     let mut deleted = 0;
     loop {
-        let args = (low.to_string(), keep, if exact { "=" } else { "~" });
+        let left = limit.saturating_sub(deleted);
+        let args = (before.to_string(), keep, left, within_node);
         let step: u64 = TRIM_PROCESSED.invoke(c, stream, args, timeout)?;
         deleted += step;
         if step == 0 || !should_continue(deleted) {
@@ -101,7 +126,7 @@ pub(crate) fn trim_processed(
 
 /// Like [`commands::trim`]. Deletes the entries before `before`, but keeps at least `keep` messages. Returns the
 /// number of deleted messages.
-pub(crate) fn trim_packed(
+fn trim_packed(
     c: &mut Connection,
     key: &[u8],
     before: StreamId,

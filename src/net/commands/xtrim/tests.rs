@@ -64,20 +64,6 @@ fn approximate_trim_drops_nodes_and_exact_trim_the_rest() {
 }
 
 #[test]
-fn trim_oldest_respects_count_and_id_limits() {
-    let mut w = fixture(PrivateServer::start().unwrap(), 3350);
-    let mut oldest = |id, max| {
-        let before = StreamId::new(id, 0);
-        trim_oldest(&mut w.connection, b"s", before, max, LONG, &mut |_| true).unwrap()
-    };
-    assert_eq!(oldest(3000, 0), 0);
-    assert_eq!(oldest(3000, 1234), 1234);
-    assert_eq!(oldest(1300, 1000), 65, "1235 to 1299");
-    assert_eq!(oldest(1300, 1000), 0);
-    assert_eq!((w.len(), &*w.first()), (2051, "1300-0"));
-}
-
-#[test]
 fn trim_stops_when_callback_returns_false() {
     let mut w = fixture(PrivateServer::start().unwrap(), 2500);
     let options = TrimOptions {
