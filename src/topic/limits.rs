@@ -111,7 +111,8 @@ pub struct RetentionLimits {
     /// The number of messages each partition keeps (`max_len`).
     pub max_len: u64,
     /// With [`WhenFull::Reject`], the approximate size in bytes from which a partition deletes processed messages
-    /// before `max_len`. A topic that was created without `max_len` has this limit until that or `retention` is set.
+    /// before `max_len`. A topic that was created without `max_len` has this limit until that, `retention`,
+    /// [`Trim::None`] or [`WhenFull::DropOldest`] is set.
     pub max_history_bytes: Option<u64>,
     /// How `max_len` is enforced (`trim`).
     pub trim: Trim,
@@ -236,7 +237,7 @@ impl fmt::Display for RetentionLimits {
 /// Limits as recorded or configured. `None` means unset.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub(crate) struct RetentionRecord {
-    /// [`UNLIMITED`] once `max_len` was chosen.
+    /// [`UNLIMITED`] once `max_len` was chosen, or an operator's change would have put this limit into effect.
     pub(crate) max_history_bytes: Option<u64>,
     pub(crate) max_len: Option<u64>,
     pub(crate) trim: Option<Trim>,

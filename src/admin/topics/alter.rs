@@ -213,6 +213,18 @@ impl AlterTopic {
         after.trim != Trim::None && (max_len.is_some() || trim.is_some() || when_full.is_some())
     }
 
+    /// Returns whether the change sets a limit that deletes messages.
+    fn can_delete(&self, after: RetentionLimits) -> bool {
+        let besides_backlog = RetentionRecord {
+            max_backlog: None,
+            max_backlog_bytes: None,
+            ..self.changes
+        };
+        let affects_age =
+            after.age_limit().is_some() && besides_backlog != RetentionRecord::default();
+        affects_age || self.trims_by_length(after)
+    }
+
     fn trim_processed(
         &self,
         client: &mut TopicClient<'_>,
@@ -294,6 +306,11 @@ impl AlterTopic {
                 )));
             }
 
+            // A preview cannot count the deletions by size, so no change puts that default limit into effect.
+            if trims_by_size(changes.or(stored).limits()) && !trims_by_size(stored.limits()) {
+                changes.max_history_bytes = Some(UNLIMITED);
+            }
+
             f(client, stored, changes)
         })
     }
@@ -311,6 +328,10 @@ impl AlterTopic {
         let mut exact = true;
         let to = TrimTo::Length(after.max_len);
         let trim = self.operation.admin.trim(client.topic, to);
+
+        // A plan that discards does not scan the keyspace for consumers.
+        let can_delete = self.can_delete(after);
+        let trim = if can_delete { trim } else { trim.discard() };
         let plans = trim.plan(client)?;
 
         let now = client.run(&commands::time())?;
@@ -325,6 +346,9 @@ impl AlterTopic {
                     client.topic, after.max_len
                 );
                 return Err(Error::new(ErrorKind::Argument, OPERATION, message));
+            }
+            if !can_delete {
+                continue;
             }
 
             let mut count_up_to = |id, cap| -> Result<u64> {
@@ -375,4 +399,8 @@ impl AlterTopic {
             exact,
         })
     }
+}
+
+fn trims_by_size(limits: RetentionLimits) -> bool {
+    limits.rejects() && limits.trim != Trim::None && limits.max_history_bytes.is_some()
 }
