@@ -42,7 +42,9 @@ pub use self::{
 #[cfg(feature = "admin")]
 pub(crate) use self::{
     lane::RetryMetadata,
-    ordered::{ADD_DEAD_LETTERS, DETECT_ERRORS, PartialCommit, ProcessedRanges},
+    ordered::{
+        ADD_DEAD_LETTERS, DETECT_ERRORS, KNOWN_PARTITIONS_FIELD, PartialCommit, ProcessedRanges,
+    },
     queue::{GroupCheckpoint, GroupStart, checkpoint_fields, create_group, is_streamlane_member},
 };
 pub use crate::{

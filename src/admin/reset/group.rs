@@ -8,7 +8,7 @@ use crate::{
     error::Result,
     net::{
         commands::{self, Work, is_group_missing},
-        scripts::scripts,
+        scripts::{scripts, write_despite_oom},
     },
 };
 
@@ -70,7 +70,9 @@ pub(super) fn reset_group(
     let ordinal = ordinal.map_or("?".into(), |n| n.to_string());
     let count = (ordinal_field, format!("{id} {ordinal}"));
     let meta = client.keys.checkpoints(client.topic, group, key.as_bytes());
-    client.run(&commands::hset(meta, (checkpoint, count)))
+    let write = commands::hset(&meta, (checkpoint, count)).into_cmd();
+    let timeout = client.timeout();
+    write_despite_oom(client.connection, meta.as_ref(), &[write], timeout).map(drop)
 }
 
 #[derive(PartialEq, Eq)]

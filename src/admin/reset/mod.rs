@@ -27,10 +27,11 @@ use crate::{
         log,
     },
     config::StartFrom,
+    consumer::KNOWN_PARTITIONS_FIELD,
     error::{Error, ErrorKind, Result},
     net::{
         commands::{self, StreamInfo},
-        scripts::scripts,
+        scripts::{scripts, write_despite_oom},
     },
     topic::{CommitMode, Ranges, register_consumer, reject_future, require_time_ids},
     wire::{InstanceId, MAX_POSITION_BYTES, PositionValue, ResetMarker, StreamId},
@@ -145,6 +146,8 @@ struct ResetPlan {
     resets: Vec<PartitionReset>,
     /// Whether the consumer has to be created.
     is_new: bool,
+    /// The number of the topic's partitions, including those that are not reset.
+    partition_count: u32,
 }
 
 struct PartitionReset {
@@ -306,25 +309,17 @@ impl Reset {
     pub fn apply(&self) -> Result<Vec<(u32, StreamId)>> {
         let operation = &self.operation;
         self.run("reset", |client| {
-            let ResetPlan { mut resets, is_new } = self.plan_checked(client)?;
+            let ResetPlan {
+                mut resets,
+                is_new,
+                partition_count,
+            } = self.plan_checked(client)?;
             if resets.iter().any(|p| p.pending.is_some()) {
                 let moved = self.reset_groups(client, &resets)?;
                 resets.truncate(moved);
             } else if client.context.report_progress(0) {
                 if is_new {
-                    let streams = client.layout()?.streams;
-                    let keys = client.keys;
-                    let mode = CommitMode::Positions;
-                    let timeout = client.timeout();
-                    register_consumer(
-                        client.connection,
-                        keys,
-                        client.topic,
-                        operation.consumer(),
-                        &streams,
-                        mode,
-                        timeout,
-                    )?;
+                    self.create_consumer(client, partition_count)?;
                 }
                 self.write(client, &resets)?;
             } else {
@@ -337,6 +332,33 @@ impl Reset {
             );
             Ok(moved)
         })
+    }
+
+    fn create_consumer(&self, client: &mut TopicClient<'_>, partition_count: u32) -> Result<()> {
+        let keys = client.keys;
+        let topic = client.topic;
+        let name = self.operation.consumer();
+        let streams = client.layout()?.streams;
+
+        // With this count, the consumer reads partitions that are added later from their beginning. It is stored
+        // first, because a retry does not create a registered consumer again.
+        let meta = keys.positions_meta(topic, name);
+        let write = commands::hset(&meta, (KNOWN_PARTITIONS_FIELD, partition_count)).into_cmd();
+        let timeout = client.timeout();
+        write_despite_oom(client.connection, meta.as_bytes(), &[write], timeout)?;
+
+        let mode = CommitMode::Positions;
+        let timeout = client.timeout();
+        register_consumer(
+            client.connection,
+            keys,
+            topic,
+            name,
+            &streams,
+            mode,
+            timeout,
+        )?;
+        Ok(())
     }
 
     fn run<T>(
@@ -427,7 +449,11 @@ impl Reset {
             });
         }
 
-        Ok(ResetPlan { resets, is_new })
+        Ok(ResetPlan {
+            resets,
+            is_new,
+            partition_count: count,
+        })
     }
 
     /// Fails if the consumer cannot be reset, and returns whether it has to be created. Consumers of other
@@ -461,11 +487,11 @@ impl Reset {
 
     /// Like [`plan`](Self::plan), but fails if the reset has an effect that was not allowed.
     fn plan_checked(&self, client: &mut TopicClient<'_>) -> Result<ResetPlan> {
-        let ResetPlan { resets, is_new } = self.plan(client)?;
+        let plan = self.plan(client)?;
         let mut owners = Vec::new();
         let mut discarded = Vec::new();
         let mut repeated = Vec::new();
-        for reset in resets.iter().filter(|_| !is_new) {
+        for reset in plan.resets.iter().filter(|_| !plan.is_new) {
             let key = &reset.key;
             let current = reset.baseline;
             let target = reset.target;
@@ -508,8 +534,8 @@ impl Reset {
             discarded: discarded.as_slice(),
             repeated: repeated.as_slice(),
         })?;
-        self.require_pending_policy(&resets)?;
-        Ok(ResetPlan { resets, is_new })
+        self.require_pending_policy(&plan.resets)?;
+        Ok(plan)
     }
 
     fn preview_of(
