@@ -500,7 +500,9 @@ impl DeadLetters {
     /// until it is deleted. Blocks for a few round trips per dead letter. With `co_locate_partitions = false`, a replay
     /// to the topic takes two steps, and a dedupe marker protects the retry for 24 hours.
     ///
-    /// A message replayed to the topic is ordered after newer messages with the same key, and
+    /// A message returns to its original partition, even if the topic has grown and its key has moved.
+    ///
+    /// A message replayed to the topic is ordered after the newer messages of that partition, and
     /// carries its original ID in the `streamlane-first-id` header. An external payload is stored
     /// externally again if it is replayed to all consumers. An entry of an existing stream
     /// (`stream_keys`) is replayed unchanged.
