@@ -249,7 +249,9 @@ impl EventStore {
             return Ok(Vec::new());
         }
 
-        let cmd = commands::xrange(&key, after.next(), StreamId::MAX, max);
+        // Redis parses the count as a signed integer.
+        let count = max.min(isize::MAX.unsigned_abs());
+        let cmd = commands::xrange(&key, after.next(), StreamId::MAX, count);
         let page = self
             .outbox
             .with_connection(|c, deadline| cmd.run(c, deadline.io_timeout()));

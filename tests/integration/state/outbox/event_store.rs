@@ -43,6 +43,18 @@ fn state(server: &PrivateServer) -> Vec<Vec<String>> {
 }
 
 #[test]
+fn read_accepts_any_positive_count() {
+    let server = server();
+    let store = store(&server.url());
+    ids(store.append("a1", 0, &[event("1"), event("2")]));
+
+    for max in [1, usize::MAX / 2, usize::MAX / 2 + 1, usize::MAX] {
+        let events = store.read("a1", StreamId::MIN, max).unwrap();
+        assert_eq!(events.len(), max.min(2));
+    }
+}
+
+#[test]
 fn appended_events_are_readable_and_published() {
     let server = server();
     let store = store(&server.url());
