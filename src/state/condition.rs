@@ -23,8 +23,11 @@ use crate::error::Error;
 #[must_use = "a condition does nothing until its transaction is committed"]
 pub struct Condition {
     read: Command,
-    test: Box<dyn Fn(&Reply) -> bool + Send + Sync>,
+    test: Box<ReplyTest>,
 }
+
+/// Receives a condition's command and the reply to it.
+type ReplyTest = dyn Fn(&Command, &Reply) -> bool + Send + Sync;
 
 impl Condition {
     /// Requires the hash field to equal `value`.
@@ -71,13 +74,16 @@ impl Condition {
     /// transaction's two round trips and counts towards its timeout, so keep it short. If
     /// it panics, nothing is applied and the panic propagates to the caller.
     pub fn check(read: Command, test: impl Fn(&Reply) -> bool + Send + Sync + 'static) -> Self {
-        let test = Box::new(test);
+        let test: Box<ReplyTest> = Box::new(move |_, reply| test(reply));
         Self { read, test }
     }
 
     /// Requires the reply to `read` to stay `expected`.
     pub(crate) fn unchanged(read: Command, expected: Reply) -> Self {
-        Self::check(read, move |reply| *reply == expected)
+        let test: Box<ReplyTest> = Box::new(move |read, reply| {
+            *reply == expected || is_only_reordered(read, expected.items(), reply.items())
+        });
+        Self { read, test }
     }
 
     fn text_equal(read: Command, value: impl ToArg) -> Self {
@@ -100,8 +106,35 @@ impl Condition {
     }
 
     pub(super) fn holds(&self, reply: &Reply) -> bool {
-        (self.test)(reply)
+        (self.test)(&self.read, reply)
     }
+}
+
+/// Returns `true` if the replies to `read` have no defined order, and these two have the same elements.
+///
+/// While Redis rehashes a set or hash, even a read changes its order.
+#[cold]
+fn is_only_reordered(read: &Command, old: &[Reply], new: &[Reply]) -> bool {
+    let name = read.name();
+    let width = match &*name {
+        "SMEMBERS" | "SSCAN" | "HKEYS" | "HVALS" => 1,
+        "HGETALL" | "HSCAN" | "ZSCAN" => 2,
+        _ => return false,
+    };
+
+    match (old, new) {
+        ([old_cursor, Reply::Array(old)], [new_cursor, Reply::Array(new)]) => {
+            old_cursor == new_cursor && sort_elements(old, width) == sort_elements(new, width)
+        }
+        _ => sort_elements(old, width) == sort_elements(new, width),
+    }
+}
+
+/// Sorts elements of `width` items each by their first item.
+fn sort_elements(items: &[Reply], width: usize) -> Vec<&[Reply]> {
+    let mut elements: Vec<_> = items.chunks(width).collect();
+    elements.sort_unstable_by_key(|&element| element[0].text());
+    elements
 }
 
 fn hget(key: impl AsRef<[u8]>, field: impl ToArg) -> Command {

@@ -138,6 +138,8 @@ impl<'a> HandlerTransaction<'a> {
     /// The commit can also [wait for another handler](HandlerTransaction).
     /// Name every key with [`Command::key`], because only those are watched for other writers.
     ///
+    /// A new order of a set or hash is not a change, so use `HGETALL` instead of pairing `HKEYS` with `HVALS`.
+    ///
     /// # Errors
     ///
     /// Fails like [`Outbox::read`](super::Outbox::read), except that any key is allowed outside a cluster. Keys of

@@ -383,6 +383,8 @@ impl Update {
     ///
     /// The reply does not reflect commands added to this update.
     ///
+    /// A new order of a set or hash is not a change, so use `HGETALL` instead of pairing `HKEYS` with `HVALS`.
+    ///
     /// # Errors
     ///
     /// See [`Outbox::read`].

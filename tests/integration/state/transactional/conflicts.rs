@@ -285,3 +285,82 @@ fn transactions_soon_regain_their_size_after_a_conflict() {
     let commits = call_count(&server, "exec");
     assert!((20..110).contains(&commits), "{commits} commits");
 }
+
+/// Builds a command from a line whose second word is the key.
+fn parse_command(line: &str) -> Command {
+    let words: Vec<_> = line.split(' ').collect();
+    let command = Command::new(words[0]).key(words[1]);
+    words[2..].iter().fold(command, Command::arg)
+}
+
+#[test]
+fn rehash_of_a_growing_collection_is_no_conflict() {
+    const SET: [&str; 2] = ["SADD s #", "SISMEMBER s x"];
+    const HASH: [&str; 2] = ["HSET h # #", "HGET h x"];
+    const SORTED_SET: [&str; 2] = ["ZADD z 1 #", "ZSCORE z x"];
+    // Redis starts a rehash above 1,024 elements, and each lookup then moves a few.
+    const FILL: &str = "for i = 1, 1023 do redis.call('SADD', 's', 'm' .. i) \
+        redis.call('HSET', 'h', 'm' .. i, i) redis.call('ZADD', 'z', 1, 'm' .. i) end";
+
+    let server = server();
+    let bank = Bank::open(&server.url());
+    let cases = [
+        (SET, "SMEMBERS s"),
+        (SET, "SSCAN s 0 COUNT 5000"),
+        (HASH, "hgetall h"),
+        (HASH, "HKEYS h"),
+        (HASH, "HVALS h"),
+        (HASH, "HSCAN h 0 COUNT 5000"),
+        (SORTED_SET, "ZSCAN z 0 COUNT 5000"),
+    ];
+    let calls = cases.map(|([add, lookup], list)| {
+        run_command(&server, &["DEL", "s", "h", "z"]);
+        run_command(&server, &["EVAL", FILL, "0"]);
+        bank.order(&numbers(0..5));
+
+        let calls = Seen::default();
+        let seen = calls.clone();
+        let builder = bank.streams.consumer("orders").name("c");
+        let builder = builder.transactional_handler(move |m, tx| {
+            seen.push(());
+            tx.read(&parse_command(lookup))?;
+            tx.read(&parse_command(list))?;
+            Ok(tx.command(parse_command(&add.replace('#', &body_text(m))))?)
+        });
+        builder.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+        (list, calls.len())
+    });
+    assert_eq!(calls, cases.map(|(_, list)| (list, 5)));
+}
+
+#[test]
+fn change_to_a_collection_by_another_writer_is_a_conflict() {
+    let server = server();
+    let outbox = open(&server.url(), "t", 1).outbox("t").unwrap();
+    let run = |line: &str| run_command(&server, &line.split(' ').collect::<Vec<_>>());
+
+    for (create, read, change) in [
+        ("SADD {t} a", "SMEMBERS {t}", "SADD {t} b"),
+        ("SADD {t} a", "SSCAN {t} 0", "DEL {t}"),
+        ("HSET {t} a 1 b 2", "HGETALL {t}", "HSET {t} a 2 b 1"),
+        ("HSET {t} a 1 b 2", "HSCAN {t} 0", "HSET {t} a 2 b 1"),
+        ("HSET {t} a 1 b 2", "HMGET {t} a b", "HSET {t} a 2 b 1"),
+        ("HSET {t} a 1 b 1 c 2", "HVALS {t}", "HSET {t} b 2"),
+        ("ZADD {t} 1 a 2 b", "ZRANGE {t} 0 -1", "ZADD {t} 3 a"),
+        ("ZADD {t} 1 a 2 b", "ZSCAN {t} 0", "ZADD {t} 2 a 1 b"),
+    ] {
+        run("DEL {t}");
+        run(create);
+
+        let mut calls = 0;
+        let result: Result<()> = outbox.update(|update| {
+            calls += 1;
+            update.read(&parse_command(read))?;
+            run(change);
+            update.send(&Record::new("T", "x"));
+            Ok(())
+        });
+        result.unwrap();
+        assert_eq!(calls, 2, "{read}");
+    }
+}
