@@ -567,6 +567,15 @@ impl BatchTransaction {
             return Ok(());
         }
 
+        // A network fault also closes the connection, so one failed trial does not prove the cause.
+        match self.run_size_trial(bytes, writes) {
+            Err(e) if e.kind() == ErrorKind::TooLarge => self.run_size_trial(bytes, writes),
+            result => result,
+        }
+    }
+
+    #[cold]
+    fn run_size_trial(&self, bytes: usize, writes: &[Command]) -> Result<()> {
         let deadline = self.deadline();
         let effects = &self.completed;
         let mut c = self

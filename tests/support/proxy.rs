@@ -32,6 +32,24 @@ pub fn intercepting_proxy(
     Stub::start(script).unwrap()
 }
 
+/// Forwards commands to `server`, but closes the connection instead if `cuts` returns `true`. Supports transactions.
+pub fn cutting_proxy(
+    server: &PrivateServer,
+    cuts: impl Fn(&[Vec<u8>]) -> bool + Send + 'static,
+) -> Stub {
+    let address = ([127, 0, 0, 1], server.port());
+    let mut connections = BTreeMap::new();
+    let script = move |args: &[Vec<u8>], number| {
+        let connect = || Client::connect(address.into()).unwrap();
+        match &*args[0].to_ascii_uppercase() {
+            b"HELLO" | b"CLIENT" | b"QUIT" => StubResponse::Default,
+            _ if cuts(args) => StubResponse::Close,
+            _ => pass_through(connections.entry(number).or_insert_with(connect), args),
+        }
+    };
+    Stub::start(script).unwrap()
+}
+
 /// A proxy that refuses some commands, like a managed service. It supports transactions.
 pub struct RefusingProxy {
     stub: Stub,

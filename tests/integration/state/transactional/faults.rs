@@ -11,7 +11,7 @@ use streamlane::{
 use super::*;
 use crate::support::{
     process::Process,
-    proxy::{RefusingProxy, is_command},
+    proxy::{RefusingProxy, cutting_proxy, is_command},
     replication::Replicated,
 };
 
@@ -574,6 +574,39 @@ fn read_above_the_servers_limit_fails_only_its_message() {
 fn state_key_above_the_servers_limit_fails_only_its_message() {
     let state = streamlane::state::KeyedState::<u32>::new("large");
     assert_fails_above_the_limit(move |tx| tx.get(state, "k".repeat(2 << 20)).map(drop));
+}
+
+#[test]
+fn one_cut_connection_does_not_make_a_transaction_too_large() {
+    // The large argument is sent first in a trial, and then in the commit.
+    for (body, cut_at) in [("output", 1), ("state", 1), ("read", 1), ("output", 2)] {
+        let server = server();
+        let sent = Seen::default();
+        let seen = sent.clone();
+        let proxy = cutting_proxy(&server, move |args| {
+            let is_large = args.iter().any(|arg| arg.len() > 1 << 20);
+            if is_large {
+                seen.push(());
+            }
+            is_large && seen.len() == cut_at
+        });
+        let bank = Bank::open(&proxy.url());
+        bank.order(&[body]);
+
+        let large = "x".repeat(1_500_000);
+        let _consumer = bank.start(move |m, tx| {
+            match body {
+                "output" => tx.send("large", &Record::new("T", &large))?,
+                "state" => tx.set(KeyedState::new("large"), "k", &large)?,
+                _ => drop(tx.read(&Command::new("HGET").key("k").arg(&large))?),
+            }
+            book(m, tx)
+        });
+        let direct = Bank::open(&server.url());
+        direct.assert_booked(&[body]);
+        assert!(read_dead_letters(&direct.streams, "orders").is_empty());
+        assert!(sent.len() > cut_at);
+    }
 }
 
 #[test]
