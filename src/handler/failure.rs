@@ -51,14 +51,14 @@ pub enum Action {
 /// Use [`OrAction`] to set an action explicitly.
 ///
 /// An [`Error`] with the outcome [`Applied`](Outcome::Applied) is never retried, because that would repeat its effect.
-/// The policy applies without retries, and `or_block` stops the partition. The policy also applies to an `Error` that a
-/// wrapper does not return from `source`, as with `#[error(transparent)]`.
+/// The policy applies without retries, and `or_block` or [`Action::NeverSkip`] stops the partition. The policy also
+/// applies to an `Error` that a wrapper does not return from `source`, as with `#[error(transparent)]`.
 ///
 /// Logs and reports keep the first 4 KiB of an error, and a dead letter keeps 1 KiB.
 #[derive(Debug)]
 pub struct Failure {
     action: Option<Action>,
-    /// Whether the `classify` hook has seen this failure.
+    /// Whether the `classify` hook has seen this failure, or must not see it.
     is_classified: bool,
     source: BoxError,
     /// Captured on conversion, before the type is erased.
@@ -169,6 +169,12 @@ impl Failure {
 
     pub(crate) fn into_error(self) -> BoxError {
         self.source
+    }
+
+    /// Prevents the `classify` hook from choosing the action.
+    pub(crate) fn skip_classify(mut self) -> Self {
+        self.is_classified = true;
+        self
     }
 
     /// Lets `hook` choose the action, unless the handler has or it was already called. Returns the action.

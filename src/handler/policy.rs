@@ -58,16 +58,14 @@ impl FailedCall {
             Some(Action::NeverSkip) if self.is_live && self.cause == InvalidEntry => None,
             action => action,
         };
+        let policy_stops = matches!(self.policy, OnError::StopPartition | OnError::Fail);
         match (requested, self.cause) {
             (None | Some(Action::NeverSkip), Outage | Environment) => Action::Block,
+            (Some(Action::NeverSkip), _) if policy_stops => Action::ApplyPolicy,
             // Stopping also keeps the message, but does not call the handler again.
-            (Some(Action::Block), Applied) => Action::Stop,
-            (Some(Action::NeverSkip), _)
-                if !matches!(self.policy, OnError::StopPartition | OnError::Fail) =>
-            {
-                Action::Block
-            }
-            (None | Some(Action::NeverSkip), _) => Action::ApplyPolicy,
+            (Some(Action::Block | Action::NeverSkip), Applied) => Action::Stop,
+            (Some(Action::NeverSkip), _) => Action::Block,
+            (None, _) => Action::ApplyPolicy,
             (Some(action), _) => action,
         }
     }

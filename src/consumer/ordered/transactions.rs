@@ -524,11 +524,11 @@ impl TransactionBackend for Attempt<'_> {
     }
 }
 
-/// Returns a failure that blocks the message.
+/// Returns a failure that blocks the message, regardless of the `classify` hook.
 fn block(control: &Control, e: Error) -> Failure {
     // Without an action, the message is retried at a short interval.
     if e.is_retryable() && control.env().detects_outages {
-        return e.into();
+        return Failure::from(e).skip_classify();
     }
     Failure::from(e).with_default_action(Action::Block)
 }

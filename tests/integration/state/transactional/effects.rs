@@ -323,6 +323,53 @@ fn full_output_topic_blocks_unless_it_is_the_source() {
 }
 
 #[test]
+fn classify_hook_decides_only_the_failures_of_the_handler() {
+    for cause in ["payments", "keeps changing"] {
+        let server = server();
+        let small = TopicSettings::default().partitions(1).max_backlog(100);
+        let bank = Bank::with(Bank::settings(&server.url()).with_topic("payments", small));
+        let bodies = numbers(0..if cause == "payments" { 250 } else { 2 });
+        bank.order(&bodies);
+        let failing = bank.order(&["fail"]);
+
+        let client = parking_lot::Mutex::new(server.client().unwrap());
+        let is_repaired = Switch::default();
+        let repaired = is_repaired.clone();
+        let classified = Seen::default();
+        let seen = classified.clone();
+        let builder = bank.builder().on_error(OnError::Discard);
+        let builder = builder.classify(move |failure| {
+            seen.push(failure.to_string());
+            Some(handler::Action::DeadLetter)
+        });
+        let builder = builder.transactional_handler(move |m, tx| {
+            if m.body() == b"fail" {
+                return Err("no".into());
+            }
+            if cause == "keeps changing" && !repaired.is_on() {
+                tx.read(&Command::new("GET").key("hot"))?;
+                client.lock().command(&["INCR", "hot"])?;
+            }
+            book(m, tx).map_err(|e| e.with_default_action(handler::Action::Block))
+        });
+        let _consumer = builder.start().unwrap();
+        assert!(bank.wait_for_state(LaneState::Blocked).contains(cause));
+
+        is_repaired.turn_on();
+        let reader = bank.streams.consumer("payments").name("reader");
+        let _reader = reader
+            .commit_interval(SOON)
+            .handler(|_| Ok(()))
+            .start()
+            .unwrap();
+        bank.assert_booked(&bodies);
+        let letters = wait_for_dead_letters(&bank.streams, "orders", 1);
+        assert_eq!(letters[0].first_id, failing[0]);
+        assert!(classified.all().iter().all(|failure| failure == "no"));
+    }
+}
+
+#[test]
 fn commit_waits_for_the_replicas_of_an_output_topic() {
     let pair = Replicated::start();
     let durable = TopicSettings::default().partitions(1).wait_for_replicas(1);
