@@ -17,7 +17,8 @@ type Projection<E> = dyn Fn(&E, &Message<'_>) -> HandlerResult + Send + Sync;
 /// Decodes events of type `E` and passes each to a list of projections.
 ///
 /// Call [`handle`](Self::handle) from the handler of an ordered consumer. Events can be redelivered,
-/// so projections must be idempotent.
+/// so projections must be idempotent. To accumulate values in Redis, use a
+/// [transactional handler](crate::guide::event_sourcing#projections) instead.
 ///
 /// A new or rebuilt projection needs every event, so give the topic `trim = "none"`. If the consumer starts at the
 /// beginning of a trimmed partition, the projector logs the error `projection_incomplete`, and continues.

@@ -194,6 +194,9 @@ impl<A: Aggregate> Repository<A> {
     /// Stores and publishes the unsaved events in one transaction, and returns the new version.
     /// If there are none, only [waits](EventStore::wait_until_durable) until the loaded events are durable.
     ///
+    /// The version check compares only the number of events. After a crash or failover of Redis has lost events,
+    /// load the entity again instead of saving an older copy.
+    ///
     /// # Errors
     ///
     /// Returns [`StoreError::Conflict`] if the stored version has changed. Also fails like
@@ -270,7 +273,8 @@ impl<A: Aggregate> Repository<A> {
     }
 
     /// Like [`execute`](Self::execute), but keeps the entity in `cache`. The next call with the same
-    /// ID reads only newer events. Use each cache with only one repository.
+    /// ID reads only the last cached event and newer ones, unless Redis has lost that event. Use each cache
+    /// with only one repository.
     ///
     /// # Errors
     ///
@@ -305,12 +309,24 @@ impl<A: Aggregate> Repository<A> {
         }
     }
 
-    /// Applies the stored events that are newer than the entity.
+    /// Applies the stored events that are newer than the entity. Starts again from the first event if Redis has
+    /// lost the entity's last one.
     fn catch_up(&self, mut entity: Entity<A>) -> Result<Entity<A>, StoreError> {
         let name = entity.state_name()?;
         loop {
-            let page = self.store.read(&name, entity.last_event, PAGE_SIZE)?;
-            for stored in &page {
+            // The page includes the last applied event, to check that it still exists.
+            let page = self
+                .store
+                .read(&name, entity.last_event.before(), PAGE_SIZE)?;
+            let applied = page.partition_point(|stored| stored.id <= entity.last_event);
+            if entity.version > 0 && applied == 0 {
+                entity.state = A::default();
+                entity.version = 0;
+                entity.last_event = StreamId::MIN;
+                continue;
+            }
+
+            for stored in &page[applied..] {
                 let event = decode(&stored.message_type, &stored.body).map_err(|source| {
                     let id = stored.id;
                     let message_type = stored.message_type.escape_ascii();

@@ -60,6 +60,16 @@ fn check_fence(message: &Message<'_>) -> Result<(), StoreError> {
 /// A read takes one round trip, a write two, and a fenced write three. Each request blocks for at most
 /// `publish_timeout` (default 5 s). Clones share the connections of the [`Outbox`]. Calls run concurrently,
 /// except for the fenced writes of one partition.
+///
+/// # Limits
+///
+/// A view is not committed together with the consumer's progress. **To accumulate values, such as a total, use a
+/// [transactional handler](crate::guide::event_sourcing#projections) instead.**
+///
+/// - A crash or failover of Redis can lose the latest writes, without a redelivery of their events. A view is then
+///   outdated until it is replaced.
+/// - After a topic has grown, or when a dead letter is replayed, an older event can arrive after a newer one and
+///   overwrite its view. A view that ignores older message IDs misses that event instead.
 #[derive(Debug)]
 pub struct RedisViewStore<V> {
     outbox: Outbox,

@@ -9,9 +9,11 @@ use std::{collections::HashSet, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use streamlane::{
-    OrAction, Settings, StreamId, Streams,
+    HandlerResult, Message, Settings, Streams,
     config::{TopicSettings, Trim},
-    event_sourcing::{Aggregate, Entity, Projector, RedisViewStore, Repository, ViewStore},
+    event_sourcing::{Aggregate, Entity, Repository},
+    handler::Action,
+    state::{HandlerTransaction, KeyedState},
 };
 
 #[derive(Serialize, Deserialize)]
@@ -45,60 +47,64 @@ fn book(account: &mut Entity<Account>, request: &str, cents: i64) -> anyhow::Res
     Ok(())
 }
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+const STATEMENTS: KeyedState<Statement> = KeyedState::new("statements");
+
+/// Sums do not depend on the order of the events, which can change when the topic grows.
+#[derive(Default, Debug, Serialize, Deserialize)]
 struct Statement {
-    amounts: Vec<i64>,
-    last_id: StreamId,
+    deposited: i64,
+    withdrawn: i64,
 }
 
-fn statements(views: impl ViewStore<Statement> + 'static) -> Projector<AccountEvent> {
-    Projector::new().projection(move |AccountEvent::Booked { cents, .. }, message| {
-        let account = message.key().as_str()?;
-        let mut statement = views.get(account).or_block()?.unwrap_or_default();
-        if statement.last_id >= message.id() {
-            return Ok(()); // The event was redelivered.
-        }
-        statement.amounts.push(*cents);
-        statement.last_id = message.id();
-        views.set_fenced(message, account, &statement).or_block()
-    })
+/// Adds an event to its statement exactly once, because the change is committed with the consumer's progress.
+fn project(message: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
+    let AccountEvent::Booked { cents, .. } = message.variant()?;
+    let mut statement = tx.get(STATEMENTS, message.key())?.unwrap_or_default();
+    if cents >= 0 {
+        statement.deposited += cents;
+    } else {
+        statement.withdrawn -= cents;
+    }
+    Ok(tx.set(STATEMENTS, message.key(), &statement)?)
 }
 
 fn main() -> support::Result {
     let sandbox = support::Sandbox::start("accounts")?;
 
+    // The hash tag in the prefix puts the topic and the statements into one slot, which a cluster needs.
+    let prefix = format!("{{{}}}:", sandbox.topic);
+    let settings = Settings::default().url(&sandbox.url).key_prefix(prefix);
+
     // A projection that is added or rebuilt later needs every event.
     let keep_all = TopicSettings::default().trim(Trim::None);
-    let settings = Settings::default().url(&sandbox.url);
-    let streams = Streams::open(settings.with_topic(&sandbox.topic, keep_all))?;
+    let streams = Streams::open(settings.with_topic("accounts", keep_all))?;
 
     // `execute` loads the account, then stores and publishes its new events in one transaction.
-    let accounts = Repository::<Account>::new(streams.event_store(&sandbox.topic)?);
+    let accounts = Repository::<Account>::new(streams.event_store("accounts")?);
     for (request, cents) in [("salary", 500), ("rent", -200), ("rent", -200)] {
         accounts.execute("ann", |account| book(account, request, cents))?;
     }
 
-    let views = RedisViewStore::new(streams.outbox(&sandbox.topic)?, "reports", "statements")?;
-    let projector = statements(views.clone());
     let consumer = streams
-        .consumer(&sandbox.topic)
+        .consumer("accounts")
         .name("reports")
-        .handler(move |message| projector.handle(message))
+        .classify(|_| Some(Action::NeverSkip)) // A failed event blocks its partition.
+        .transactional_handler(project)
         .start()?;
     consumer.drain(Duration::from_secs(30))?;
 
-    let statement = views.get("ann")?.unwrap_or_default();
-    println!("ann: {:?}", statement.amounts);
-    assert_eq!(statement.amounts, [500, -200]);
+    let statements = streams.state_reader(STATEMENTS);
+    let statement = statements.get("ann")?.unwrap_or_default();
+    println!("ann: {statement:?}");
+    assert_eq!((statement.deposited, statement.withdrawn), (500, 200));
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use streamlane::{
-        HandlerResult,
-        event_sourcing::{Event, MemoryViewStore},
-        testing::TestMessage,
+        event_sourcing::Event,
+        testing::{Disposition, TestConsumer, TestMessage},
     };
 
     use super::*;
@@ -111,15 +117,17 @@ mod tests {
         book(&mut account, "rent", -200)?;
         assert!(book(&mut account, "car", -301).is_err());
 
-        let views = MemoryViewStore::default();
-        let projector = statements(views.clone());
+        let mut consumer = TestConsumer::new("accounts", |builder| {
+            builder.name("reports").transactional_handler(project)
+        })?;
         for event in account.unsaved_events() {
             let (message_type, body) = event.to_parts()?;
-            let event = TestMessage::new("ann", message_type, body);
-            projector.handle(&event.message())?;
-            projector.handle(&event.message())?;
+            let report = consumer.deliver(&TestMessage::new("ann", message_type, body));
+            assert_eq!(report.disposition, Disposition::Processed);
         }
-        assert_eq!(views.get("ann")?.unwrap_or_default().amounts, [500, -200]);
+
+        let statement = consumer.state(STATEMENTS, "ann")?.unwrap_or_default();
+        assert_eq!((statement.deposited, statement.withdrawn), (500, 200));
         Ok(())
     }
 }

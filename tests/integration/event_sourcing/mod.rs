@@ -1,5 +1,8 @@
 //! Repositories, projectors and view stores.
 
+mod accumulation;
+mod totals;
+
 use std::{
     sync::{Arc, mpsc},
     thread,
@@ -9,8 +12,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use streamlane::{
-    ErrorKind, HandlerResult, Record, Streams,
-    config::TopicSettings,
+    ErrorKind, HandlerResult, Record, StreamId, Streams,
+    config::{OnError, TopicSettings},
     consumer::LaneState,
     event_sourcing::*,
     handler::Action,
@@ -297,6 +300,53 @@ fn cache_follows_other_writers_and_is_emptied_by_errors() {
 }
 
 #[test]
+fn cache_is_discarded_only_if_redis_has_lost_its_events() {
+    let (server, streams) = setup();
+    let carts = repository(&streams);
+    let store = streams.event_store("plain").unwrap();
+
+    // Of 8 events, the last are lost. Then another writer adds its own.
+    for (lost, added) in [(0, 0), (0, 1001), (5, 0), (8, 0), (5, 5), (1, 2)] {
+        let id = format!("{lost}-{added}");
+        let name = format!("es:Cart:{id}");
+        let key = format!("re:{{plain}}:state:{name}");
+        let mut cache = None;
+        let mut order_all = || {
+            for event in (0..8).map(ordered) {
+                let result = carts.execute_cached(&id, &mut cache, |cart| {
+                    if !cart.0.contains(&event) {
+                        cart.raise(event.clone());
+                    }
+                    Ok::<_, StoreError>(())
+                });
+                result.unwrap();
+            }
+        };
+        order_all();
+
+        let stored = store.read(&name, StreamId::MIN, 8).unwrap();
+        for event in &stored[8 - lost..] {
+            run_command(&server, &["XDEL", &key, &event.id.to_string()]);
+        }
+        let mut other = Entity::<Cart>::new(&id);
+        for _ in 0..added {
+            other.raise(CartEvent::Closed);
+        }
+        carts.save_always(other).unwrap();
+
+        let monitor = Monitor::of(&server);
+        order_all();
+        let reads = monitor.commands(&server, &["XRANGE", &key]);
+        let loads = reads.iter().filter(|read| read[2] == "0-1").count();
+
+        let loaded = carts.load(&id).unwrap().unwrap();
+        assert_eq!(loaded.0.len(), 8 + added, "{id}");
+        assert_eq!(cache.unwrap().0, loaded.0, "{id}");
+        assert_eq!(loads, usize::from(lost > 0), "{id}");
+    }
+}
+
+#[test]
 fn view_stores_behave_alike() {
     let (_server, streams) = setup();
     views(&streams, "other").set("0", &item(9)).unwrap();
@@ -352,6 +402,39 @@ fn default_policy_does_not_skip_a_failed_projection() {
             .unwrap();
         wait_for_state(&consumer, 0, LaneState::Blocked);
         assert!(consumer.partitions()[0].reason.contains("no table"));
+    }
+}
+
+#[test]
+fn projection_is_not_repeated_after_its_write_was_applied() {
+    let (server, streams) = setup();
+    run_command(&server, &["SET", "re:{plain}:state:text", "x"]);
+
+    for (policy, expected) in [
+        (OnError::Fail, Disposition::ConsumerFailed),
+        (OnError::StopPartition, Disposition::PartitionStopped),
+        (OnError::DeadLetter, Disposition::PartitionStopped),
+        (OnError::Discard, Disposition::PartitionStopped),
+    ] {
+        let outbox = streams.outbox("plain").unwrap();
+        let projector = Projector::<CartEvent>::new().projection(move |_, _| {
+            let transaction = outbox
+                .transaction()
+                .command(Command::new("INCR").key("re:{plain}:state:count"))
+                .command(Command::new("INCR").key("re:{plain}:state:text"));
+            Ok(transaction.commit().map(drop)?)
+        });
+        let consumer = TestConsumer::new("plain", |builder| {
+            builder
+                .on_error(policy)
+                .handler(move |m| projector.handle(m))
+        });
+
+        let report = consumer
+            .unwrap()
+            .deliver(&TestMessage::new("42", "Closed", "{}"));
+        let count = command_text(&server, &["GETDEL", "re:{plain}:state:count"]);
+        assert_eq!((report.disposition, &*count), (expected, "1"), "{policy:?}");
     }
 }
 
