@@ -79,18 +79,18 @@ fn main() -> support::Result {
     let keep_all = TopicSettings::default().trim(Trim::None);
     let streams = Streams::open(settings.with_topic("accounts", keep_all))?;
 
-    // `execute` loads the account, then stores and publishes its new events in one transaction.
-    let accounts = Repository::<Account>::new(streams.event_store("accounts")?);
-    for (request, cents) in [("salary", 500), ("rent", -200), ("rent", -200)] {
-        accounts.execute("ann", |account| book(account, request, cents))?;
-    }
-
     let consumer = streams
         .consumer("accounts")
         .name("reports")
         .classify(|_| Some(Action::NeverSkip)) // A failed event blocks its partition.
         .transactional_handler(project)
         .start()?;
+
+    // `execute` loads the account, then stores and publishes its new events in one transaction.
+    let accounts = Repository::<Account>::new(streams.event_store("accounts")?);
+    for (request, cents) in [("salary", 500), ("rent", -200), ("rent", -200)] {
+        accounts.execute("ann", |account| book(account, request, cents))?;
+    }
     consumer.drain(Duration::from_secs(30))?;
 
     let statements = streams.state_reader(STATEMENTS);
