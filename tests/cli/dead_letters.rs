@@ -382,3 +382,14 @@ fn list_shows_the_type_and_key_of_an_existing_stream() {
     let table = dead_letters(&server, "list", &[]).stdout(0);
     assert!(table.contains("Inserted  customer-7"), "{table}");
 }
+
+#[test]
+fn deleting_dead_letters_logs_an_admin_change() {
+    let server = with_dead_letters(3);
+    let first = ids(&server, DEAD_LETTERS).remove(0);
+    for (selection, count) in [(&*first, 1), (&*first, 0), ("--all", 2)] {
+        let log = dead_letters(&server, "delete", &[selection, "--discard", "-y", "-v"]).err;
+        let line = format!("(event=admin_change topic=lost consumer=billing count={count})");
+        assert_eq!(log.matches(&line).count(), usize::from(count > 0), "{log}");
+    }
+}

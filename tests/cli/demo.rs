@@ -209,3 +209,25 @@ fn startup_errors_do_not_reveal_passwords() {
     failing(64, command(&["--keep"]), "--url");
     failing(64, command(&["--messages", "0"]), "--messages");
 }
+
+#[test]
+fn server_executable_can_be_a_relative_path() {
+    let find = r#"command -v "${STREAMLANE_TEST_SERVER:-redis-server}""#;
+    let found = Command::new("sh").args(["-c", find]).output().unwrap();
+    let executable = std::path::absolute(text(&found, 0).trim_end()).unwrap();
+
+    let dir = tempfile::tempdir().unwrap();
+    let bin = dir.path().join("bin");
+    std::fs::create_dir(&bin).unwrap();
+    std::os::unix::fs::symlink(executable, bin.join("server")).unwrap();
+
+    // A name without a directory is searched in `PATH`.
+    for path in ["server", "bin/server", "./bin/server"] {
+        let out = crate::support::program(&["demo", "--messages", "1"])
+            .current_dir(&dir)
+            .env("PATH", &bin)
+            .env("STREAMLANE_TEST_SERVER", path)
+            .output();
+        text(&out.unwrap(), 0);
+    }
+}

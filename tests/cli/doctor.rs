@@ -349,3 +349,97 @@ fn doctor_reports_a_refused_command_of_a_commit_and_writes_nothing() {
     }
     assert_eq!(number(&server, "DBSIZE"), 0);
 }
+
+#[test]
+fn doctor_checks_the_user_on_every_named_topic() {
+    let server = server();
+    topic(&server, "a", 1);
+    topic(&server, "b", 1);
+    for rule in [
+        // Without `XREAD`, the slow measurement of its latency is skipped.
+        "default -xread",
+        "one on >pw ~re:*{a}* +@all -xread -acl|dryrun",
+        "both on >pw ~re:*{a}* %R~re:*{b}* ~re:[cmsx]:{b}* +@all",
+    ] {
+        query(&server, &format!("ACL SETUSER {rule}"));
+    }
+
+    let as_one = "?user=one&pass=pw";
+    for (login, args, status, words) in [
+        (
+            "",
+            "a b --user one",
+            1,
+            "one lacks permissions for publishing on topic \"b\"",
+        ),
+        (
+            "",
+            "b a --user one",
+            1,
+            "one has the permissions for publishing on topic \"a\"",
+        ),
+        (
+            "",
+            "a b --user both",
+            0,
+            "a commit are accepted from the connected user",
+        ),
+        (
+            "",
+            "a b --user nobody",
+            1,
+            "cannot check the permissions of nobody",
+        ),
+        (
+            as_one,
+            "a --user both",
+            1,
+            "cannot check the permissions of both",
+        ),
+        (
+            as_one,
+            "a --user one",
+            0,
+            "one has the permissions for publishing",
+        ),
+        (as_one, "a b", 1, "cannot read topic \"b\""),
+    ] {
+        let url = server.url() + login;
+        let out = program(&["doctor", "--url", &url])
+            .args(args.split(' '))
+            .output();
+        let text = CliOutput::of(&out.unwrap()).stdout(status);
+        assert!(text.contains(words), "{args}: {text}");
+    }
+}
+
+#[test]
+fn doctor_passes_a_live_reader_but_no_incomplete_consumer() {
+    let server = server();
+    topic(&server, "t", 1);
+    // This skips the slow measurement of its latency.
+    query(&server, "ACL SETUSER default -xread");
+
+    for (role, rule, login, status) in [
+        (AclRole::LiveReader, "on", "", 0),
+        (AclRole::LiveReader, "on", "?user=svc&pass=pw", 0),
+        (AclRole::LiveReader, "-xread", "", 1),
+        (AclRole::OrderedConsumer, "-hset", "", 1),
+        (AclRole::OrderedConsumer, "-xadd", "", 1),
+    ] {
+        let commands = role.commands().collect::<Vec<_>>().join(" +");
+        let user = format!("svc reset on >pw ~re:*{{t}}* ~re:s:t:0 +{commands} {rule}");
+        query(&server, &format!("ACL SETUSER {user}"));
+
+        let mut doctor = program(&["doctor", "t", "--url", &(server.url() + login)]);
+        if login.is_empty() {
+            doctor.args(["--user", "svc"]);
+        }
+        let text = CliOutput::of(&doctor.output().unwrap()).stdout(status);
+        assert_eq!(
+            text.contains("has the permissions for live readers"),
+            status == 0,
+            "{text}"
+        );
+    }
+}

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use streamlane::testing::PrivateServer;
+use streamlane::testing::{PrivateServer, eventually};
 
 use crate::{
     harness::{Stub, StubResponse},
@@ -272,22 +272,58 @@ fn invalid_arguments_exit_64() {
 }
 
 #[test]
-fn broken_pipe_exits_successfully() {
+fn closed_output_changes_no_effect_or_status_and_ends_endless_commands() {
     let server = server();
-    drop(seed_topic(&server, "piped", 1, 1));
-    let mut child = program_for(&server, &["publish", "piped", "--type", "T", "--lines"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    drop(child.stdout.take());
+    drop(seed_topic(&server, "t", 1, 1));
+    let input = server.dir().join("input");
+    std::fs::write(&input, "line\n".repeat(2000)).unwrap();
 
-    let mut stdin = child.stdin.take().unwrap();
-    let _ = std::io::Write::write_all(&mut stdin, "line\n".repeat(20_000).as_bytes());
-    drop(stdin);
-    assert_eq!(
-        CliOutput::of(&child.wait_with_output().unwrap()).stderr(0),
-        ""
-    );
+    for (command, status, length) in [
+        ("publish t --type T --lines", 0, 2001),
+        ("tail t --from start", 0, 2001),
+        ("tail t --follow", 0, 2001),
+        ("tail t --follow --from start --raw", 0, 2001),
+        ("status t --watch", 0, 2001),
+        ("topics create t", 1, 2001),
+        ("trim t --max-len 5 --discard", 3, 2001),
+        ("trim t --max-len 5 --discard --yes", 0, 5),
+        ("topics delete t --discard --yes", 0, 0),
+    ] {
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        let mut child = program_for(&server, &command.split(' ').collect::<Vec<_>>())
+            .stdin(std::fs::File::open(&input).unwrap())
+            .stdout(writer)
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+
+        let has_ended = eventually(TIMEOUT, || child.try_wait().unwrap().is_some());
+        child.kill().unwrap();
+        let output = child.wait_with_output().unwrap();
+        assert!(has_ended, "{command}");
+
+        let error = CliOutput::of(&output).stderr(status);
+        assert_eq!(error.is_empty(), status != 3, "{command}: {error}");
+        assert_eq!(number(&server, "XLEN re:s:{t}:0"), length, "{command}");
+    }
+}
+
+#[test]
+fn time_of_day_is_not_taken_for_a_duration() {
+    let both_forms = "(2026-01-31T08:00:00Z) or an age (90m)";
+    for (command, hint) in [
+        ("tail t --from", both_forms),
+        ("reset t c --to", both_forms),
+        ("dead-letters delete t c --all --until", both_forms),
+        ("trim t --older-than", "1h30m"),
+        ("publish t --type T --delay", "1h30m"),
+    ] {
+        for time in ["02:30:00", "2:30:00.5", "1d 02:30:00"] {
+            let args: Vec<_> = command.split(' ').chain([time]).collect();
+            let output = program(&args).args(["--url", "unix:///nowhere"]).output();
+            let error = CliOutput::of(&output.unwrap()).stderr(64);
+            assert!(error.contains(hint), "{args:?}: {error}");
+        }
+    }
 }

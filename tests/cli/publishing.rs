@@ -292,3 +292,27 @@ fn lines_are_published_while_the_input_is_still_open() {
     drop(input);
     assert!(child.wait().unwrap().success() && were_published);
 }
+
+#[test]
+fn incomplete_line_does_not_hold_back_earlier_lines() {
+    let server = server();
+    topic(&server, "output", 1);
+    let mut child = program_for(&server, &["publish", "output", "--type", "T", "--lines"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
+    let mut stdin = child.stdin.take().unwrap();
+
+    let first = "line\n".repeat(81) + "ha";
+    for (text, count) in [(&*first, 81), ("lf\ncrlf\r", 82), ("\nlast", 83)] {
+        stdin.write_all(text.as_bytes()).unwrap();
+        let is_published = || ids(&server, STREAM).len() == count;
+        assert!(eventually(TIMEOUT, is_published), "{count}");
+    }
+
+    drop(stdin);
+    assert!(child.wait().unwrap().success());
+    let newest = run(&server, &["tail", "output", "-n", "4", "--raw"]);
+    assert_eq!(newest.stdout(0), "line\nhalf\ncrlf\nlast\n");
+}

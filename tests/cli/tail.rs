@@ -3,13 +3,16 @@
 use std::{
     io::{BufRead, BufReader},
     process::Stdio,
+    time::Duration,
 };
 
-use streamlane::{Settings, Streams, config::TopicSettings};
+use streamlane::{
+    Settings, Streams, admin::reset::ResetTo, config::TopicSettings, testing::PrivateServer,
+};
 
 use crate::support::*;
 
-fn all(server: &streamlane::testing::PrivateServer, topic: &str) -> Vec<String> {
+fn all(server: &PrivateServer, topic: &str) -> Vec<String> {
     let mut all = [0, 1]
         .map(|p| ids(server, &format!("re:s:{{{topic}}}:{p}")))
         .concat();
@@ -333,7 +336,7 @@ fn existing_stream_is_shown_and_survives_topic_deletion() {
     consumer
         .start()
         .unwrap()
-        .drain(std::time::Duration::from_secs(30))
+        .drain(Duration::from_secs(30))
         .unwrap();
 
     query(&server, "XADD cdc * key 2 value []");
@@ -347,4 +350,156 @@ fn existing_stream_is_shown_and_survives_topic_deletion() {
         [number(&server, "DBSIZE"), number(&server, "XLEN cdc")],
         [1, 2]
     );
+}
+
+/// A time in the year 2286, in milliseconds.
+const FUTURE: u64 = 9_999_999_999_999;
+
+/// Adds `count` entries to topic `t`, `step` milliseconds apart. Each body is the time, padded to `bytes`.
+fn add_entries(server: &PrivateServer, partition: usize, [first, step, count, bytes]: [u64; 4]) {
+    let script = format!(
+        "for n = 0, {count} - 1 do
+           local ms = string.format('%d', {first} + n * {step})
+           redis.call('XADD', KEYS[1], ms .. '-0', 'b', ms .. string.rep(' ', {bytes} - #ms), 't', 'T')
+         end"
+    );
+    let key = format!("re:s:{{t}}:{partition}");
+    server.command(&["EVAL", &script, "1", &key]).unwrap();
+}
+
+/// Returns the number that follows `label` in the server's statistics.
+fn statistic(server: &PrivateServer, label: &str) -> u64 {
+    let info = query(server, "INFO everything").text();
+    let (_, rest) = info.split_once(label).unwrap();
+    rest.split([',', '\r']).next().unwrap().parse().unwrap()
+}
+
+#[test]
+fn tail_merges_partitions_by_time_and_reads_each_entry_once() {
+    let server = server();
+    for (name, partitions) in [
+        (
+            "grown",
+            [[1, 1, 900, 500], [800, 1, 300, 500], [850, 1, 300, 500]],
+        ),
+        ("even", [[1, 1, 600, 500]; 3]),
+        ("skewed", [[1, 1, 900, 500], [1, 90, 10, 500], [1, 1, 0, 0]]),
+        (
+            "future",
+            [[FUTURE, 1, 300, 500], [1, 2, 600, 500], [2, 2, 600, 500]],
+        ),
+        (
+            "large",
+            [[1, 1, 900, 500], [1000, 1, 6, 400_000], [1, 1, 0, 0]],
+        ),
+    ] {
+        query(&server, "FLUSHALL");
+        topic(&server, "t", 3);
+        let mut expected = Vec::new();
+        let mut stored_bytes = 0;
+        for (partition, entries) in partitions.into_iter().enumerate() {
+            add_entries(&server, partition, entries);
+            let [first, step, count, bytes] = entries;
+            expected.extend((0..count).map(|n| first + n * step));
+            stored_bytes += count * bytes;
+        }
+        expected.sort_unstable();
+
+        query(&server, "CONFIG RESETSTAT");
+        let text = run(&server, &["tail", "t", "--from", "start", "--raw"]).stdout(0);
+        let times = text.lines().map(|line| line.split(' ').next().unwrap());
+        assert!(times.eq(expected.iter().map(u64::to_string)), "{name}");
+
+        // `XINFO STREAM` also returns entries.
+        let sent_bytes = statistic(&server, "total_net_output_bytes:");
+        assert!(sent_bytes < stored_bytes * 7 / 4, "{name}: {sent_bytes}");
+        let reads = statistic(&server, "cmdstat_xread:calls=");
+        assert!(reads <= 12, "{name}: {reads}");
+    }
+}
+
+#[test]
+fn copy_of_a_grown_topic_keeps_each_key_in_order() {
+    let server = server();
+    let cli = |args: &str, input: &str| {
+        run_with(
+            &server,
+            &args.split(' ').collect::<Vec<_>>(),
+            input.as_bytes(),
+        )
+        .stdout(0)
+    };
+
+    for format in ["plain", "packed"] {
+        query(&server, "FLUSHALL");
+        cli(
+            &format!("topics create a --partitions 1 --format {format}"),
+            "",
+        );
+        for round in 0..7 {
+            if round == 6 {
+                cli("topics grow a 3 --yes", "");
+            }
+            let lines: Vec<_> = (0..10).map(|key| format!("k{key}\t{round}\n")).collect();
+            cli("publish a --type T --keyed", &lines.concat());
+        }
+
+        cli("topics create b --partitions 1", "");
+        cli(
+            "publish b --from-json",
+            &cli("tail a --from start --json", ""),
+        );
+        let rounds = cli("tail b --from start --raw", "");
+        assert_eq!(rounds.lines().count(), 70, "{format}");
+        assert!(rounds.lines().is_sorted(), "{format}: {rounds:?}");
+    }
+}
+
+#[test]
+fn tail_prints_future_ids_although_newer_messages_sort_before_them() {
+    let server = server();
+    topic(&server, "t", 2);
+    add_entries(&server, 0, [1, 1, 600, 2000]);
+    add_entries(&server, 1, [FUTURE, 1, 10, 0]);
+    let mut child = program_for(&server, &["tail", "t", "--from", "start", "--raw"])
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+
+    // The tool has determined the ends, and blocks on the full pipe.
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    lines.next().unwrap().unwrap();
+    add_entries(&server, 0, [1000, 1, 600, 0]);
+
+    assert_eq!(lines.map_while(Result::ok).count(), 609);
+    assert!(child.wait().unwrap().success());
+}
+
+#[test]
+fn tail_accepts_unlimited_timeouts() {
+    let server = server();
+    let streams = seed_topic(&server, "t", 1, 1);
+    let admin = streams.admin().with_timeout(Duration::MAX);
+    for wait in [Duration::ZERO, TIMEOUT, Duration::MAX] {
+        let mut tail = admin.tail("t", ResetTo::Start).unwrap();
+        assert_eq!(tail.next(wait).unwrap().len(), 1);
+    }
+}
+
+#[test]
+fn tail_returns_entries_that_it_read_ahead_once_after_a_failure() {
+    let server = server();
+    topic(&server, "t", 2);
+    add_entries(&server, 0, [1, 1, 10, 0]);
+    add_entries(&server, 1, [11, 1, 10, 0]);
+    let streams = Streams::connect(server.url()).unwrap();
+    let mut tail = streams.admin().tail("t", ResetTo::Start).unwrap();
+    let mut entries = tail.next(Duration::ZERO).unwrap();
+
+    query(&server, "ACL SETUSER default -xread");
+    tail.next(Duration::ZERO).unwrap_err();
+    query(&server, "ACL SETUSER default +xread");
+
+    entries.extend(tail.next(Duration::ZERO).unwrap());
+    assert!(entries.iter().map(|e| e.id().ms()).eq(1..=20));
 }

@@ -32,3 +32,31 @@ fn connects_with_a_ca_file_or_the_system_roots() {
     )
     .stdout(0);
 }
+
+#[test]
+fn demo_uses_the_tls_options_and_the_key_prefix() {
+    let builder = Pki::new().server_for(&["db.test"], 2999);
+    let builder = builder.config("tls-auth-clients yes").config("save 3600 1");
+    let server = builder.start().unwrap();
+    let url = server.tcp_url() + "?sslHost=db.test";
+    let file = "tls_ca = 'ca.pem'\nkey_prefix = 'file:'";
+    std::fs::write(server.dir().join("app.toml"), file).unwrap();
+
+    for (options, prefix) in [
+        ("--tls-ca ca.pem --key-prefix flag:", "flag:"),
+        ("--settings app.toml", "file:"),
+    ] {
+        let output = program(&["demo", "--messages", "1", "--keep", "--url", &url])
+            .args([
+                "--tls-certificate",
+                "certificate.pem",
+                "--tls-key",
+                "key.pem",
+            ])
+            .args(options.split(' '))
+            .current_dir(server.dir())
+            .output();
+        CliOutput::of(&output.unwrap()).stdout(0);
+        assert_eq!(number(&server, &format!("ZCARD {prefix}topics")), 1);
+    }
+}

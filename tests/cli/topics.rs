@@ -467,3 +467,36 @@ fn full_backlog_is_reported_and_can_be_raised() {
             .contains("when_full=drop_oldest")
     );
 }
+
+#[test]
+fn create_uses_the_topic_in_the_settings_file_unless_flags_override_it() {
+    let server = server();
+    let file = server.dir().join("app.toml");
+    let topics = "[topics]
+        a = { partitions = 5, max_len = 70, format = 'packed' }
+        b = { partitions = 5, max_len = 70, co_locate_partitions = false }
+        c = { stream_keys = ['cdc'], body_field = 'old', key_field = 'id' }";
+    std::fs::write(&file, topics).unwrap();
+    query(&server, "XADD cdc * id 7 old 1 new 2");
+    let create = |args: &[&str]| {
+        let command = ["--settings", file.to_str().unwrap(), "topics", "create"];
+        run(&server, &[&command, args].concat())
+    };
+
+    for (args, partitions, field) in [
+        (&["a"][..], 5, r#""format":"packed""#),
+        (&["b", "--partitions", "3"], 3, r#""max_len":70"#),
+        (&["c", "--body-field", "new"], 1, r#""key":"cdc""#),
+        (&["unlisted"], 2, r#""format":"plain""#),
+    ] {
+        create(args).stdout(0);
+        let topic = run(&server, &["topics", "describe", args[0], "--json"]).object(0);
+        assert_eq!(topic["partitions"].as_array().unwrap().len(), partitions);
+        assert!(topic.to_string().contains(field), "{topic}");
+    }
+
+    let line = run(&server, &["tail", "c"]).stdout(0);
+    assert!(line.ends_with(" 7 2\n"), "{line}");
+    let error = create(&["d", "--body-field", "new"]).stderr(64);
+    assert!(error.contains("--stream-keys"), "{error}");
+}

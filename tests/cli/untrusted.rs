@@ -86,3 +86,20 @@ fn impossible_partition_count_is_reported_and_the_topic_can_be_deleted() {
     assert_eq!(run(&server, &["topics", "delete", "t", "--yes"]).status, 0);
     assert_eq!(number(&server, "DBSIZE"), 0);
 }
+
+#[test]
+fn byte_order_mark_is_escaped_except_in_raw_output() {
+    let server = server();
+    topic(&server, "t", 1);
+    let body = "\u{feff}grün";
+    query(&server, &format!("XADD re:s:{{t}}:0 * b {body} t T"));
+
+    for (args, expected) in [
+        (&["tail", "t"][..], "\\u{feff}grün"),
+        (&["tail", "t", "--json"], "\\ufeffgrün"),
+        (&["tail", "t", "--raw"], body),
+    ] {
+        let text = run(&server, args).stdout(0);
+        assert!(text.contains(expected), "{text:?}");
+    }
+}
