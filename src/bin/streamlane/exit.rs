@@ -48,8 +48,6 @@ pub(crate) enum CliError {
     Failed(String),
     /// A request failed because its cluster slot is migrating.
     Migrating(String),
-    /// Stdout was closed, as with `| head`. Exits successfully.
-    BrokenPipe,
 }
 
 impl CliError {
@@ -81,7 +79,6 @@ impl CliError {
 
     pub(crate) fn code(&self) -> ExitCode {
         match self {
-            Self::BrokenPipe => ExitCode::SUCCESS,
             Self::NotFound(_) => Exit::CheckFailed.code(),
             Self::Failed(_) | Self::Migrating(_) => ExitCode::from(2),
             Self::Unconfirmed(_) => ExitCode::from(3),
@@ -98,7 +95,6 @@ impl fmt::Display for CliError {
             | Self::NotFound(message)
             | Self::Migrating(message)
             | Self::Failed(message) => f.write_str(message),
-            Self::BrokenPipe => f.write_str("broken pipe"),
         }
     }
 }
@@ -119,10 +115,7 @@ impl From<streamlane::Error> for CliError {
 
 impl From<io::Error> for CliError {
     fn from(e: io::Error) -> Self {
-        match e.kind() {
-            io::ErrorKind::BrokenPipe => Self::BrokenPipe,
-            _ => Self::Failed(e.to_string()),
-        }
+        Self::Failed(e.to_string())
     }
 }
 

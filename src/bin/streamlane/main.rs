@@ -41,10 +41,8 @@ fn main() -> ExitCode {
     match cli.run() {
         Ok(exit) => exit.code(),
         Err(e) => {
-            if !matches!(e, CliError::BrokenPipe) {
-                for line in format!("streamlane: {e}").lines() {
-                    stderr::print_err(format_args!("{line}"));
-                }
+            for line in format!("streamlane: {e}").lines() {
+                stderr::print_err(format_args!("{line}"));
             }
             e.code()
         }

@@ -318,7 +318,7 @@ impl List {
             }
 
             from = page.next;
-            if left == 0 || from.is_none() {
+            if left == 0 || from.is_none() || out.is_closed() {
                 break;
             }
         }

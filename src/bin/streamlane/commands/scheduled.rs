@@ -230,7 +230,7 @@ impl<S: Source> List<S> {
         let schedule = self.source.open(&global.admin()?)?;
         let mut rows = Vec::new();
         let mut from = Some(0);
-        while from.is_some() && rows.len() < self.limit {
+        while from.is_some() && rows.len() < self.limit && !out.is_closed() {
             let page = schedule.page(from, self.limit - rows.len())?;
             for entry in page.items {
                 out.object(&to_json(&entry))?;

@@ -108,6 +108,10 @@ impl Status {
             }
             out.line("")?;
             out.flush()?;
+            if out.is_closed() {
+                break;
+            }
+
             sleep(self.every);
             sample = gather();
         }

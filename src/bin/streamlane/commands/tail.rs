@@ -117,7 +117,7 @@ impl Tail {
 
         if self.from.is_some() && !self.follow {
             let ends = admin.tail(&self.topic, ResetTo::End)?;
-            while left > 0 {
+            while left > 0 && !out.is_closed() {
                 let mut entries = reader.next(Duration::ZERO)?;
                 entries.retain(|e| Some(e.id()) <= ends.position(e.partition()));
                 if entries.is_empty() {
@@ -127,7 +127,7 @@ impl Tail {
             }
         }
 
-        while self.follow && left > 0 {
+        while self.follow && left > 0 && !out.is_closed() {
             let entries = self.with_retry(|| reader.next(WAIT))?;
             self.show(&admin, entries, &mut left, out)?;
         }
@@ -206,7 +206,7 @@ impl Tail {
         entries.retain(|e| self.matches(e));
         entries.truncate(*left);
         *left -= entries.len();
-        while !entries.is_empty() {
+        while !entries.is_empty() && !out.is_closed() {
             let page = self.with_retry(|| admin.fetch_payloads(&mut entries))?;
             for entry in entries.drain(..page) {
                 if self.raw {

@@ -25,9 +25,42 @@ use crate::{
     exit::Result,
 };
 
+/// Stdout that discards all output once its reader has exited, as with `| head`, so that the command still finishes.
+#[derive(Default)]
+struct Stdout {
+    is_closed: bool,
+}
+
+impl Stdout {
+    /// Runs `write`, or returns `discarded` if the pipe is closed.
+    fn unless_closed<T>(
+        &mut self,
+        discarded: T,
+        write: impl FnOnce() -> io::Result<T>,
+    ) -> io::Result<T> {
+        if !self.is_closed {
+            match write() {
+                Err(e) if e.kind() == io::ErrorKind::BrokenPipe => self.is_closed = true,
+                result => return result,
+            }
+        }
+        Ok(discarded)
+    }
+}
+
+impl Write for Stdout {
+    fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
+        self.unless_closed(buf.len(), || io::stdout().write(buf))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.unless_closed((), || io::stdout().flush())
+    }
+}
+
 /// Buffered stdout in text or JSON mode.
 pub(crate) struct Output {
-    stdout: BufWriter<io::Stdout>,
+    stdout: BufWriter<Stdout>,
     json: bool,
     auto_flush: bool,
 }
@@ -35,7 +68,7 @@ pub(crate) struct Output {
 impl Output {
     pub(crate) fn new(json: bool) -> Self {
         Self {
-            stdout: BufWriter::new(io::stdout()),
+            stdout: BufWriter::new(Stdout::default()),
             json,
             auto_flush: io::stdout().is_terminal(),
         }
@@ -44,6 +77,11 @@ impl Output {
     /// Flushes after every write.
     pub(crate) fn disable_buffering(&mut self) {
         self.auto_flush = true;
+    }
+
+    /// Returns whether a write has found stdout closed. A loop that only prints must then end.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.stdout.get_ref().is_closed
     }
 
     pub(crate) fn is_json(&self) -> bool {

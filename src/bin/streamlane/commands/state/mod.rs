@@ -254,7 +254,7 @@ impl Export {
         let mut result = Err(no_table(&self.table));
         admin.export_state(&self.table, |entry| {
             result = out.raw(lines::format(&entry).as_bytes());
-            result.is_ok()
+            result.is_ok() && !out.is_closed()
         })?;
         result.map(|()| Exit::Success)
     }
