@@ -254,10 +254,10 @@ fn describe_failures(failed: &[(u64, streamlane::Error)], sent: u64) -> CliError
 
 /// Reads the next batch of lines without their line endings. Empty at end of input.
 ///
-/// A batch ends when the input pauses between two lines, so that a slow pipe is not held back.
+/// A batch ends when no complete line is buffered, so that a slow pipe is not held back.
 fn read_lines(input: &mut BufReader<impl Read>) -> io::Result<Vec<Vec<u8>>> {
     let mut lines = Vec::new();
-    while lines.is_empty() || lines.len() < BATCH_LINES && !input.buffer().is_empty() {
+    while lines.is_empty() || lines.len() < BATCH_LINES && input.buffer().contains(&b'\n') {
         let Some(mut line) = input.split(b'\n').next().transpose()? else {
             break;
         };
@@ -275,7 +275,8 @@ mod tests {
     fn only_line_endings_are_stripped() {
         let mut input = BufReader::new(&b"a\n\n b \r\nlast"[..]);
         let lines = read_lines(&mut input).unwrap();
-        assert_eq!(lines, [&b"a"[..], b"", b" b ", b"last"]);
+        assert_eq!(lines, [&b"a"[..], b"", b" b "]);
+        assert_eq!(read_lines(&mut input).unwrap(), [b"last"]);
         assert!(read_lines(&mut input).unwrap().is_empty());
         let many = "x\n".repeat(BATCH_LINES + 1);
         let mut input = BufReader::new(many.as_bytes());
