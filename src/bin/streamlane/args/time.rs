@@ -34,10 +34,17 @@ pub(crate) fn parse_time(text: &str) -> Result<SystemTime, String> {
 
 /// Parses a duration such as `500ms`, `1h30m` or `7d`. A day is 24 hours.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+    const EXPECTED: &str = "expected a number with a unit, such as 500ms, 10s, 5m, 1h30m or 7d";
+
+    // A `Span` accepts `02:30:00`, which may be meant as a time of day.
+    if text.contains(':') {
+        return Err(EXPECTED.into());
+    }
+
     let duration = text
         .parse::<Span>()
         .and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()))
-        .map_err(|_| "expected a number with a unit, such as 500ms, 10s, 5m, 1h30m or 7d")?;
+        .map_err(|_| EXPECTED)?;
     match duration.as_millis() {
         ..1 => Err("duration must be greater than zero (at least 1ms)".into()),
         ms if ms > 3650 * 86_400_000 => Err("duration must be at most 3650 days".into()),
