@@ -1,6 +1,6 @@
 //! Tails a topic without a consumer.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
 
 use super::{StoredEntry, payloads::fetch_page, read_recent, stored::parse_entry};
 use crate::{
@@ -8,7 +8,7 @@ use crate::{
         Admin,
         client::{StoredLayout, TopicClient},
         context::AdminContext,
-        paging::next_count,
+        paging::{fields_size, next_count},
         reset::ResetTo,
     },
     base::{Deadline, clock},
@@ -76,6 +76,7 @@ impl Admin {
                 context: Arc::clone(&self.context),
                 topic: topic.clone(),
                 from,
+                buffers: Vec::new(),
                 streams,
                 field_map,
                 positions,
@@ -99,19 +100,57 @@ pub struct Tail {
     /// The key of each partition.
     streams: Vec<String>,
     field_map: Option<FieldMap>,
-    /// The last ID read from each partition.
+    /// The last ID returned from each partition.
     positions: Vec<StreamId>,
+    /// The entries that follow each position.
+    buffers: Vec<ReadAhead>,
     /// When to check for new partitions.
     next_refresh: Deadline,
     connection: Option<Connection>,
     /// The coarse time of the last read.
     used_ms: u64,
-    /// The `COUNT` of the next `XREAD`.
+    /// The `COUNT` of the last `XREAD`.
     count: usize,
 }
 
+/// The entries of a partition that were read, and wait for older entries of other partitions.
+#[derive(Default)]
+struct ReadAhead {
+    entries: VecDeque<StoredEntry>,
+    /// The `COUNT` that suits the size of the entries in the last reply, unless that was empty.
+    count: Option<usize>,
+    /// Whether the latest read has reached the end of the stream.
+    is_at_end: bool,
+}
+
+impl ReadAhead {
+    fn is_full(&self) -> bool {
+        self.count.is_some_and(|count| self.entries.len() >= count)
+    }
+
+    fn last_id(&self) -> Option<StreamId> {
+        self.entries.back().map(StoredEntry::id)
+    }
+}
+
+/// Removes the entries that no unread entry can precede, and returns them sorted by ID.
+fn take_merged(buffers: &mut [ReadAhead]) -> Vec<StoredEntry> {
+    let unfinished = buffers.iter().filter(|buffer| !buffer.is_at_end);
+    let limit = unfinished.filter_map(ReadAhead::last_id).min();
+    let limit = limit.unwrap_or(StreamId::MAX);
+
+    let mut merged = Vec::new();
+    for buffer in buffers {
+        let n = buffer.entries.partition_point(|e| e.id <= limit);
+        merged.extend(buffer.entries.drain(..n));
+    }
+
+    merged.sort_by_key(|e| (e.id, e.partition));
+    merged
+}
+
 impl Tail {
-    /// Returns the next entries of all partitions, sorted by ID.
+    /// Returns the next entries of all partitions. Entries that are already stored are sorted by ID, also across calls.
     ///
     /// Returns an empty vector if none arrive within `wait`; a zero `wait` polls. Blocks for at
     /// most `wait` plus the [timeout](Admin::with_timeout). External payloads (`claim_check_above`) are included.
@@ -129,7 +168,8 @@ impl Tail {
             let entries = self.read(deadline.remaining().min(REFRESH_INTERVAL));
             self.used_ms = clock::coarse_ms();
             if entries.is_err() {
-                self.connection = None;
+                // Entries may have left the buffers, so the next call reads from the positions.
+                self.buffers.clear();
             }
             let entries = entries.map_err(|e| e.with_operation("tail a topic"))?;
             if !entries.is_empty() || deadline.remaining().is_zero() {
@@ -138,7 +178,7 @@ impl Tail {
         }
     }
 
-    /// Returns the last ID read from a partition, or `None` if the partition does not exist.
+    /// Returns the ID after which a partition continues, or `None` if the partition does not exist.
     pub fn position(&self, partition: u32) -> Option<StreamId> {
         self.positions.get(partition as usize).copied()
     }
@@ -169,15 +209,16 @@ impl Tail {
         read().map_err(|e| e.with_operation("read recent entries"))
     }
 
+    /// Reads once. An error closes the connection.
     fn read(&mut self, wait: Duration) -> Result<Vec<StoredEntry>> {
-        let connection = match &mut self.connection {
+        let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            none => none.insert(self.context.connect(&self.topic, self.context.deadline())?),
+            None => self.context.connect(&self.topic, self.context.deadline())?,
         };
         if self.next_refresh.remaining().is_zero() {
             let deadline = self.context.deadline();
             let mut client =
-                TopicClient::new(&self.context, &self.topic, connection, deadline, false);
+                TopicClient::new(&self.context, &self.topic, &mut connection, deadline, false);
             let streams = client.layout()?.streams.into_iter();
             self.streams.extend(streams.skip(self.positions.len()));
             let start = self.from.in_stream(StreamId::MIN);
@@ -185,53 +226,84 @@ impl Tail {
             self.next_refresh = Deadline::after(REFRESH_INTERVAL);
         }
 
-        let mut entries = Vec::new();
-        let mut read = 0;
-        let replies = read_streams(
-            connection,
-            &self.streams,
-            &self.positions,
-            self.count,
-            wait,
-            self.context.timeout,
-        )?;
-        for (key, mut reply) in replies {
-            if let Some(partition) = self.streams.iter().position(|stream| *stream == key) {
-                read += reply.len();
-                if self.field_map.is_none() {
-                    let messages = reply.into_iter().flat_map(packed::unpack);
-                    reply = messages
-                        .filter(|(id, _)| *id > self.positions[partition])
-                        .collect();
-                }
+        self.fill_buffers(&mut connection, wait)?;
 
-                let source = PartitionStream {
-                    topic: &self.topic,
-                    partition: partition as u32,
-                    key: key.as_bytes(),
-                };
-                let parse =
-                    |entry| parse_entry(&self.context.keys, source, self.field_map.as_ref(), entry);
-                entries.extend(reply.into_iter().map(parse));
-            }
-        }
-
-        entries.sort_by_key(|e| (e.id, e.partition));
+        let mut entries = take_merged(&mut self.buffers);
         if self.context.fetch_payloads {
-            let n = fetch_page(connection, &mut entries, self.context.timeout)?;
-            entries.truncate(n); // the next call rereads the rest
+            let n = fetch_page(&mut connection, &mut entries, self.context.timeout)?;
+            for entry in entries.drain(n..).rev() {
+                let buffer = &mut self.buffers[entry.partition as usize];
+                buffer.entries.push_front(entry);
+            }
         }
 
         for entry in &entries {
             self.positions[entry.partition as usize] = entry.id;
         }
-
-        if !entries.is_empty() {
-            let bytes: usize = entries.iter().map(StoredEntry::size).sum();
-            let all_streams = bytes.saturating_mul(self.streams.len());
-            self.count = next_count(all_streams, read.min(entries.len()));
-        }
+        self.connection = Some(connection);
         Ok(entries)
+    }
+
+    /// Reads the partitions whose buffers are not full. Waits only if all buffers are empty.
+    fn fill_buffers(&mut self, connection: &mut Connection, wait: Duration) -> Result<()> {
+        self.buffers
+            .resize_with(self.streams.len(), ReadAhead::default);
+        let is_empty = self.buffers.iter().all(|buffer| buffer.entries.is_empty());
+        let wait = if is_empty { wait } else { Duration::ZERO };
+
+        let to_fill = self.buffers.iter().filter(|buffer| !buffer.is_full());
+        let count = to_fill.filter_map(|buffer| buffer.count).min();
+        self.count = count.unwrap_or(self.count);
+
+        let mut keys = Vec::new();
+        let mut after = Vec::new();
+        for (partition, buffer) in self.buffers.iter_mut().enumerate() {
+            if buffer.is_full() {
+                buffer.is_at_end = false;
+                continue;
+            }
+
+            keys.push(self.streams[partition].clone());
+            after.push(buffer.last_id().unwrap_or(self.positions[partition]));
+
+            // The reply omits a stream that has no more entries.
+            buffer.is_at_end = true;
+            buffer.count = None;
+        }
+        if keys.is_empty() {
+            return Ok(());
+        }
+
+        let timeout = self.context.timeout;
+        for (key, reply) in read_streams(connection, &keys, &after, self.count, wait, timeout)? {
+            if let Some(partition) = self.streams.iter().position(|stream| *stream == key) {
+                self.buffer_reply(partition, reply);
+            }
+        }
+        Ok(())
+    }
+
+    fn buffer_reply(&mut self, partition: usize, mut reply: Vec<commands::StreamEntry>) {
+        let buffer = &mut self.buffers[partition];
+        let read = reply.len();
+        if self.field_map.is_none() {
+            let after = buffer.last_id().unwrap_or(self.positions[partition]);
+            let messages = reply.into_iter().flat_map(packed::unpack);
+            reply = messages.filter(|(id, _)| *id > after).collect();
+        }
+
+        let bytes: usize = reply.iter().map(|(_, fields)| fields_size(fields)).sum();
+        let all_streams = bytes.saturating_mul(self.streams.len());
+        buffer.count = (read > 0).then(|| next_count(all_streams, read));
+        buffer.is_at_end = read < self.count;
+
+        let source = PartitionStream {
+            topic: &self.topic,
+            partition: partition as u32,
+            key: self.streams[partition].as_bytes(),
+        };
+        let parse = |entry| parse_entry(&self.context.keys, source, self.field_map.as_ref(), entry);
+        buffer.entries.extend(reply.into_iter().map(parse));
     }
 }
 
@@ -254,7 +326,9 @@ fn read_streams(
 ) -> Result<Vec<(String, Vec<commands::StreamEntry>)>> {
     let slot = |key: &String| slot_of(key.as_bytes());
     if !connection.is_in_cluster() || streams.iter().all(|key| slot(key) == slot(&streams[0])) {
-        match commands::xread(streams, after, count, wait).run(connection, wait + timeout) {
+        match commands::xread(streams, after, count, wait)
+            .run(connection, wait.saturating_add(timeout))
+        {
             Err(e) if e.server_code() == Some("TRYAGAIN") => {}
             entries => return entries,
         }

@@ -117,12 +117,14 @@ impl Tail {
 
         if self.from.is_some() && !self.follow {
             let ends = admin.tail(&self.topic, ResetTo::End)?;
-            while left > 0 && !out.is_closed() {
+            let last = last_unread(&reader, &ends);
+            let mut has_more = last.is_some();
+            while has_more && left > 0 && !out.is_closed() {
                 let mut entries = reader.next(Duration::ZERO)?;
+
+                // New messages do not end the listing, because another partition can have IDs in the future.
+                has_more = entries.last().is_some_and(|e| Some(e.id()) < last);
                 entries.retain(|e| Some(e.id()) <= ends.position(e.partition()));
-                if entries.is_empty() {
-                    break;
-                }
                 self.show(&admin, entries, &mut left, out)?;
             }
         }
@@ -239,4 +241,12 @@ impl Tail {
                 all.any(|(n, v)| n == name.as_bytes() && v == value.as_bytes())
             })
     }
+}
+
+/// Returns the highest position of `ends` that `reader` has not reached.
+fn last_unread(reader: &TailReader, ends: &TailReader) -> Option<StreamId> {
+    let ranges = (0..u32::MAX).map_while(|p| reader.position(p).zip(ends.position(p)));
+    ranges
+        .filter_map(|(position, end)| (position < end).then_some(end))
+        .max()
 }
