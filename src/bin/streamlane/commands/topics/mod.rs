@@ -4,6 +4,7 @@ mod alter;
 
 use serde_json::json;
 use streamlane::{
+    Settings,
     admin::{
         Admin,
         consumers::ConsumerProgress,
@@ -83,6 +84,7 @@ pub(crate) struct Describe {
 ///   streamlane topics create orders --partitions 8 --max-len 1000000
 ///   streamlane topics create cdc --stream-keys cdc --body-field value
 ///
+/// Uses the topic's entry in the --settings file, if any. Flags override it.
 /// If the topic already exists, leaves it unchanged and exits with status 1.
 ///
 /// JSON output: one object with "topic", "created".
@@ -106,13 +108,13 @@ pub(crate) struct Create {
     #[arg(long, value_name = "KEY", value_delimiter = ',', conflicts_with_all = ["partitions", "max_len", "backlog"])]
     stream_keys: Vec<String>,
     /// Field that holds the message body
-    #[arg(long, value_name = "NAME", requires = "stream_keys")]
+    #[arg(long, value_name = "NAME")]
     body_field: Option<String>,
     /// Field that holds the message key
-    #[arg(long, value_name = "NAME", requires = "stream_keys")]
+    #[arg(long, value_name = "NAME")]
     key_field: Option<String>,
     /// Field that holds the message type
-    #[arg(long, value_name = "NAME", requires = "stream_keys")]
+    #[arg(long, value_name = "NAME")]
     type_field: Option<String>,
     /// Name of the publishers' custom partitioner (default: xxh3)
     #[arg(long, value_name = "NAME")]
@@ -202,11 +204,12 @@ pub(crate) struct Share {
 
 impl Topics {
     pub(crate) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
-        let admin = global.admin()?;
+        let streams = global.open()?;
+        let admin = streams.admin().with_timeout(global.timeout);
         match self {
             Self::List(_) => list(&admin, out),
             Self::Describe(describe) => describe.run(&admin, out),
-            Self::Create(create) => create.run(&admin, out),
+            Self::Create(create) => create.run(&admin, streams.settings(), out),
             Self::Alter(alter) => alter.run(&admin, global, out),
             Self::Grow(grow) => grow.run(&admin, global, out),
             Self::Delete(delete) => delete.run(&admin, global, out),
@@ -270,8 +273,9 @@ impl Describe {
 }
 
 impl Create {
-    fn run(&self, admin: &Admin, out: &mut Output) -> Result {
-        let settings = TopicSettings::default()
+    fn run(&self, admin: &Admin, file: &Settings, out: &mut Output) -> Result {
+        let settings = file
+            .topic(&self.topic)
             .option(
                 self.co_locate_partitions,
                 TopicSettings::co_locate_partitions,
@@ -286,10 +290,20 @@ impl Create {
                 TopicSettings::max_backlog_bytes,
             )
             .option(self.partitioner.clone(), TopicSettings::partitioner_name)
-            .stream_keys(&self.stream_keys)
+            .flag(!self.stream_keys.is_empty(), |topic| {
+                topic.stream_keys(&self.stream_keys)
+            })
             .option(self.body_field.as_ref(), TopicSettings::body_field)
             .option(self.key_field.as_ref(), TopicSettings::key_field)
             .option(self.type_field.as_ref(), TopicSettings::type_field);
+
+        let fields = [&self.body_field, &self.key_field, &self.type_field];
+        if settings.stream_keys.is_empty() && fields.into_iter().any(Option::is_some) {
+            return Err(CliError::usage(
+                "--body-field, --key-field and --type-field require --stream-keys",
+            ));
+        }
+
         let created = admin.create(&self.topic, settings)?;
         out.object(&json!({ "topic": self.topic, "created": created }))?;
         out.line(if created {
