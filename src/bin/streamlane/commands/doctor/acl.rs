@@ -8,14 +8,23 @@ use super::scope::{DoctorScope, try_call};
 use crate::exit::Result;
 
 /// The roles to check, with their names.
-pub(super) const ROLES: [(AclRole, &str); 6] = [
+pub(super) const ROLES: [(AclRole, &str); 7] = [
     (AclRole::Publisher, "publishing"),
     (AclRole::OrderedConsumer, "ordered consumers"),
     (AclRole::QueueConsumer, "queues"),
+    (AclRole::LiveReader, "live readers"),
     (AclRole::Admin, "the command-line tool"),
     (AclRole::Packed, "packed topics"),
     (AclRole::KillConnections, "killing failed connections"),
 ];
+
+/// The permissions of the user on one topic.
+#[derive(Debug)]
+pub(crate) struct TopicPermissions {
+    /// The name, if several topics are checked.
+    pub(crate) topic: Option<String>,
+    pub(crate) permissions: Vec<Permission>,
+}
 
 /// One command that a role needs.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -56,15 +65,57 @@ fn probe_arguments(command: &str) -> &'static str {
     }
 }
 
-/// Returns a nonexistent key that the ACL patterns of the checked topic cover.
+/// Returns a nonexistent key that the ACL patterns of the first checked topic cover.
 pub(super) fn probe_key(scope: &DoctorScope<'_>, kind: &str) -> String {
-    let topic = scope.acl_topic.unwrap_or("streamlane-doctor");
+    let topic = scope
+        .acl_topics
+        .first()
+        .map_or("streamlane-doctor", String::as_str);
     // A consumer name cannot end in `:meta`.
     format!("{}{kind}:{{{topic}}}:doctor:meta:meta", scope.prefix)
 }
 
-/// Checks the commands of every role that the topics can need.
+/// Returns the server's error if it cannot check the requested user, for example because that does not exist.
+pub(super) fn try_user(
+    session: &mut Session,
+    scope: &DoctorScope<'_>,
+) -> Result<Option<streamlane::Error>> {
+    let Some(user) = scope.user else {
+        return Ok(None);
+    };
+
+    let dry_run = Command::new("ACL").arg("DRYRUN").arg(user).arg("PING");
+    match session.call(&dry_run, scope.timeout) {
+        Err(e) if e.kind() != ErrorKind::Server => Err(e.into()),
+        reply => Ok(reply.err()),
+    }
+}
+
+/// Checks each topic separately, because a user can have another role on each.
 pub(super) fn check(
+    session: &mut Session,
+    scope: &DoctorScope<'_>,
+    user: Option<&str>,
+    is_in_cluster: bool,
+) -> Result<Vec<TopicPermissions>> {
+    let count = scope.acl_topics.len().max(1);
+    let mut all = Vec::new();
+    for index in 0..count {
+        let acl_topics = &scope.acl_topics[index..];
+        let scope = DoctorScope {
+            acl_topics,
+            ..*scope
+        };
+        all.push(TopicPermissions {
+            topic: acl_topics.first().filter(|_| count > 1).cloned(),
+            permissions: check_first_topic(session, &scope, user, is_in_cluster)?,
+        });
+    }
+    Ok(all)
+}
+
+/// Checks the commands of every role that the topic can need.
+fn check_first_topic(
     session: &mut Session,
     scope: &DoctorScope<'_>,
     user: Option<&str>,

@@ -35,7 +35,7 @@ pub(super) fn run_checks(facts: &ServerFacts) -> Vec<Finding> {
     all.extend(replicas(facts));
     all.extend([memory(facts), eviction(facts)]);
     all.extend(connections(facts));
-    all.extend(permissions(facts.user.as_deref(), &facts.permissions));
+    all.extend(acl(facts));
     all.extend(facts.commit.as_ref().map(transactions));
     all.push(clock(facts.clock));
     all.push(latency("latency", "PING round trip", SLOW, facts.ping));
@@ -53,13 +53,19 @@ fn transactions(commit: &streamlane::Result<()>) -> Finding {
     const CHECK: &str = "transactions";
 
     let Err(e) = commit else {
-        return CheckStatus::Ok.finding(CHECK, "the commands of a commit are accepted");
+        return CheckStatus::Ok.finding(
+            CHECK,
+            "the commands of a commit are accepted from the connected user",
+        );
     };
 
     // Only some users need these permissions, and other checks report a server that rejects all writes.
     let is_denied = e.server_error_kind() == Some(ServerErrorKind::NoPermission);
     if is_denied || e.is_retryable() && e.kind() != ErrorKind::Protocol {
-        return CheckStatus::Unknown.finding(CHECK, format!("cannot try a commit: {e}"));
+        return CheckStatus::Unknown.finding(
+            CHECK,
+            format!("cannot try a commit as the connected user: {e}"),
+        );
     }
 
     let message = format!("transactional handlers cannot commit: {e}");
@@ -350,7 +356,37 @@ fn connections(facts: &ServerFacts) -> Option<Finding> {
     Some(finding.with_fix("raise maxclients: each consumed partition uses one connection"))
 }
 
-fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
+fn acl(facts: &ServerFacts) -> Vec<Finding> {
+    let user = facts.user.as_deref();
+    if let Some((user, e)) = user.zip(facts.user_error.as_ref()) {
+        let message = format!("cannot check the permissions of {user}: {e}");
+        let fix = "check the user's name, or connect as that user and omit --user";
+        return vec![CheckStatus::Error.finding("acl", message).with_fix(fix)];
+    }
+
+    let topics = facts.permissions.iter();
+    topics
+        .flat_map(|t| permissions(user, t.topic.as_deref(), &t.permissions))
+        .collect()
+}
+
+/// Returns whether the user can run a live reader, and cannot write. A consumer that lacks a command must not pass as
+/// a live reader.
+fn is_live_reader(permissions: &[Permission]) -> bool {
+    permissions.iter().all(|p| {
+        let is_required = p.role == AclRole::LiveReader && !p.role.is_optional(p.command);
+        match p.access {
+            Access::Denied(_) => !is_required,
+            _ => !matches!(p.command, "hset" | "xadd"),
+        }
+    })
+}
+
+fn permissions(
+    user: Option<&str>,
+    topic: Option<&str>,
+    permissions: &[Permission],
+) -> Vec<Finding> {
     let user_name = user.unwrap_or("<user>");
     let user = user.unwrap_or("this user");
     let mut found = Vec::new();
@@ -359,12 +395,18 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
         .iter()
         .filter(|p| !p.role.is_optional(p.command));
 
+    let roles = ROLES
+        .into_iter()
+        .filter(|(role, _)| *role != AclRole::LiveReader || is_live_reader(permissions));
+    let on_topic = topic.map_or(String::new(), |topic| format!(" on topic {topic:?}"));
+
     // A user that was created for one role is expected to lack the others.
-    let has_a_role = ROLES
-        .iter()
+    let has_a_role = roles
+        .clone()
         .filter(|(role, _)| !matches!(role, AclRole::Packed | AclRole::KillConnections)) // They only extend a publisher.
-        .any(|(role, _)| required.clone().filter(is_denied).all(|p| p.role != *role));
-    for (role, name) in ROLES {
+        .any(|(role, _)| required.clone().filter(is_denied).all(|p| p.role != role));
+    for (role, name) in roles {
+        let name = format!("{name}{on_topic}");
         let of_role = || permissions.iter().filter(move |r| r.role == role);
         if role == AclRole::Packed && of_role().next().is_none() {
             continue; // No topic is packed.
@@ -453,6 +495,11 @@ fn latency(check: &'static str, message: &str, slow: Duration, found: Option<Lat
 }
 
 fn topic(topic: &TopicFacts) -> Vec<Finding> {
+    if let Some(e) = &topic.error {
+        let message = format!("cannot read topic {:?}: {e}", topic.name);
+        return vec![CheckStatus::Error.finding("topic", message)];
+    }
+
     if topic.partitions == 0 {
         let message = format!("topic {:?} does not exist", topic.name);
         return vec![

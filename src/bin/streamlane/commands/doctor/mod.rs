@@ -74,7 +74,7 @@ impl Doctor {
             prefix: &streams.settings().key_prefix,
             topics: &topics,
             has_packed_topic: false,
-            acl_topic: self.topics.first().map(String::as_str),
+            acl_topics: &self.topics,
             user: self.user.as_deref(),
             timeout: global.timeout,
         };

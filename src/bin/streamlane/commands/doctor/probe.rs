@@ -6,11 +6,14 @@ use std::{
 };
 
 use streamlane::__private::{AofReplay, MAX_PARTITIONS, Session, check_aof_replay, try_commit};
-use streamlane::state::{Command, Reply};
+use streamlane::{
+    ErrorKind,
+    state::{Command, Reply},
+};
 
 use super::{
     acl,
-    acl::Permission,
+    acl::TopicPermissions,
     scope::{DoctorScope, try_call},
 };
 use crate::{
@@ -33,7 +36,9 @@ pub(crate) struct ServerFacts {
     pub(crate) config: BTreeMap<String, String>,
     pub(crate) aof_replay: AofReplay,
     pub(crate) user: Option<String>,
-    pub(crate) permissions: Vec<Permission>,
+    /// Why the requested user cannot be checked.
+    pub(crate) user_error: Option<streamlane::Error>,
+    pub(crate) permissions: Vec<TopicPermissions>,
     /// The result of trying the commands of a commit.
     pub(crate) commit: Option<streamlane::Result<()>>,
     pub(crate) clock: Option<ClockSkew>,
@@ -63,6 +68,8 @@ pub(crate) struct Latency {
 #[derive(Debug)]
 pub(crate) struct TopicFacts {
     pub(crate) name: String,
+    /// Why the metadata cannot be read.
+    pub(crate) error: Option<streamlane::Error>,
     pub(crate) partitions: u32,
     /// Keys that have a TTL, with the remaining time.
     pub(crate) expiring: Vec<(String, Duration)>,
@@ -116,6 +123,7 @@ impl ServerFacts {
             config: config.map_or(BTreeMap::new(), |c| pairs(&c)),
             permissions: acl::check(session, scope, user.as_deref(), is_in_cluster)?,
             user,
+            user_error: acl::try_user(session, scope)?,
             commit: Some(try_commit(session, &acl::probe_key(scope, "p"), timeout)),
             clock: clock(session, timeout)?,
             ping: measure(session, &ping, PINGS, Duration::ZERO, timeout)?,
@@ -237,12 +245,22 @@ fn topics(session: &mut Session, scope: &DoctorScope<'_>) -> Result<Vec<TopicFac
         let prefix = scope.prefix;
         let timeout = scope.timeout;
         let meta = format!("{prefix}m:{{{name}}}");
-        let mut field =
-            |name| try_call(session, &Command::new("HGET").key(&meta).arg(name), timeout);
-        let partitions = field("partitions")?
+
+        // Unlike `HGET`, every role has this command.
+        let read = Command::new("HMGET")
+            .key(&meta)
+            .arg("partitions")
+            .arg("streamKeys");
+        let reply = match session.call(&read, timeout) {
+            Err(e) if e.kind() != ErrorKind::Server => return Err(e.into()),
+            reply => reply,
+        };
+
+        let field = |index: usize| reply.as_ref().ok()?.items().get(index);
+        let partitions = field(0)
             .and_then(|n| u64::try_from(n.int()?).ok())
             .map_or(0, |n| u32::try_from(n).unwrap_or(u32::MAX));
-        let existing: Vec<String> = field("streamKeys")?
+        let existing: Vec<String> = field(1)
             .and_then(|json| serde_json::from_slice(json.text()?).ok())
             .unwrap_or_default();
         let mut keys = vec![meta];
@@ -271,6 +289,7 @@ fn topics(session: &mut Session, scope: &DoctorScope<'_>) -> Result<Vec<TopicFac
 
         topics.push(TopicFacts {
             name: name.clone(),
+            error: reply.err(),
             partitions,
             expiring,
         });

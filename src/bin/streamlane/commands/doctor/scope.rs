@@ -14,8 +14,8 @@ pub(crate) struct DoctorScope<'a> {
     pub(crate) prefix: &'a str,
     pub(crate) topics: &'a [String],
     pub(crate) has_packed_topic: bool,
-    /// The topic whose keys the user must have access to.
-    pub(crate) acl_topic: Option<&'a str>,
+    /// The topics whose keys the user must have access to.
+    pub(crate) acl_topics: &'a [String],
     /// The user whose ACL permissions are checked. Defaults to the connected user.
     pub(crate) user: Option<&'a str>,
     pub(crate) timeout: Duration,

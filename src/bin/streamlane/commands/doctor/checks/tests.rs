@@ -170,6 +170,7 @@ fn missing_permissions_suggest_acl_setuser() {
     let no = || Access::Denied("no permissions".into());
     let found = permissions(
         Some("svc"),
+        None,
         &[
             permission(AclRole::Publisher, "xadd", Access::Allowed),
             permission(AclRole::Publisher, "hset", Access::Unknown),
@@ -237,6 +238,7 @@ fn expiring_topic_keys_are_errors() {
             .collect();
         topic(&TopicFacts {
             name: "orders".into(),
+            error: None,
             partitions,
             expiring,
         })
