@@ -112,15 +112,21 @@ pub(crate) trait BuilderExt: Sized {
 impl<B> BuilderExt for B {}
 
 impl GlobalArgs {
+    /// Loads the settings file, and applies the flags for TLS and the key prefix.
+    pub(crate) fn file_with_flags(&self) -> Result<Settings> {
+        let file = self.settings.as_deref().map(read_settings).transpose()?;
+        Ok(file
+            .unwrap_or_default()
+            .option(self.tls_ca.as_ref(), Settings::tls_ca)
+            .option(self.tls_certificate.as_ref(), Settings::tls_certificate)
+            .option(self.tls_key.as_ref(), Settings::tls_key)
+            .option(self.key_prefix.as_ref(), Settings::key_prefix))
+    }
+
     /// Loads the settings. Flags override the file.
     pub(crate) fn settings(&self) -> Result<Settings> {
         let usage_error = |e: streamlane::Error| CliError::usage(e.to_string());
-        let file = self
-            .settings
-            .as_deref()
-            .map(read_settings)
-            .transpose()?
-            .unwrap_or_default();
+        let file = self.file_with_flags()?;
         let variable = |name| env::var(name).ok().filter(|url| !url.trim().is_empty());
 
         // Other programs use REDIS_URL too, so it never replaces the server of a file.
@@ -136,11 +142,6 @@ impl GlobalArgs {
             Some(url) => with_url(file, &url, &known)?,
             None => file,
         };
-        let settings = settings
-            .option(self.tls_ca.as_ref(), Settings::tls_ca)
-            .option(self.tls_certificate.as_ref(), Settings::tls_certificate)
-            .option(self.tls_key.as_ref(), Settings::tls_key)
-            .option(self.key_prefix.as_ref(), Settings::key_prefix);
         if settings.url.is_none() {
             return Err(CliError::usage(
                 "no server specified; pass --url redis://host:6379 or --settings FILE, or \

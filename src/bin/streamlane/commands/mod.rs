@@ -82,7 +82,7 @@ impl Cli {
         let global = &self.global;
         let out = &mut Output::new(self.global.json);
         let exit = match &self.command {
-            Command::Demo(demo) => demo.run(out),
+            Command::Demo(demo) => demo.run(global, out),
             Command::Doctor(doctor) => doctor.run(global, out),
             Command::Status(status) => status.run(global, out),
             Command::Ui(ui) => ui.run(global, out),

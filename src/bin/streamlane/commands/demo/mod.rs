@@ -30,6 +30,7 @@ use self::{
     workload::{PARTITIONS, Phase, Workload},
 };
 use crate::{
+    args::GlobalArgs,
     clock::now_ns,
     exit::{CliError, Exit, Result},
     output::{Output, progress, stderr::print_err},
@@ -92,18 +93,18 @@ pub(crate) struct Demo {
 }
 
 impl Demo {
-    pub(super) fn run(&self, out: &mut Output) -> Result {
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         if let Some(listen) = self.ui {
             return shop::run(listen, out);
         }
 
         let temporary;
-        let url = if let Some(url) = &self.url {
-            url.clone()
+        let settings = if let Some(url) = &self.url {
+            global.file_with_flags()?.url(url.as_str())
         } else {
             // Snapshots avoid the persistence warning. The run ends before the first one.
             temporary = PrivateServer::builder().config("save 3600 1").start()?;
-            temporary.url()
+            Settings::default().url(temporary.url())
         };
 
         let suffix = getrandom::u64().expect("the operating system provides random bytes");
@@ -112,7 +113,6 @@ impl Demo {
             .partitions(PARTITIONS)
             .when_full(WhenFull::DropOldest)
             .max_len(self.messages.into());
-        let settings = Settings::default().url(url);
         let streams = Streams::open(settings.with_topic(&topic, limits))?;
         let report = self.measure(&streams, &topic);
 
