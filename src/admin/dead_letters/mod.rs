@@ -26,6 +26,7 @@ use crate::{
     base::{
         Escaped,
         clock::{self, DisplayTime},
+        log,
     },
     error::{Error, ErrorKind, Result},
     net::{
@@ -448,13 +449,16 @@ impl DeadLetters {
     ///
     /// Fails if Redis is unreachable or returns an error. Safe to retry.
     pub fn delete(&self, ids: &[StreamId]) -> Result<u64> {
-        self.operation.run("delete dead letters", |client| {
-            let mut deleted = 0;
+        let mut deleted = 0;
+        let result = self.operation.run("delete dead letters", |client| {
             for chunk in ids.chunks(DELETE_CHUNK) {
                 deleted += self.delete_chunk(client, chunk)?;
             }
             Ok(deleted)
-        })
+        });
+
+        self.log_deleted(deleted);
+        result
     }
 
     /// Permanently deletes all matching dead letters and returns the number deleted.
@@ -465,9 +469,9 @@ impl DeadLetters {
     ///
     /// Same as [`page`](Self::page). The deletion may be incomplete, and is safe to retry.
     pub fn delete_all(&self) -> Result<u64> {
-        self.operation.run("delete dead letters", |client| {
+        let mut n = 0;
+        let result = self.operation.run("delete dead letters", |client| {
             let mut cursor = self.cursor(client, None)?;
-            let mut n = 0;
             let mut ids = Vec::with_capacity(DELETE_CHUNK);
             loop {
                 let letter = cursor.next(client)?;
@@ -485,7 +489,10 @@ impl DeadLetters {
                     return Ok(n);
                 }
             }
-        })
+        });
+
+        self.log_deleted(n);
+        result
     }
 
     /// Redelivers the messages of these dead letters to the consumer that failed, or
@@ -660,6 +667,16 @@ impl DeadLetters {
             })
         };
         entries.into_iter().zip(records).map(parse).collect()
+    }
+
+    /// Logs the audit record of a deletion, which may have failed half way.
+    fn log_deleted(&self, count: u64) {
+        if count > 0 {
+            log::warn!(
+                "dead letters deleted on request (event=admin_change {} count={count})",
+                self.operation
+            );
+        }
     }
 
     /// Deletes dead letters, then their replay records.
