@@ -2,10 +2,10 @@
 
 use std::fmt::{self, Display, Write};
 
-/// Returns whether `c` is a control character, a line separator or a change of text direction.
+/// Returns whether `c` is a control character, a byte order mark, a line separator or a change of text direction.
 fn is_unsafe(c: char) -> bool {
     c.is_control()
-        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}')
 }
 
 /// Displays a value on one line, with unsafe characters as Rust escapes. Escaping twice changes nothing.
