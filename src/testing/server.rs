@@ -118,7 +118,12 @@ impl ServerBuilder {
     /// Fails if the executable is missing or the server does not become ready. In the latter case,
     /// the error includes its log.
     pub fn start(self) -> io::Result<PrivateServer> {
-        let binary = self.binary.clone().unwrap_or_else(default_binary);
+        // The server runs in its own directory. A name without a directory is searched in `PATH`.
+        let mut binary = self.binary.clone().unwrap_or_else(default_binary);
+        if binary.components().count() > 1 {
+            binary = std::path::absolute(binary)?;
+        }
+
         let mut server = PrivateServer {
             dir: TempDir::with_prefix("streamlane-")?,
             binary,
