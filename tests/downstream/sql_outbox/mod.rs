@@ -209,3 +209,20 @@ fn refused_row_is_kept_and_holds_up_later_rows() {
     assert_eq!(site.relay().unwrap(), 2);
     assert_eq!(site.consume(), ["a", "b", "c"]);
 }
+
+#[test]
+fn body_of_any_sqlite_type_is_published() {
+    let site = Site::new();
+    for (event, body) in [
+        ("a", "'grün'"),
+        ("b", "''"),
+        ("c", "42"),
+        ("d", "x'610062'"),
+    ] {
+        let sql = format!("INSERT INTO outbox VALUES (NULL, ?1, 'ann', 'Placed', {body})");
+        site.db().execute(&sql, [event]).unwrap();
+    }
+
+    assert_eq!(site.relay().unwrap(), 4);
+    assert_eq!(site.consume(), ["grün", "", "42", "a\0b"]);
+}

@@ -9,8 +9,10 @@ const DEDUPE_TTL: Duration = Duration::from_hours(24);
 /// Publishes and deletes the oldest rows of the outbox, and returns their number.
 pub fn relay(db: &Connection, topic: &impl Publish) -> anyhow::Result<usize> {
     // Always read from the start, because a row with a lower position can commit later.
+    // SQLite needs the cast, because it keeps a string as text even in a BLOB column.
     let mut oldest = db.prepare(
-        "SELECT event_id, message_key, message_type, body FROM outbox ORDER BY position LIMIT 100",
+        "SELECT event_id, message_key, message_type, CAST(body AS BLOB)
+         FROM outbox ORDER BY position LIMIT 100",
     )?;
     let rows: Vec<(String, String, String, Vec<u8>)> = oldest
         .query_map([], |row| row.try_into())?
