@@ -435,7 +435,11 @@ fn doctor_passes_a_live_reader_but_no_incomplete_consumer() {
         if login.is_empty() {
             doctor.args(["--user", "svc"]);
         }
-        let text = CliOutput::of(&doctor.output().unwrap()).stdout(status);
+
+        // A live reader cannot scan for RedisEvents consumers, which is logged.
+        let output = CliOutput::of(&doctor.output().unwrap());
+        let text = output.out;
+        assert_eq!(output.status, status, "{text}");
         assert_eq!(
             text.contains("has the permissions for live readers"),
             status == 0,

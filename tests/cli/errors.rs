@@ -1,6 +1,7 @@
 //! Error messages and exit statuses.
 
 use std::{
+    io::Write,
     process::Stdio,
     time::{Duration, Instant},
 };
@@ -289,8 +290,12 @@ fn closed_output_changes_no_effect_or_status_and_ends_endless_commands() {
         ("trim t --max-len 5 --discard --yes", 0, 5),
         ("topics delete t --discard --yes", 0, 0),
     ] {
-        let (reader, writer) = std::io::pipe().unwrap();
+        let (reader, mut writer) = std::io::pipe().unwrap();
         drop(reader);
+
+        // A process that another test is starting can still hold the reader.
+        assert!(eventually(TIMEOUT, || writer.write_all(b"x").is_err()));
+
         let mut child = program_for(&server, &command.split(' ').collect::<Vec<_>>())
             .stdin(std::fs::File::open(&input).unwrap())
             .stdout(writer)
