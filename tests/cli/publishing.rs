@@ -85,9 +85,15 @@ fn input_lines_are_published_in_order() {
         [("a".into(), "one".into()), ("b".into(), "two\tmore".into())]
     );
 
-    let error = run_with(&server, &keyed, b"a\tone\nno tab").stderr(64);
+    let error = run_with(&server, &keyed, b"a\tone\nno tab\n").stderr(64);
     assert!(error.contains("line 2"), "{error}");
     assert_eq!(number(&server, &format!("XLEN {STREAM}")), 1302);
+
+    // Earlier lines do not wait for a line without an ending.
+    let output = run_with(&server, &keyed, b"a\tone\nno tab");
+    assert_eq!(output.status, 64, "{output:?}");
+    assert!(output.err.contains("only the first 1 lines"), "{output:?}");
+    assert_eq!(number(&server, &format!("XLEN {STREAM}")), 1303);
 }
 
 #[test]
