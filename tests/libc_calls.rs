@@ -1,17 +1,16 @@
 //! Sockets and clocks are used through libc. A preloaded network stack sees only such calls, and only they read a clock
 //! without a system call in a static binary.
 //!
-//! This binary replaces the functions of libc, as `LD_PRELOAD` does. That also lets it simulate a missing `/proc`.
+//! This binary replaces the functions of libc, as `LD_PRELOAD` does.
 #![cfg(target_os = "linux")]
 #![allow(unsafe_code, clippy::unwrap_used)]
 
 use std::{
     cell::Cell,
     env,
-    ffi::{CStr, c_char, c_int, c_void},
+    ffi::{c_int, c_void},
     os::unix::process::CommandExt,
     process::Command,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread::LocalKey,
     time::Duration,
 };
@@ -27,8 +26,6 @@ thread_local! {
     static COARSE_CLOCK_READS: Cell<usize> = const { Cell::new(0) };
     static BOOT_CLOCK_READS: Cell<usize> = const { Cell::new(0) };
 }
-
-static IS_PROC_HIDDEN: AtomicBool = AtomicBool::new(false);
 
 fn count(calls: &'static LocalKey<Cell<usize>>) {
     calls.set(calls.get() + 1);
@@ -79,17 +76,6 @@ unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::time
     unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) as c_int }
 }
 
-#[unsafe(no_mangle)]
-unsafe extern "C" fn readlink(path: *const c_char, buf: *mut c_char, len: usize) -> isize {
-    // SAFETY: the caller passes a C string.
-    let mut path = unsafe { CStr::from_ptr(path) };
-    if IS_PROC_HIDDEN.load(Relaxed) && path.to_bytes().starts_with(b"/proc/") {
-        path = c""; // Fails with `ENOENT`.
-    }
-    // SAFETY: the caller's buffer is valid.
-    unsafe { libc::readlinkat(libc::AT_FDCWD, path.as_ptr(), buf, len) }
-}
-
 /// Returns the kinds of call that this thread has not made through libc since the last check.
 fn take_missing_calls() -> Vec<&'static str> {
     let all = [
@@ -127,8 +113,8 @@ fn sockets_and_clocks_are_used_through_libc() {
 }
 
 #[test]
-fn unnamed_consumer_is_named_after_its_command_without_proc() {
-    const TEST: &str = "unnamed_consumer_is_named_after_its_command_without_proc";
+fn unnamed_consumer_is_named_after_its_command() {
+    const TEST: &str = "unnamed_consumer_is_named_after_its_command";
     const EXPECTED: &str = "STREAMLANE_TEST_EXPECTED_NAME";
 
     if let Ok(expected) = env::var(EXPECTED) {
@@ -138,7 +124,8 @@ fn unnamed_consumer_is_named_after_its_command_without_proc() {
 
     for (command, name) in [
         ("/opt/bin/billing", "billing"),
-        ("audit.v2", "audit"),
+        ("shop.billing", "shop.billing"),
+        ("./v1.2/shop.shipping", "shop.shipping"),
         ("", ""),
     ] {
         let output = Command::new(env::current_exe().unwrap())
@@ -154,12 +141,7 @@ fn unnamed_consumer_is_named_after_its_command_without_proc() {
 
 /// An empty name means that the start of an unnamed consumer must fail.
 fn assert_default_name(expected: &str) {
-    // While the executable is known, the command does not matter. Another name would lose the consumer's progress.
-    let name = Settings::default().default_consumer_name();
-    assert!(name.starts_with("libc_calls"), "{name}");
-
     let server = PrivateServer::start().unwrap();
-    IS_PROC_HIDDEN.store(true, Relaxed);
     let streams = Streams::connect(server.url()).unwrap();
     let start = |builder: consumer::ConsumerBuilder| builder.handler(|_| Ok(())).start();
 

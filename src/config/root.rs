@@ -1,6 +1,6 @@
 //! The top-level settings, with lookups by topic and consumer.
 
-use std::{collections::BTreeMap, env, time::Duration};
+use std::{collections::BTreeMap, env, path::Path, time::Duration};
 
 use super::{
     codec::{
@@ -60,7 +60,7 @@ section! {
         tls_certificate: Option<PemSource> = None, Opt(PEM), set(pem: impl Into<PemSource>) Some(pem.into());
         /// The unencrypted private key of the client certificate. Never printed.
         tls_key: Option<PemSource> = None, Opt(PEM), set(pem: impl Into<PemSource>) Some(pem.into());
-        /// The name of consumers that have none of their own. If unset, the executable's name without its extension
+        /// The name of consumers that have none of their own. If unset, the whole file name of the program's command
         /// is used.
         consumer_name: Option<String> = None, Opt(STRING), set(name: impl Into<String>) Some(name.into());
         /// The name of this process, shown to operators and stored in leases. It should be unique among a
@@ -308,8 +308,8 @@ impl Settings {
 
     /// Returns the default consumer name: `consumer_name` if set, otherwise the executable's name.
     ///
-    /// Without `/proc`, that name comes from the command line, and symbolic links are not resolved. If it is missing
-    /// there too, the result is empty, and an unnamed consumer fails to start.
+    /// That is the whole file name of the command, such as `shop.billing`. Symbolic links are not resolved. If the command
+    /// is missing, the result is empty, and an unnamed consumer fails to start.
     pub fn default_consumer_name(&self) -> String {
         let given = self
             .consumer_name
@@ -335,14 +335,13 @@ impl Settings {
     }
 }
 
-/// The executable's name without directory and extension. Empty if it is unknown, because programs must not share
+/// The file name of the command that started this process. Empty if it is unknown, because programs must not share
 /// a placeholder.
 fn executable() -> String {
-    // On Linux, `current_exe` requires /proc.
-    let command = || env::args_os().next().unwrap_or_default().into();
-    let path = env::current_exe().unwrap_or_else(|_| command());
-    let stem = path.file_stem().unwrap_or_default();
-    stem.to_string_lossy().into_owned()
+    // `current_exe` would follow a link to a versioned file, and changes when the file is replaced.
+    let command = env::args_os().next().unwrap_or_default();
+    let name = Path::new(&command).file_name().unwrap_or_default();
+    name.to_string_lossy().into_owned()
 }
 
 #[cfg(test)]
