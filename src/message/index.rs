@@ -664,7 +664,10 @@ impl Index {
         if !seen.body && self.push_if_packed(bytes, record) {
             return Ok(());
         }
-        if !filter.matches(seen.first_type.map(|t| t.of(bytes))) {
+        // An entry without a type is malformed, and may be meant for this consumer.
+        if let Some(first_type) = seen.first_type
+            && !filter.matches(Some(first_type.of(bytes)))
+        {
             self.filter_out(id);
             return Ok(());
         }

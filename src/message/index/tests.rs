@@ -372,11 +372,11 @@ fn filter_keeps_listed_types_and_counts_others() {
 
     assert_eq!(
         kept(&["A.On"]),
-        [1, 7],
+        [1, 3, 7],
         "the first type field should be matched case-sensitively"
     );
-    assert_eq!(kept(&["B", "A.Ones", "A.On", "A.On", " "]), [1, 2, 4, 7]);
-    assert_eq!(kept(&["nobody"]), [0u32; 0]);
+    assert_eq!(kept(&["B", "A.Ones", "A.On", "A.On", " "]), [1, 2, 3, 4, 7]);
+    assert_eq!(kept(&["nobody"]), [3], "it has no type");
 
     for all in [&[][..], &["", "  "]] {
         assert_eq!(kept(all), [1, 2, 3, 4, 5, 6, 7]);

@@ -66,6 +66,18 @@ fn filter_that_matches_nothing_is_logged_once(mode: Mode) {
 }
 in_modes!(filter_that_matches_nothing_is_logged_once: ordered, work_queue, packed, double);
 
+fn filter_does_not_skip_entries_without_a_type(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let untyped = ["b x", "b x type T", "foo bar"];
+    for fields in untyped.into_iter().chain(["b x t U", "t U", "b x t T"]) {
+        case.append(0, fields);
+    }
+
+    assert_eq!(case.consume(|b| b.filter(["T"]), case.handler()), 3);
+    assert_eq!(case.calls.all().len(), 1);
+}
+in_modes!(filter_does_not_skip_entries_without_a_type: ordered, keyed, transactional, work_queue, pool, packed, double);
+
 fn consumer_with_the_name_of_the_executable_is_logged(mode: Mode) {
     let case = Case::new(mode, 2);
     let consumer = |streams: &Streams| streams.consumer(&case.topic).delivery(mode.delivery);
