@@ -89,10 +89,20 @@ fn split_scheme(text: &str) -> Option<(&str, &str)> {
         .filter(|(scheme, _)| !scheme.contains([',', '=']))
 }
 
+/// Returns whether the text before the first option is a socket path or a valid list of hosts.
+fn starts_with_servers(text: &str) -> bool {
+    let parts = text.split(',').map(str::trim).filter(|p| !p.is_empty());
+    let mut servers = parts.take_while(|part| !part.contains('=')).peekable();
+    let is_path = |s: &str| s.starts_with('/') && !s.starts_with("//");
+    servers.peek().is_some() && servers.all(|s| is_path(s) || parse_host(s, DEFAULT_PORT).is_ok())
+}
+
 /// Masks a URL's userinfo, except for the user name.
 fn mask_authority(text: &str, separator: char) -> String {
-    let Some(start) = text.find("://").map(|i| i + 3) else {
-        return text.into();
+    let start = match text.find("://") {
+        Some(i) => i + 3,
+        None if starts_with_servers(text) => return text.into(),
+        None => 0, // Probably a URL without its scheme.
     };
 
     // Use the last `@`, because a password may contain an unescaped `@` or `/`.
@@ -861,6 +871,18 @@ mod tests {
             ("redis://h:1/pass=p@w", "redis://***"),
             ("redis://h?pass=p:w@w", "redis://***"),
             ("redis://u:PWD=p@w", "redis://***"),
+            // The scheme is missing or mistyped.
+            ("user:pw@h:1/0", "user:***@h:1/0"),
+            (":pw@h", "***@h"),
+            ("pw@h:1,ssl=true", "***@h:1,ssl=true"),
+            ("u:cHc=@h", "u:***@h"),
+            ("u:p,w=x@h", "u:***@h"),
+            ("u:1,w@h", "u:***@h"),
+            ("//u:pw@h", "//u:***@h"),
+            ("redis:/u:pw@h", "redis:***@h"),
+            // These are valid, and their `@` does not follow a password.
+            ("a:1, b,user=me@corp", "a:1, b,user=me@corp"),
+            ("/run/redis@1.sock", "/run/redis@1.sock"),
             ("", ""),
         ] {
             assert_eq!(ConnectionString::from(text).to_string(), shown, "{text}");
