@@ -391,11 +391,19 @@ impl fmt::Debug for Batch<'_> {
 }
 
 /// An iterator over the messages of a [`Batch`], in stream order.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Messages<'a> {
     arena: &'a [u8],
     entries: std::slice::Iter<'a, IndexEntry>,
     context: &'a MessageContext,
+}
+
+impl fmt::Debug for Messages<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Messages")
+            .field("len", &self.len())
+            .finish_non_exhaustive()
+    }
 }
 
 impl<'a> Messages<'a> {
@@ -849,7 +857,7 @@ impl fmt::Debug for Text<'_> {
 }
 
 /// An owned copy of a message, created by [`Message::to_owned`].
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OwnedMessage {
     /// The stream ID.
@@ -868,6 +876,20 @@ pub struct OwnedMessage {
     pub traceparent: Option<Box<[u8]>>,
     /// The headers, up to the first invalid one.
     pub headers: Vec<Header>,
+}
+
+impl fmt::Debug for OwnedMessage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OwnedMessage")
+            .field("id", &self.id)
+            .field("partition", &self.partition)
+            .field(
+                "message_type",
+                &self.message_type.escape_ascii().to_string(),
+            )
+            .field("body_len", &self.body.len())
+            .finish_non_exhaustive()
+    }
 }
 
 /// Name and value.

@@ -1,5 +1,7 @@
 //! An event store that keeps one stream per entity and also publishes the events to a topic.
 
+use std::fmt;
+
 use super::{
     command::Command,
     commit_result::CommitResult,
@@ -292,7 +294,7 @@ pub enum AppendResult {
 }
 
 /// An event read from a state stream.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoredEvent {
     /// The ID in the state stream, which is independent of the published message's ID.
@@ -307,6 +309,19 @@ pub struct StoredEvent {
     pub traceparent: Option<Box<[u8]>>,
     /// The headers, if stored.
     pub headers: Vec<Header>,
+}
+
+impl fmt::Debug for StoredEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoredEvent")
+            .field("id", &self.id)
+            .field(
+                "message_type",
+                &self.message_type.escape_ascii().to_string(),
+            )
+            .field("body_len", &self.body.len())
+            .finish_non_exhaustive()
+    }
 }
 
 /// Name and value.

@@ -138,7 +138,7 @@ impl DeadLetterFilter {
 }
 
 /// A permanently failed message, with its original fields and the details of the failure.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeadLetter {
     /// The ID in the dead-letter stream. Its timestamp is the time the message was dead-lettered.
@@ -177,6 +177,22 @@ pub struct DeadLetter {
     had_external_payload: bool,
     /// Set if the topic consists of existing streams.
     existing: Option<Arc<ExistingStreams>>,
+}
+
+impl fmt::Debug for DeadLetter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DeadLetter")
+            .field("id", &self.id)
+            .field("topic", &self.topic)
+            .field("consumer", &self.consumer)
+            .field("partition", &self.partition)
+            .field("first_id", &self.first_id)
+            .field("attempts", &self.attempts)
+            .field("deliveries", &self.deliveries)
+            .field("reason", &self.reason)
+            .field("error", &self.error)
+            .finish_non_exhaustive()
+    }
 }
 
 impl DeadLetter {

@@ -22,7 +22,7 @@ const PREVIEW_BYTES: usize = 48;
 const PREVIEW_CHARS: usize = 4096;
 
 /// A stored stream entry, with the accessors of a [`Message`](crate::Message). Displays as a multi-line summary.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct StoredEntry {
     topic: String,
     pub(super) partition: u32,
@@ -31,6 +31,16 @@ pub struct StoredEntry {
     /// The external payload, if any.
     pub(super) payload: Option<PayloadFetch>,
     field_map: Option<FieldMap>,
+}
+
+impl fmt::Debug for StoredEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoredEntry")
+            .field("topic", &self.topic)
+            .field("partition", &self.partition)
+            .field("id", &self.id)
+            .finish_non_exhaustive()
+    }
 }
 
 pub(in crate::admin) fn parse_entry(

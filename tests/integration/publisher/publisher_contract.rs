@@ -118,6 +118,31 @@ fn keyless_round_robin_is_shared_between_publishers() {
 }
 
 #[test]
+fn debug_output_of_stored_messages_omits_their_contents() {
+    let server = server();
+    let streams = open(&server.url(), "t", 1);
+    let store = streams.event_store("t").unwrap();
+    let record = Record::new("T", "zzz").key("zzz").header("h", "zzz");
+    store.append_always("s", &[record]).unwrap();
+
+    let builder = streams.consumer("t").name("c").retries(0);
+    let consumer = builder.handler(|_| Err("failed".into())).start().unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    let mut poller = streams.consumer("t").name("p").start_polling().unwrap();
+    let polled = poller.poll(WAIT_TIMEOUT).unwrap().unwrap();
+
+    let mut leaks = vec![
+        format!("{:?}", polled.iter()),
+        format!("{:?}", polled.iter().next().unwrap().to_owned()),
+        format!("{:?}", store.read("s", StreamId::MIN, 1).unwrap()[0]),
+        format!("{:?}", stored_messages(&streams, "t", 0).unwrap()[0]),
+        format!("{:?}", read_dead_letters(&streams, "t")[0]),
+    ];
+    leaks.retain(|text| text.contains("zzz") || text.contains("122, 122, 122"));
+    assert!(leaks.is_empty(), "{leaks:#?}");
+}
+
+#[test]
 fn debug_output_omits_body_and_key() {
     let server = server();
     let streams = open(&server.url(), "orders", 1);
