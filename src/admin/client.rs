@@ -27,7 +27,7 @@ use crate::{
     },
     topic::{
         ClientRole, CommitMode, ConsumerScan, Registry, RetentionLimits, RetentionRecord,
-        ScanRecord, TopicRef, count_streams, infer_partition_count, read_positions,
+        ScanRecord, TopicRef, count_streams, infer_partition_count, read_metadata, read_positions,
         retention::{PartitionReader, measure, read_partitions, readers},
         verify_existing,
     },
@@ -175,16 +175,16 @@ impl<'a> TopicClient<'a> {
 
         let get = |i: usize| values.get(i)?.as_deref();
         let text = |i| str::from_utf8(get(i)?).ok();
-        let record = TopicRecord::parse([get(0), get(1), get(2)]);
+        let record = TopicRecord::parse([get(0), get(1), get(2), get(3)]);
         if record.has_excess_partitions {
             report(excess_partitions_error(topic));
         }
 
-        let created = text(3).and_then(|t| parse_timestamp(t).ok());
-        let max_len = text(4).and_then(|n| n.parse().ok());
-        let trimmed_ms = text(5).and_then(|ms| ms.parse().ok());
+        let created = text(4).and_then(|t| parse_timestamp(t).ok());
+        let max_len = text(5).and_then(|n| n.parse().ok());
+        let trimmed_ms = text(6).and_then(|ms| ms.parse().ok());
         let memory_trimmed = trimmed_ms.and_then(|ms| StreamId::new(ms, 0).checked_timestamp());
-        let existing = match self.verify_existing(ExistingStreams::parse([get(6), get(7)]))? {
+        let existing = match self.verify_existing(ExistingStreams::parse([get(7), get(8)]))? {
             None if record.partitions.is_none() => {
                 self.context.settings.topic(topic).existing_streams()
             }
@@ -212,7 +212,7 @@ impl<'a> TopicClient<'a> {
             });
         }
 
-        let co_located = self.is_co_located()?;
+        let co_located = self.resolve_co_location(&record)?;
         let stream = |p| keys.stream(topic, p, co_located);
         let partitions = if let Some(n) = record.partitions {
             count_streams(self.connection, stream, n, deadline)?
@@ -246,8 +246,17 @@ impl<'a> TopicClient<'a> {
         verify_existing(self.connection, self.keys, self.topic, recorded, deadline)
     }
 
-    /// Detects co-location from the key of partition 0, falling back to the settings.
     pub(super) fn is_co_located(&mut self) -> Result<bool> {
+        let record = self.run(&read_metadata(self.keys, self.topic))?;
+        self.resolve_co_location(&record)
+    }
+
+    /// Returns the recorded co-location. Falls back to the key of partition 0, and then to the settings.
+    fn resolve_co_location(&mut self, record: &TopicRecord) -> Result<bool> {
+        if let Some(co_located) = record.co_located {
+            return Ok(co_located);
+        }
+
         // One at a time, because the second key may be on an unrelated cluster node.
         for co_located in [true, false] {
             let stream = self.keys.stream(self.topic, 0, co_located);

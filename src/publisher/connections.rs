@@ -151,8 +151,7 @@ pub(super) struct TopicRoutes {
 }
 
 impl TopicRoutes {
-    pub(super) fn new(mut encoder: Arc<Encoder>, connections: &PublisherConnections) -> Self {
-        encoder.refresh();
+    pub(super) fn new(encoder: Arc<Encoder>, connections: &PublisherConnections) -> Self {
         let node = |p| connections.node(encoder.target(p).cluster_node());
         Self {
             generation: encoder.context().target.slot_map_generation(),

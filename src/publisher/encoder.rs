@@ -113,24 +113,38 @@ impl Encoder {
         Arc::new(Self::new(context, streams))
     }
 
-    /// Returns whether the topic's partition count, retention limits or format have changed.
+    /// Returns whether the topic's partition count, retention limits, layout or format have changed.
     #[inline]
     pub(super) fn is_stale(&self) -> bool {
         let current = &self.context.topic;
         self.partitions() < current.count() || self.limits_generation != current.limits.generation()
     }
 
-    /// Replaces a stale encoder.
+    /// Replaces a stale encoder. Fails while the topic has another layout, because no consumer would read the streams.
     #[inline(always)]
-    pub(crate) fn refresh(self: &mut Arc<Self>) {
+    pub(crate) fn refresh(self: &mut Arc<Self>) -> Result<()> {
         if self.is_stale() {
-            *self = Self::current(&self.context);
+            return self.rebuild();
         }
+        Ok(())
+    }
+
+    #[cold]
+    fn rebuild(self: &mut Arc<Self>) -> Result<()> {
+        let checked = self.context.topic.limits.check_layout();
+        checked.map_err(|e| self.context.add_context(e))?;
+
+        *self = Self::current(&self.context);
+        Ok(())
     }
 
     fn new(context: &Arc<PublishContext>, streams: StreamKeys) -> Self {
         // Read first, so that a concurrent change causes another rebuild.
-        let limits_generation = context.topic.limits.generation();
+        let mut limits_generation = context.topic.limits.generation();
+        if context.topic.limits.check_layout().is_err() {
+            // Start stale, so that `refresh` fails without a check of its own for each message.
+            limits_generation = limits_generation.wrapping_sub(1);
+        }
         let limits = context.topic.limits.current();
 
         let mut trim = Vec::new();

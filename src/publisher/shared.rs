@@ -499,13 +499,14 @@ impl PublisherShared {
     /// Rebuilds missing or stale routes, after any pending topic creation.
     #[cold]
     fn update_routes(&self, deadline: Deadline) -> Result<Arc<TopicRoutes>> {
-        let encoder = match Encoder::if_set_up(&self.context) {
+        let mut encoder = match Encoder::if_set_up(&self.context) {
             Some(encoder) => encoder,
             None => self
                 .side_writer(deadline)?
                 .connection
                 .ensure_ready(deadline)?,
         };
+        encoder.refresh()?;
 
         let routes = Arc::new(TopicRoutes::new(encoder, &self.connections));
         *self.routes.lock() = Some(Arc::clone(&routes));

@@ -324,7 +324,7 @@ impl TopicConnection {
         if self.connection.is_some()
             && let Some(encoder) = &mut self.encoder
         {
-            encoder.refresh();
+            encoder.refresh()?;
             return Ok(Arc::clone(encoder));
         }
 
@@ -370,7 +370,7 @@ impl TopicConnection {
                 Encoder::current(context)
             }
         };
-        encoder.refresh();
+        encoder.refresh()?;
         self.set_encoder(&encoder);
         Ok(encoder)
     }

@@ -83,7 +83,8 @@ pub(crate) struct ConsumerSet {
     consumers: Mutex<Vec<Weak<dyn RunningConsumer>>>,
     /// The starts that are in progress or have failed, by `topic/consumer`.
     starts: Mutex<BTreeMap<String, Start>>,
-    /// The consumers that were dropped without `stop` and have not started since, by `topic/consumer`.
+    /// The consumers that were dropped without `stop`, or stopped by `fail_topic`, and have not started since, by
+    /// `topic/consumer`.
     dropped: Mutex<BTreeMap<String, Problem>>,
     shutdown: Mutex<ShutdownState>,
     shutdown_changed: Condvar,
@@ -170,7 +171,7 @@ impl ConsumerSet {
         let name = format!("{}/{}", env.topic, env.name);
         let reason = format!("{name} was dropped {detail}");
         let problem = Problem::new(status, Cause::Stopped, reason).with_subject(&name);
-        self.dropped.lock().insert(name, problem);
+        self.dropped.lock().entry(name).or_insert(problem); // Keep the cause of an earlier failure.
     }
 
     /// Returns a health context with only the consumers that are starting, have failed to start, were dropped or were
@@ -234,6 +235,24 @@ impl ConsumerSet {
         shutdown.stopped = true;
         shutdown.error.get_or_insert(error);
         self.shutdown_changed.notify_all();
+    }
+
+    /// Signals the consumers of `topic` to stop, except live readers. Health reports `cause` until they start again.
+    pub(super) fn fail_topic(&self, topic: &str, cause: &Error) {
+        for consumer in self.all() {
+            let env = consumer.status().env_if_running();
+            let Some(env) = env.filter(|env| *env.topic == *topic) else {
+                continue;
+            };
+
+            log::error!("consumer failed, stopping: {cause} (event=consumer_failed {env})");
+            let name = format!("{topic}/{}", env.name);
+            let reason = format!("{name} has stopped: {}", cause.message());
+            let problem =
+                Problem::new(Status::Unhealthy, Cause::Stopped, reason).with_subject(&name);
+            self.dropped.lock().insert(name, problem);
+            consumer.signal_stop();
+        }
     }
 
     /// Blocks until [`stop`](Self::stop) or [`fail`](Self::fail). Returns the error of `fail`.

@@ -145,8 +145,15 @@ impl TopicWatcher {
             refresh_limits(c, topics, errors, timeout)
         });
         for ServedTopic { topic, state } in &mut topics {
+            // Its consumers would hold the leases of the new streams, and commit the positions of the old ones.
+            if let Err(e) = topic.limits.check_layout() {
+                self.consumers.fail_topic(&topic.name, &e);
+            }
             state.are_tails_checked = topic.tails.check(round, &topic.name);
         }
+
+        // The metadata of a topic with another layout does not describe this client's streams.
+        topics.retain(|watched| watched.topic.limits.check_layout().is_ok());
 
         let checks_registry = self.refreshes.is_multiple_of(REGISTRY_CHECK_PERIOD);
         round.for_each_server(&mut topics, ServedTopic::server, |c, topics, errors| {
@@ -297,6 +304,10 @@ fn refresh_limits(
                 .limits
                 .apply(connection, count, &reply, Deadline::after(timeout));
             errors.check(applied)?;
+            if let Err(e) = topic.limits.check_layout() {
+                errors.add(e);
+                continue;
+            }
 
             let is_id_current =
                 reply.source_id.is_some() && reply.source_id == topic.source_id.get();

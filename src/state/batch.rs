@@ -459,7 +459,7 @@ impl BatchTransaction {
             Some(index) => index,
             None => self.open_topic(topic)?,
         };
-        self.topics[index].refresh();
+        self.topics[index].refresh()?;
         Ok(index)
     }
 

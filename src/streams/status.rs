@@ -77,7 +77,9 @@ impl Streams {
 
         let topics = &self.context.topics;
         for topic in topics.all().iter().chain(&topics.read_only()) {
-            if let Some(risk) = topic.limits.loss_risk() {
+            let mismatch = topic.limits.check_layout().err();
+            let mismatch = mismatch.map(|e| e.message().to_owned());
+            if let Some(risk) = mismatch.or_else(|| topic.limits.loss_risk()) {
                 let problem = Problem::new(Status::Degraded, Cause::Misconfigured, risk);
                 problems.push(problem.with_subject(&topic.name));
             }

@@ -26,7 +26,7 @@ use crate::{
         InstanceId, XXH3,
         topic::{
             DEFAULT_PARTITIONS, TopicRecord, check_partitioner, check_version,
-            excess_partitions_error, field, parse_partition,
+            excess_partitions_error, field, layout_error, parse_partition,
         },
     },
 };
@@ -48,7 +48,7 @@ const OPEN_REBUILT: &str = "rebuilt";
 /// # Errors
 ///
 /// Fails if fewer partitions are required than stored, a publisher's partitioner differs from the
-/// stored one, the format differs or is unknown, or a Redis request fails. Only an operator can replace
+/// stored one, the layout differs, the format differs or is unknown, or a Redis request fails. Only an operator can replace
 /// a stored count that is too large.
 pub(crate) fn ensure_topic(
     connection: &mut Connection,
@@ -75,11 +75,7 @@ pub(crate) fn ensure_topic(
         return Err(excess_partitions_error(name));
     }
 
-    // On a cluster, a new topic must not depend on the node of the other layout.
-    if record.partitions.is_some() || !connection.is_in_cluster() {
-        check_layout(connection, topic, &record, deadline)?;
-    }
-
+    check_layout_before_write(connection, topic, &record, deadline)?;
     check_version(name, &record)?;
     if record.partitions.is_none() || record.version.is_none() {
         record = complete_metadata(connection, topic, role, record, deadline)?;
@@ -271,6 +267,8 @@ pub(crate) fn restore_metadata(
         record_streams(connection, topic, &existing, deadline)?;
         seen
     } else {
+        check_layout_before_write(connection, topic, &record, deadline)?;
+
         let n = infer_partition_count(connection, topic, ClientRole::Publisher, deadline)?;
         let n = n.map_or(seen, |n| n.max(seen));
         let open = (has_consumer && record == TopicRecord::default()).then_some(OPEN_REBUILT);
@@ -312,12 +310,13 @@ fn create_metadata(
     let meta = topic.keys.topic_meta(topic.name);
     let settings = topic.settings;
 
-    // Write the limits, the partitioner and the format first, so that any reader of the partition count also sees them.
+    // Write the limits, partitioner, layout and format first, so that any reader of the partition count also sees them.
     let fields = [
         match open.filter(|_| settings.partitioner_name == XXH3) {
             Some(open) => (field::PARTITIONER_OPEN, open.to_owned()),
             None => (field::PARTITIONER, settings.partitioner_name.clone()),
         },
+        (field::CO_LOCATED, settings.co_locate_partitions.to_string()),
         (field::VERSION, format.version().to_string()),
         (field::PARTITIONS, partitions.to_string()),
         (field::CREATED, IsoTimestamp(clock::wall()).to_string()),
@@ -331,7 +330,10 @@ fn create_metadata(
     let fields = limits.fields().into_iter().chain(fields);
     let requests = fields.map(|pair| commands::hsetnx(&meta, pair));
     commands::run_all(connection, requests, deadline)?;
-    read_metadata(topic.keys, topic.name).run(connection, deadline)
+
+    let record = read_metadata(topic.keys, topic.name).run(connection, deadline)?;
+    check_recorded_layout(topic, &record)?;
+    Ok(record)
 }
 
 /// Returns the format for metadata that has none: that of the entries in the existing `partitions`, or else that of
@@ -437,14 +439,41 @@ pub(crate) fn infer_partition_count(
     Ok(found)
 }
 
-/// Fails if the topic's streams exist only under the keys of the other `co_locate_partitions` value, or
-/// without hash tags. Publishers and consumers would otherwise use different streams.
+/// Fails if the configured layout differs from the recorded one.
+fn check_recorded_layout(topic: TopicRef<'_>, record: &TopicRecord) -> Result<()> {
+    let configured = topic.settings.co_locate_partitions;
+    if record.co_located == Some(!configured) {
+        return Err(layout_error(topic.name, configured));
+    }
+    Ok(())
+}
+
+/// Like [`check_layout`], but a new co-located topic on a cluster does not depend on the node of the other layout.
+fn check_layout_before_write(
+    connection: &mut Connection,
+    topic: TopicRef<'_>,
+    record: &TopicRecord,
+    deadline: Deadline,
+) -> Result<()> {
+    let is_new = record.partitions.is_none();
+    if is_new && topic.settings.co_locate_partitions && connection.is_in_cluster() {
+        return check_recorded_layout(topic, record);
+    }
+    check_layout(connection, topic, record, deadline)
+}
+
+/// Fails if the topic has the other `co_locate_partitions` value, or no hash tags. Publishers and consumers would
+/// otherwise use different streams. Probes the keys of partition 0 unless the layout is recorded.
 fn check_layout(
     connection: &mut Connection,
     topic: TopicRef<'_>,
     record: &TopicRecord,
     deadline: Deadline,
 ) -> Result<()> {
+    if record.co_located.is_some() {
+        return check_recorded_layout(topic, record);
+    }
+
     let name = topic.name;
     let configured = topic.settings.co_locate_partitions;
     let stream = |co_located| topic.keys.stream(name, 0, co_located);
@@ -470,11 +499,7 @@ fn check_layout(
         return Ok(());
     }
 
-    Err(Error::config(format!(
-        "topics.{name}.co_locate_partitions: the topic was created with {}; use that value in \
-         every service",
-        !configured
-    )))
+    Err(layout_error(name, configured))
 }
 
 /// Creates empty streams with `XGROUP CREATE … MKSTREAM` and a temporary group.

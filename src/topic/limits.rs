@@ -27,7 +27,7 @@ use crate::{
     },
     wire::{
         Keys, decimal,
-        topic::{TopicRecord, field},
+        topic::{TopicRecord, field, layout_error},
     },
 };
 
@@ -277,12 +277,14 @@ impl RetentionRecord {
         Ok(reply.stored)
     }
 
-    /// Returns the request for the record, and for the topic's partition count, format and source ID.
+    /// Returns the request for the record, and for the topic's partition count, format, layout and source ID.
     pub(super) fn request(meta: &str) -> Request<LimitsReply> {
-        let fields =
-            FIELDS
-                .into_iter()
-                .chain([field::PARTITIONS, field::VERSION, field::SOURCE_ID]);
+        let fields = FIELDS.into_iter().chain([
+            field::PARTITIONS,
+            field::VERSION,
+            field::CO_LOCATED,
+            field::SOURCE_ID,
+        ]);
         commands::hmget(meta, fields).map(|values| {
             let (stored, topic) = Self::parse(&values);
             let source_id = values.last().and_then(Option::as_deref);
@@ -292,6 +294,7 @@ impl RetentionRecord {
                 partitions: topic.partitions,
                 source_id: source_id.and_then(decimal::parse),
                 format: EntryFormat::recorded(&topic),
+                co_located: topic.co_located,
             }
         })
     }
@@ -328,8 +331,9 @@ impl RetentionRecord {
             version: positive(version),
         };
 
-        let [partitions, version] = [0, 1].map(|i| values[FIELDS.len() + i].as_deref());
-        let topic = TopicRecord::parse([partitions, version, None]);
+        let [partitions, version, co_located] =
+            [0, 1, 2].map(|i| values[FIELDS.len() + i].as_deref());
+        let topic = TopicRecord::parse([partitions, version, None, co_located]);
         if record.seconds.is_some() {
             // The default is already in effect, so a later process must not record a lower one.
             record.threshold = Some(record.limits().clamp_release_threshold);
@@ -440,7 +444,8 @@ pub(crate) struct LimitsCache {
     configured: RetentionRecord,
     /// Whether the settings are imported from RedisEvents.
     is_imported: bool,
-    /// Changes whenever [`current`](Self::current) or [`format`](Self::format) does. Written under the lock of `state`.
+    /// Changes whenever [`current`](Self::current), [`format`](Self::format) or [`check_layout`](Self::check_layout)
+    /// does. Written under the lock of `state`.
     generation: AtomicU32,
     /// Whether this process trims the topic. Other processes need not check stream lengths.
     enforced: AtomicBool,
@@ -465,6 +470,7 @@ pub(crate) struct LimitsReply {
     pub(crate) partitions: Option<u32>,
     pub(crate) source_id: Option<u64>,
     format: Option<EntryFormat>,
+    co_located: Option<bool>,
 }
 
 #[derive(Debug, Default)]
@@ -473,6 +479,8 @@ struct LimitsState {
     record: Option<RetentionRecord>,
     /// The last format that was recorded.
     format: Option<EntryFormat>,
+    /// The last layout that was recorded.
+    co_located: Option<bool>,
     /// The last partition count that was recorded.
     recorded_partitions: Option<u32>,
     /// A stream is far longer than the limit, so trimming by length is suspended.
@@ -636,6 +644,16 @@ impl LimitsCache {
             .unwrap_or(EntryFormat::Plain)
     }
 
+    /// Fails if a refresh has found that the topic was recreated with another `co_locate_partitions`.
+    pub(crate) fn check_layout(&self) -> Result<()> {
+        let configured = self.settings.co_locate_partitions;
+        let recorded = self.state.lock().co_located;
+        if recorded == Some(!configured) {
+            return Err(layout_error(&self.topic, configured));
+        }
+        Ok(())
+    }
+
     /// Refreshes and returns the limits for a caller that is about to append or trim.
     pub(crate) fn load(
         &self,
@@ -684,7 +702,7 @@ impl LimitsCache {
         by: Deadline,
     ) -> Result<()> {
         let mut reply = *reply;
-        self.set_layout(reply.format, reply.partitions);
+        self.set_layout(&reply);
 
         let is_first = reply.known.is_none();
         let mut minimum = RetentionRecord::default();
@@ -734,7 +752,7 @@ impl LimitsCache {
             self.warn_of_ignored_settings(record);
         }
 
-        if record != stored {
+        if record != stored && self.check_layout().is_ok() {
             self.raise(c, record, by)?;
         }
         Ok(())
@@ -808,10 +826,17 @@ impl LimitsCache {
         }
     }
 
-    fn set_layout(&self, format: Option<EntryFormat>, partitions: Option<u32>) {
+    fn set_layout(&self, reply: &LimitsReply) {
         let mut state = self.state.lock();
-        state.recorded_partitions = partitions.or(state.recorded_partitions);
-        let Some(format) = format.filter(|format| state.format != Some(*format)) else {
+        state.recorded_partitions = reply.partitions.or(state.recorded_partitions);
+
+        // A mismatch outlasts a loss of the metadata, which only clients with the topic's layout may restore.
+        if reply.partitions.is_some() && state.co_located != reply.co_located {
+            state.co_located = reply.co_located;
+            self.generation.fetch_add(1, Relaxed);
+        }
+
+        let Some(format) = reply.format.filter(|format| state.format != Some(*format)) else {
             return;
         };
 
@@ -931,6 +956,7 @@ mod tests {
                 known,
                 partitions: None,
                 format: None,
+                co_located: None,
             };
             assert_eq!(
                 state.merge(&reply, record(30, 0)).max_len,

@@ -63,7 +63,7 @@ impl<'a> TopicRef<'a> {
 
 pub(crate) fn read_metadata(keys: &Keys, topic: &str) -> Request<TopicRecord> {
     commands::hmget(keys.topic_meta(topic), TopicRecord::FIELDS)
-        .map(|values| TopicRecord::parse([0, 1, 2].map(|i| values[i].as_deref())))
+        .map(|values| TopicRecord::parse([0, 1, 2, 3].map(|i| values[i].as_deref())))
 }
 
 /// Reads a position hash. Missing and invalid positions are `None`.

@@ -490,7 +490,7 @@ impl Topic {
 /// Reads the recorded partition count. A missing or invalid count is `None`.
 pub(crate) fn read_partition_count(topic: &Topic) -> Request<Option<u32>> {
     commands::hget::<Vec<u8>>(topic.keys.topic_meta(&topic.name), field::PARTITIONS)
-        .map(|count| TopicRecord::parse([count.as_deref(), None, None]).partitions)
+        .map(|count| TopicRecord::parse([count.as_deref(), None, None, None]).partitions)
 }
 
 #[cfg(test)]

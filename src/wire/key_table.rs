@@ -63,7 +63,7 @@ key_table! {
         "All topic names, with score 0 for lexicographic paging. Written by publishers \
          and consumers on first use of a topic, again if its entry is missing, and by `Admin::adopt`.";
     TopicMeta: "m:{T}", "hash", Persistent, Topic,
-        "A topic's partition count, entry format, partitioner, retention limits and creation time. \
+        "A topic's partition count, entry format, `co_locate_partitions`, partitioner, retention limits and creation time. \
          Written by the client that creates the topic or adds partitions. Its first consumer adds a random source ID, a trim for memory its time, and a measurement the entry from which it counts a backlog.";
     Stream: "s:{T}:p", "stream", Persistent, Topic,
         "A partition's entries and consumer groups. Written by publishers.";

@@ -1,4 +1,4 @@
-//! Topic metadata, and validation of its version and partitioner.
+//! Topic metadata, and validation of its version, layout and partitioner.
 
 use std::num::IntErrorKind;
 
@@ -28,6 +28,8 @@ pub(crate) mod field {
     pub(crate) const PARTITIONS: &str = "partitions";
     /// The version of the entry format, decimal.
     pub(crate) const VERSION: &str = "v";
+    /// The `co_locate_partitions` setting, `true` or `false`. Other RedisEvents clients do not write it.
+    pub(crate) const CO_LOCATED: &str = "coLocated";
     /// Creation time in [`IsoTimestamp`](crate::base::clock::IsoTimestamp) format. Informational only.
     pub(crate) const CREATED: &str = "createdUtc";
     /// The number of messages each partition keeps. Other implementations write it only at creation.
@@ -65,13 +67,22 @@ pub(crate) struct TopicRecord {
     pub(crate) version: Option<i64>,
     /// `None` means [`XXH3`], as for topics created by other RedisEvents clients.
     pub(crate) partitioner: Option<Box<str>>,
+    /// `None` if missing or invalid. Only the keys of the streams then show the layout.
+    pub(crate) co_located: Option<bool>,
 }
 
 impl TopicRecord {
     /// The fields to fetch, in the order that [`parse`](Self::parse) expects.
-    pub(crate) const FIELDS: [&str; 3] = [field::PARTITIONS, field::VERSION, field::PARTITIONER];
+    pub(crate) const FIELDS: [&str; 4] = [
+        field::PARTITIONS,
+        field::VERSION,
+        field::PARTITIONER,
+        field::CO_LOCATED,
+    ];
 
-    pub(crate) fn parse([partitions, version, partitioner]: [Option<&[u8]>; 3]) -> Self {
+    pub(crate) fn parse(
+        [partitions, version, partitioner, co_located]: [Option<&[u8]>; 4],
+    ) -> Self {
         // Accept signs and whitespace, as other RedisEvents clients do.
         let number = |value| match str::from_utf8(value).ok()?.trim().parse::<i64>() {
             Err(e) if *e.kind() == IntErrorKind::PosOverflow => Some(i64::MAX),
@@ -86,6 +97,7 @@ impl TopicRecord {
             has_excess_partitions: count > Some(MAX_PARTITIONS.into()),
             version: version.and_then(number),
             partitioner: partitioner.map(|name| String::from_utf8_lossy(name).into()),
+            co_located: co_located.and_then(|flag| str::from_utf8(flag).ok()?.parse().ok()),
         }
     }
 }
@@ -106,6 +118,15 @@ pub(crate) fn check_partitioner(
          {configured:?}, which would route keys differently; set it to {recorded:?} or use \
          another topic"
     )))
+}
+
+/// Returns the error for a client whose `configured` layout differs from the topic's.
+pub(crate) fn layout_error(topic: &str, configured: bool) -> Error {
+    Error::config(format!(
+        "topics.{topic}.co_locate_partitions: the topic was created with {}; use that value in \
+         every service",
+        !configured
+    ))
 }
 
 /// Returns the error for using a topic of existing streams as an ordinary topic.
@@ -146,7 +167,7 @@ mod tests {
     use crate::error::ErrorKind;
 
     fn record(partitions: Option<&str>, version: Option<&str>) -> TopicRecord {
-        TopicRecord::parse([partitions, version, None].map(|v| v.map(str::as_bytes)))
+        TopicRecord::parse([partitions, version, None, None].map(|v| v.map(str::as_bytes)))
     }
 
     #[test]
@@ -186,7 +207,7 @@ mod tests {
         }
 
         assert_eq!(
-            TopicRecord::parse([Some(b"\xff"), None, None]),
+            TopicRecord::parse([Some(b"\xff"), None, None, None]),
             TopicRecord::default()
         );
     }
@@ -219,7 +240,7 @@ mod tests {
             ("XXH3", Some("xxh3"), false),
             ("xxh3", Some(""), false),
         ] {
-            let record = TopicRecord::parse([None, None, recorded.map(str::as_bytes)]);
+            let record = TopicRecord::parse([None, None, recorded.map(str::as_bytes), None]);
             let checked = check_partitioner("orders", configured, &record);
             assert_eq!(checked.is_ok(), fits, "{configured} {recorded:?}");
             let Err(e) = checked else { continue };

@@ -293,6 +293,11 @@ fn commands_detect_a_spread_topic() {
     )
     .stdout(0);
 
+    // A publisher of the topic's predecessor has recreated its stream.
+    let leftover = "re:s:{wide}:0";
+    let add = ["XADD", leftover, "*", "b", "x", "t", "T"];
+    cluster.command(leftover, &add).unwrap();
+
     for p in 0..4 {
         run(
             &cluster,

@@ -361,7 +361,7 @@ impl DeleteTopic {
             let ours: Vec<_> = found
                 .iter()
                 .filter(|(name, _)| self.deletes(name.kind) && name.kind != KeyKind::TopicMeta)
-                // Partition 0 is deleted last, because a retry detects a spread topic by that key.
+                // Partition 0 is deleted last, because a retry detects an unrecorded layout by that key.
                 .filter(|(name, _)| name.kind != KeyKind::SpreadStream || name.partition != Some(0))
                 .map(|(_, key)| *key)
                 .collect();

@@ -10,8 +10,8 @@ use crate::exit::Result;
 pub(crate) struct RecordedTopic {
     pub(crate) exists: bool,
     pub(crate) partitioner: Option<String>,
-    /// Whether it has `co_locate_partitions = false`.
-    pub(crate) is_spread: bool,
+    /// Its `co_locate_partitions`, if the metadata or a stream shows it.
+    pub(crate) co_located: Option<bool>,
 }
 
 /// Reads a topic's properties. Unlike `Admin::describe`, needs only a publisher's permissions.
@@ -20,6 +20,7 @@ pub(crate) fn read(streams: &Streams, topic: &str, timeout: Duration) -> Result<
     let mut session = streams.admin().session()?;
     let hget = Command::new("HGET").key(format!("{prefix}m:{{{topic}}}"));
     let partitions = session.call(&hget.clone().arg("partitions"), timeout)?;
+    let layout = session.call(&hget.clone().arg("coLocated"), timeout)?;
     let name = session.call(&hget.arg("partitioner"), timeout)?;
 
     // After an error, the publisher checks the layout itself.
@@ -29,9 +30,16 @@ pub(crate) fn read(streams: &Streams, topic: &str, timeout: Duration) -> Result<
             .call(&exists, timeout)
             .is_ok_and(|n| n.int() == Some(1))
     };
+    let co_located = match layout.text() {
+        Some(b"true") => Some(true),
+        Some(b"false") => Some(false),
+        _ if has_stream(&format!("{{{topic}}}")) => Some(true),
+        _ => has_stream(topic).then_some(false),
+    };
+
     Ok(RecordedTopic {
         exists: partitions.int() > Some(0),
         partitioner: name.text().map(|n| String::from_utf8_lossy(n).into()),
-        is_spread: !has_stream(&format!("{{{topic}}}")) && has_stream(topic),
+        co_located,
     })
 }

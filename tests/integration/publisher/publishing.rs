@@ -194,7 +194,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     let group = makes.and_then(|c| c.split(' ').nth(3)).unwrap();
     assert!(group.starts_with("__streamlane-ensure-"), "{group}");
 
-    let read = "HMGET re:m:{t1} partitions v partitioner".to_owned();
+    let read = "HMGET re:m:{t1} partitions v partitioner coLocated".to_owned();
     let mut want = vec![read.clone()];
 
     // Probe for streams under other keys.
@@ -209,6 +209,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
             "HSETNX re:m:{t1} trim None",
             "HSETNX re:m:{t1} whenFull Reject",
             "HSETNX re:m:{t1} partitioner xxh3",
+            "HSETNX re:m:{t1} coLocated true",
             "HSETNX re:m:{t1} v 1",
             "HSETNX re:m:{t1} partitions 4",
         ]
@@ -227,7 +228,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
 
     want.push(
         "HMGET re:m:{t1} maxHistoryBytes maxLen trim clampReleaseThreshold retentionSeconds whenFull \
-         maxBacklog maxBacklogBytes retentionVersion partitions v sourceId"
+         maxBacklog maxBacklogBytes retentionVersion partitions v coLocated sourceId"
             .into(),
     );
 
@@ -251,7 +252,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     );
 
     let record = server.command(&["HGETALL", "re:m:{t1}"]).unwrap();
-    assert_eq!(record.items().len(), 16);
+    assert_eq!(record.items().len(), 18);
     let groups = server.command(&["XINFO", "GROUPS", "re:s:{t1}:0"]).unwrap();
     assert_eq!(groups.items().len(), 0, "the temporary group is destroyed");
 
@@ -279,7 +280,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
             .all(|c| harmless.iter().any(|h| c.starts_with(h))),
         "{repeated:?}"
     );
-    assert!(reads.count() == 18, "{repeated:?}");
+    assert!(reads.count() == 17, "{repeated:?}");
 }
 
 #[test]

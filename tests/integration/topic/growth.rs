@@ -337,7 +337,7 @@ fn corrupt_metadata_of_live_topic_is_restored_and_logged() {
         });
         wait_until("an error log", || log_count() > before);
         let all = server.command(&["HGETALL", meta]).unwrap().items().len();
-        assert_eq!(all, 14, "damage {i}");
+        assert_eq!(all, 16, "damage {i}");
         publisher.send(&Record::new("T", "").partition(2)).unwrap();
     }
 

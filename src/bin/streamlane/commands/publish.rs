@@ -127,7 +127,7 @@ impl Publish {
         let mut topic = settings.topic(&self.topic);
         topic.wait_for_replicas = self.wait_for_replicas.unwrap_or(topic.wait_for_replicas);
         topic.wait_for_fsync |= self.wait_for_fsync;
-        topic.co_locate_partitions &= !recorded.is_spread;
+        topic.co_locate_partitions = recorded.co_located.unwrap_or(topic.co_locate_partitions);
 
         // The name of a custom partitioner is enough for keyless messages and explicit partitions.
         topic.partitioner_name = recorded.partitioner.unwrap_or(topic.partitioner_name);
