@@ -18,20 +18,20 @@ use crate::support::{cluster::single_node_cluster, queue::xinfo_field, *};
 
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src");
 
-fn set_user(server: &PrivateServer, user: &str, rules: &str) {
+pub(super) fn set_user(server: &PrivateServer, user: &str, rules: &str) {
     let mut command = vec!["ACL", "SETUSER", user, "on", ">pw"];
     command.extend(rules.split_whitespace());
     assert_eq!(command_text(server, &command), "OK");
 }
 
-fn knows(server: &PrivateServer, command: &str) -> bool {
+pub(super) fn knows(server: &PrivateServer, command: &str) -> bool {
     !run_command(server, &["COMMAND", "INFO", command]).items()[0]
         .items()
         .is_empty()
 }
 
 /// Returns the key rules that the guide lists for `role`.
-fn documented_keys(role: AclRole, topic: &str) -> String {
+pub(super) fn documented_keys(role: AclRole, topic: &str) -> String {
     let start = match role {
         AclRole::Publisher => "| Publishers |",
         AclRole::OrderedConsumer | AclRole::QueueConsumer => "| Consumers and",
@@ -65,7 +65,7 @@ fn user_with(server: &PrivateServer, topic: &str, roles: &[AclRole]) -> Settings
 
 /// Also detects denials that a background thread or a fallback would hide.
 #[track_caller]
-fn assert_nothing_denied(server: &PrivateServer) {
+pub(super) fn assert_nothing_denied(server: &PrivateServer) {
     let log = run_command(server, &["ACL", "LOG", "100"]);
     let describe = |entry: &Reply| ["username", "object"].map(|f| xinfo_field(entry, f).text());
     let denied: Vec<_> = log

@@ -1,7 +1,9 @@
 //! Tests of the `config` module.
 //!
-//! `acl` tests the ACL rules, `startup` the effect of settings on startup, and `threads` the thread hook.
+//! `acl` tests the ACL rules, `acl_denials` a missing permission, `startup` the effect of settings on startup, and
+//! `threads` the thread hook.
 
 mod acl;
+mod acl_denials;
 mod startup;
 mod threads;
