@@ -511,7 +511,15 @@ fn create_streams(
     let probes = streams.iter().map(|key| commands::exists(&**key));
     let exists = commands::run_all(connection, probes, deadline)?;
 
+    let Some(first_missing) = exists.iter().position(|exists| !exists) else {
+        return Ok(());
+    };
+
+    // This has no effect, but fails before a group is created that the user may not destroy.
     let group = format!("__streamlane-ensure-{}", InstanceId::random());
+    let check = commands::xgroup_destroy(&streams[first_missing], &group);
+    check.allow_missing().run(connection, deadline)?;
+
     let mut requests = Vec::new();
     for (key, _) in streams.iter().zip(exists).filter(|(_, exists)| !exists) {
         requests.push(commands::xgroup_create(key, &group, "$").with_work(Work::COMMAND.times(2)));

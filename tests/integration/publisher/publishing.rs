@@ -219,6 +219,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     want.push(format!("HSETNX re:m:{{t1}} createdUtc {created}"));
     want.push(read);
     want.extend((0..4).map(|p| format!("EXISTS re:s:{{t1}}:{p}")));
+    want.push(format!("XGROUP DESTROY re:s:{{t1}}:0 {group}")); // Checks the permission.
     want.extend((0..4).flat_map(|p| {
         [
             format!("XGROUP CREATE re:s:{{t1}}:{p} {group} $ MKSTREAM"),
