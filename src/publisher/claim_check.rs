@@ -66,7 +66,7 @@ impl ClaimCheck {
     }
 
     #[inline]
-    pub(super) fn is_external(&self, body_len: usize) -> bool {
+    pub(crate) fn is_external(&self, body_len: usize) -> bool {
         body_len > self.max_inline
     }
 

@@ -32,6 +32,7 @@ use crate::{
 
 scripts! {
     PUBLISH_EXTERNAL = "publish_external", [permission, "prelude/payload"];
+    CHECK_EXTERNAL = "check_external", "allow-oom", [permission, "prelude/payload"];
     PUBLISH_PACKED = "publish_packed", [
         clock, map, stream_id, "../net/commands/prelude/packed", "prelude/packed_id",
         "../net/commands/prelude/packed_trim"
@@ -441,6 +442,33 @@ impl Encoder {
         let ScriptCall { script, keys, args } = self.external_call(entry);
         script.begin(out, EvalMode::Eval, keys.into(), args.into());
         self.external_args(out, entry, partition);
+    }
+
+    /// Encodes a command that fails if [`Self::append`] could not store a large body. Pass its error to
+    /// [`Self::explain_external_check`].
+    #[cold]
+    pub(crate) fn encode_external_check(&self, out: &mut Vec<u8>, partition: u32) {
+        let keys = self.context.topic.payload_keys(partition);
+        CHECK_EXTERNAL.begin(out, EvalMode::Eval, 3, 0);
+        for key in [keys.stream, keys.prefix, keys.index] {
+            resp::arg(out, key.as_bytes());
+        }
+    }
+
+    /// Adds the remedy to an error of the check. `WRONGTYPE` becomes a configuration error, because a transactional
+    /// handler would take it for a conflict and be called again.
+    #[cold]
+    pub(crate) fn explain_external_check(&self, e: Error, partition: u32) -> Error {
+        let keys = self.context.topic.payload_keys(partition);
+        if e.is_wrong_type() {
+            return Error::config(format!(
+                "{} must be a sorted set, to store large bodies (WRONGTYPE); rename the key of another type",
+                keys.index
+            ));
+        }
+
+        let e = e.with_key(keys.stream.as_bytes());
+        self.context.target.advise_with(e, AclRole::ClaimCheck)
     }
 
     /// Returns the call that stores a body externally and appends its entry.

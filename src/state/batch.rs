@@ -9,6 +9,7 @@ use super::{
     keyed_state::StateKey,
     load_plan::ValueSize,
     rejection::Rejection,
+    script_check::ScriptCheck,
     state_cache::{StateCache, StateValue},
     transaction::{begin, discard},
 };
@@ -104,6 +105,8 @@ struct Output {
     topic: usize,
     partition: u32,
     bytes: usize,
+    /// Whether the body is stored externally.
+    is_external: bool,
 }
 
 impl Effects {
@@ -419,6 +422,7 @@ impl BatchTransaction {
                 topic: index,
                 partition,
                 bytes: record.size(),
+                is_external: encoder.claim_check().is_external(record.body().len()),
             }),
             ..Origin::default()
         });
@@ -607,7 +611,13 @@ impl BatchTransaction {
         let deadline = self.deadline();
         let c = &mut self.connection;
         let effects = &self.completed;
-        let begun = begin(c, &effects.reads, &effects.updates, deadline)?;
+        let outputs = effects.origins.iter().filter_map(|origin| origin.output);
+        let external = outputs
+            .filter(|output| output.is_external)
+            .map(|output| (&*self.topics[output.topic], output.partition));
+        let checks = ScriptCheck::list(&effects.updates, external);
+
+        let begun = begin(c, &effects.reads, &checks, deadline)?;
         // The conditions can be large reads, so the next round trip has its own timeout.
         let deadline = Deadline::after(deadline.timeout());
 

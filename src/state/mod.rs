@@ -10,6 +10,7 @@
 // `outbox` collects `command`s, `condition`s and messages, and `event_store` builds on it.
 // `transaction` sends them, interprets the replies with `exec_reply`, and returns a `commit_result`.
 // `batch` commits the `handler_transaction`s of several consumed messages with the same two round trips.
+// Both run a `script_check` for their timers and large bodies in the first round trip.
 // `state_cache` holds their `keyed_state`, which is loaded according to a `load_plan`.
 // `prefix_client` runs single commands outside a transaction. `commit_probe` tests a server for the tool.
 
@@ -29,6 +30,7 @@ mod load_plan;
 mod outbox;
 mod prefix_client;
 mod rejection;
+mod script_check;
 mod state_cache;
 mod transaction;
 

@@ -12,6 +12,7 @@ use super::{
     exec_reply::{
         BeginResult, ExecResult, in_step, parse_begin_replies, parse_exec_replies, protocol_error,
     },
+    script_check::ScriptCheck,
 };
 use crate::{
     base::Deadline,
@@ -158,6 +159,16 @@ impl TransactionRoutes<'_> {
     fn stream(&self, message: usize) -> &[u8] {
         self.encoder.stream(self.partitions[message])
     }
+
+    fn script_checks(&self, messages: &[Record<'_>]) -> Vec<ScriptCheck<'_>> {
+        let claim_check = self.encoder.claim_check();
+        let external = messages
+            .iter()
+            .zip(&self.partitions)
+            .filter(|(m, _)| claim_check.is_external(m.body().len()))
+            .map(|(_, partition)| (self.encoder, *partition));
+        ScriptCheck::list(&self.updates, external)
+    }
 }
 
 /// A connection that runs one transaction at a time.
@@ -252,10 +263,11 @@ impl TransactionConnection {
         deadline: Deadline,
     ) -> Result<CommitResult> {
         self.encode(parts, routes)?;
+        let checks = routes.script_checks(&parts.messages);
 
         // Nothing is written before `EXEC`, so this step can be repeated.
         let begun = self.connection.request(Repeat::Always, deadline, |c, by| {
-            begin(c, &parts.conditions, &routes.updates, by)
+            begin(c, &parts.conditions, &checks, by)
         });
 
         // On an early return or a panic, dropping the connection discards its `WATCH` and `MULTI`
@@ -371,14 +383,14 @@ impl TransactionConnection {
     }
 }
 
-/// Sends `WATCH`, the condition reads, the checks of `updates` and `MULTI`.
+/// Sends `WATCH`, the condition reads, `checks` and `MULTI`.
 ///
 /// This needs its own round trip: after a rejected `MULTI`, pipelined commands would run
 /// outside a transaction.
 pub(super) fn begin(
     c: &mut Connection,
     conditions: &[Condition],
-    updates: &[QueueUpdate],
+    checks: &[ScriptCheck<'_>],
     deadline: Deadline,
 ) -> Result<BeginResult> {
     let keys: Vec<&[u8]> = conditions.iter().flat_map(|c| c.read().keys()).collect();
@@ -394,12 +406,12 @@ pub(super) fn begin(
         for condition in conditions {
             condition.read().encode(out);
         }
-        for update in updates {
-            update.encode_check(out);
+        for check in checks {
+            check.encode(out);
         }
 
         resp::encode_command(out, &[b"MULTI"]);
-        usize::from(!keys.is_empty()) + conditions.len() + updates.len() + 1
+        usize::from(!keys.is_empty()) + conditions.len() + checks.len() + 1
     });
     let values = sent.and_then(|n| c.read_replies(n, deadline.io_timeout()));
     let mut values = values.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
@@ -408,9 +420,9 @@ pub(super) fn begin(
     // The replies to the checks precede that of `MULTI`. A refusal matters only if the transaction would run.
     let multi = values.len() - 1;
     let refusal = values
-        .drain(multi - updates.len()..multi)
-        .zip(updates)
-        .find_map(|(reply, update)| Some(update.explain(reply.err()?)));
+        .drain(multi - checks.len()..multi)
+        .zip(checks)
+        .find_map(|(reply, check)| Some(check.explain(reply.err()?)));
     let mut begun = parse_begin_replies(conditions, values);
     if let (Ok(true), Some(e)) = (&begun.holds, refusal) {
         begun.holds = Err(e);
