@@ -40,10 +40,11 @@ end
 local payloads = tonumber(ARGV[6])
 local first_stream = 5 + 2 * payloads
 if not is_duplicate then
-  -- Run the undo commands as no-ops, to raise any permission error before publishing.
-  redis.call('DEL', marker)
-  if not mark then redis.call('HDEL', KEYS[1], source) end
-  if #KEYS > first_stream then redis.call('XDEL', KEYS[first_stream], '0-0') end
+  -- Once the mark has moved, a retry replies `already`. So check the later commands first, including those of the undo.
+  check_permission('SET', marker, '')
+  check_permission('DEL', marker)
+  if not mark then check_permission('HDEL', KEYS[1], source) end
+  if #KEYS > first_stream then check_permission('XDEL', KEYS[first_stream], '0-0') end
   for k = 1, payloads do check_payload(KEYS[3 + 2 * k], KEYS[4 + 2 * k]) end
 end
 

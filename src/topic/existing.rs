@@ -17,7 +17,7 @@ use crate::{
 };
 
 scripts! {
-    RECORD_STREAMS = "record_streams", "allow-oom", [];
+    RECORD_STREAMS = "record_streams", "allow-oom", [permission];
     IS_STREAM = "is_stream", "no-writes", [];
 }
 

@@ -16,6 +16,7 @@ for i, key in ipairs(keys) do
   if streams[i] ~= key then return recorded end
 end
 
+check_permission('HSETNX', meta_key, 'trim', 'None')
 redis.call('HSET', meta_key, 'streamKeys', ARGV[1], 'fieldMap', ARGV[2], 'partitions', #streams, 'v', 0)
 redis.call('HSETNX', meta_key, 'trim', 'None')
 redis.call('HSETNX', meta_key, 'createdUtc', ARGV[3])

@@ -12,6 +12,11 @@ local record = redis.call('HGET', records_key, id)
 if record then return 'a' .. record end
 if #redis.call('XRANGE', dead_letters_key, id, id) == 0 then return 'g' end
 
+-- Everything that can fail precedes XADD, because a replay without its record would be repeated.
+check_permission('HSET', records_key, id, '')
+prune_records(dead_letters_key, records_key)
+local now = now_ms()
+
 local first = 2
 local payload = KEYS[4]
 if payload then
@@ -31,6 +36,5 @@ if type(new_id) == 'table' then return new_id end
 if not new_id then return 'n' end
 
 if payload then store_payload(payload, KEYS[5], new_id, ARGV[2], ARGV[3]) end
-redis.call('HSET', records_key, id, string.format('%.0f', now_ms()) .. ' ' .. new_id)
-prune_records(dead_letters_key, records_key)
+redis.call('HSET', records_key, id, string.format('%.0f', now) .. ' ' .. new_id)
 return 'd' .. new_id

@@ -13,7 +13,7 @@ use crate::{
 };
 
 scripts! {
-    RESET_GROUP = "reset_group", "allow-oom", [map, stream_id];
+    RESET_GROUP = "reset_group", "allow-oom", [map, stream_id, permission];
 }
 
 /// How a reset treats the delivered but unacknowledged messages of a consumer group.

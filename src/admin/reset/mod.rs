@@ -605,7 +605,8 @@ impl Reset {
             .map_err(|e| {
                 let moved: Vec<_> = resets[..i].iter().map(|p| p.partition).collect();
                 let text = format!(
-                    "failed to reset partition {} after resetting partitions {moved:?}: {}",
+                    "failed to reset partition {} after resetting partitions {moved:?} (it may be partly reset, so \
+                     repeat the reset): {}",
                     reset.partition,
                     e.message()
                 );

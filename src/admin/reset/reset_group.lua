@@ -19,6 +19,8 @@ for _, info in ipairs(redis.call('XINFO', 'GROUPS', stream)) do
 end
 
 if chunk ~= '0' then
+  if not has_passed then check_permission('XGROUP', 'SETID', stream, group, target) end
+
   local pending = redis.call('XPENDING', stream, group, '-', has_passed and target or '+', chunk)
   local ids = {}
   for i, entry in ipairs(pending) do ids[i] = entry[1] end

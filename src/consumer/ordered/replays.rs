@@ -36,7 +36,7 @@ use crate::{
 
 scripts! {
     UPDATE_REPLAY = "update_replay", "allow-oom", [
-        clock, "../leases/prelude/lease", memory, "../lane/deliver/prelude/dead_letter"
+        clock, "../leases/prelude/lease", permission, memory, "../lane/deliver/prelude/dead_letter"
     ];
 }
 

@@ -21,10 +21,11 @@ local function remove()
   return ''
 end
 
-if operation == 'remove' then return remove() end
+-- A message that cannot be removed must not be delivered or dead-lettered either.
+check_permission('XDEL', stream, id)
+check_permission('HDEL', records_key, field)
 
--- A no-op, to raise a permission error before the message is delivered or dead-lettered.
-redis.call('XDEL', stream, '0-0')
+if operation == 'remove' then return remove() end
 if operation == 'dead-letter' then return append_dead_letter(dead_letters_key, 6, remove) end
 if ARGV[6] then redis.call('HSET', records_key, field, ARGV[6]) end
 return string.match(redis.call('HGET', records_key, field) or '', '^%d+$') or '0'

@@ -16,6 +16,7 @@ local function acknowledge(ids, from)
   local acked = 0
   for i = from, #ids, 1000 do
     local to = math.min(i + 999, #ids)
+    if delete_on_ack then check_permission('XDEL', stream, first) end
     acked = acked + redis.call('XACK', stream, group, unpack(ids, i, to))
     if delete_on_ack then redis.call('XDEL', stream, unpack(ids, i, to)) end
   end

@@ -22,7 +22,7 @@ use crate::{
 };
 
 scripts! {
-    ACK = "ack", "allow-oom", [clock, "../leases/prelude/lease", "prelude/group"];
+    ACK = "ack", "allow-oom", [clock, "../leases/prelude/lease", "prelude/group", permission];
 }
 
 /// The maximum number of IDs per request, to avoid blocking the server.

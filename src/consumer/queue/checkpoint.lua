@@ -54,6 +54,8 @@ if not has_delivered_entries or not ordinal or stored_id ~= last and group['lag'
   elseif not first or id_less(last, first) then
     local removed = stream['entries-added'] - stream['length']
     if ordinal and ordinal < removed then
+      -- Each attempt that fails before the ordinal is stored would count these entries again.
+      if read ~= removed then check_permission('XGROUP', 'SETID', KEYS[1], ARGV[1], last) end
       lost = lost + removed - ordinal
       store(ARGV[4], string.format('%.0f', lost))
     end

@@ -8,6 +8,9 @@
 if stream == KEYS[2] then return append_dead_letter(KEYS[4], 8, function() end) end
 local id = ARGV[7]
 if #redis.call('XPENDING', stream, group, id, id, 1, member) == 0 then return 'x' end
+
+check_permission('XACK', stream, group, id)
+if delete_on_ack then check_permission('XDEL', stream, id) end
 return append_dead_letter(KEYS[4], 8, function()
   redis.call('XACK', stream, group, id)
   if delete_on_ack then redis.call('XDEL', stream, id) end

@@ -17,7 +17,7 @@ use crate::{
 };
 
 scripts! {
-    CHECKPOINT = "checkpoint", "allow-oom", [map, stream_id];
+    CHECKPOINT = "checkpoint", "allow-oom", [map, stream_id, permission];
 }
 
 /// The scope of a [check](check_group).

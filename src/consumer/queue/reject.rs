@@ -26,9 +26,9 @@ use crate::{
 
 scripts! {
     DEAD_LETTER_AND_ACK = "dead_letter_and_ack", "allow-oom", [
-        clock, "../leases/prelude/lease", "prelude/group", memory, "../lane/deliver/prelude/dead_letter"
+        clock, "../leases/prelude/lease", "prelude/group", permission, memory, "../lane/deliver/prelude/dead_letter"
     ];
-    RETRY_AND_ACK = "retry_and_ack", "allow-oom", [clock, "../leases/prelude/lease", "prelude/group"];
+    RETRY_AND_ACK = "retry_and_ack", "allow-oom", [clock, "../leases/prelude/lease", "prelude/group", permission];
 }
 
 const OPERATION: &str = "store a retry or dead letter";

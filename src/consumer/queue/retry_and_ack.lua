@@ -15,6 +15,12 @@ if has_stream and #redis.call('XPENDING', stream, group, id, id, 1, member) == 0
   return redis.call('HEXISTS', items_key, item_id) == 1 and 'd' or 'x'
 end
 
+check_permission('ZADD', queue_key, 0, item_id)
+if has_stream then
+  check_permission('XACK', stream, group, id)
+  if delete_on_ack then check_permission('XDEL', stream, id) end
+end
+
 local due = now_ms() + ARGV[9]
 redis.call('HSET', items_key, item_id, cmsgpack.pack({'1', unpack(ARGV, 10)}))
 redis.call('ZADD', queue_key, string.format('%.0f', due), item_id)

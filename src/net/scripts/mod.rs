@@ -6,6 +6,9 @@
 //!
 //! A script lives in the lowest module that owns its keys, which declares it with `scripts!`. Its `KEYS`, `ARGV` and
 //! reply are documented at the top of its file.
+//!
+//! Redis does not roll back. Before its first write, a script therefore calls `check_permission` for each later command,
+//! unless a retry completes the work. `bash .ci/extended permissions` tests that.
 
 mod script;
 

@@ -115,6 +115,9 @@ local first = redis.call('ZRANGE', KEYS[1], skipped, skipped + count - 1, 'WITHS
 for i = 1, #first, 2 do
   local id = first[i]
   if published >= limit or bytes >= MAX_BYTES or tonumber(first[i + 1]) > now then break end
+
+  -- Otherwise the message would stay in the item hash after it is published.
+  if i == 1 then check_permission('HDEL', KEYS[2], id) end
   local item = redis.call('HGET', KEYS[2], id)
   if not item then
     remove(id)

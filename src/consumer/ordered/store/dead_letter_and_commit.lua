@@ -46,6 +46,8 @@ end
 
 local is_recorded = last_id == id and redis.call('HEXISTS', records_key, dead_letter) == 0
 if not is_recorded or #redis.call('XRANGE', dead_letters_key, dead_letter, dead_letter) == 0 then
+  -- Without the record, each attempt would add another dead letter.
+  check_permission('HSET', records_key, own_field, '')
   if value == '' then prune_records(dead_letters_key, records_key) end
   dead_letter = append_dead_letter(dead_letters_key, 10, function(new_id)
     set_mark()

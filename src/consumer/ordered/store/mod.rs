@@ -49,7 +49,7 @@ scripts! {
     SET_POSITION = "set_position", "allow-oom", [clock, "../../leases/prelude/lease", "../prelude/position"];
     STORE_AS_OWNER = "store_as_owner", "allow-oom", [clock, "../../leases/prelude/lease"];
     DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", [
-        clock, "../../leases/prelude/lease", stream_id, "../prelude/position", memory,
+        clock, "../../leases/prelude/lease", stream_id, "../prelude/position", permission, memory,
         "../../lane/deliver/prelude/dead_letter", "../prelude/prune_records"
     ];
 }
