@@ -6,7 +6,7 @@
 mod features;
 mod trial;
 
-use std::{panic, sync::Mutex, thread};
+use std::{env, panic, sync::Mutex, thread};
 
 use self::{
     features::FEATURES,
@@ -89,19 +89,19 @@ fn transaction_changes_nothing_if_the_payload_index_has_another_type() {
     features::index_of_another_type(&Trial::new("large transactional", None));
 }
 
-/// `STREAMLANE_FEATURES` can select features, separated by commas.
+/// Returns whether the environment variable is unset, or lists `name`.
+fn is_selected(variable: &str, name: &str) -> bool {
+    let list = env::var(variable).ok();
+    list.is_none_or(|list| list.split(',').any(|item| item == name))
+}
+
+/// `STREAMLANE_FEATURES` and `STREAMLANE_COMMANDS` can select cases. Both are lists with commas.
 #[test]
 #[ignore = "takes minutes; run `bash .ci/extended permissions`"]
 fn every_feature_survives_the_denial_of_each_command() {
-    let selected = std::env::var("STREAMLANE_FEATURES").ok();
-    let is_selected = |name: &&str| {
-        selected
-            .as_ref()
-            .is_none_or(|list| list.split(',').any(|item| item == *name))
-    };
-
     let mut cases = Vec::new();
-    for feature in FEATURES.iter().map(|(name, ..)| *name).filter(is_selected) {
+    let features = FEATURES.iter().map(|(name, ..)| *name);
+    for feature in features.filter(|name| is_selected("STREAMLANE_FEATURES", name)) {
         let trial = Trial::run(feature, None);
         assert_nothing_denied(&trial.server);
 
@@ -110,6 +110,7 @@ fn every_feature_survives_the_denial_of_each_command() {
         cases.extend(denials.into_iter().map(|denial| (feature, denial)));
     }
 
+    cases.retain(|(_, denial)| is_selected("STREAMLANE_COMMANDS", denial.command));
     eprintln!("{} cases", cases.len());
     check_all(&cases, |feature, denial| {
         Trial::run(feature, Some(denial));

@@ -150,7 +150,11 @@ impl Trial {
     /// Returns whether the server has refused the command.
     pub fn was_denied(&self) -> bool {
         let log = run_command(&self.server, &["ACL", "LOG"]);
-        let is_denial = |entry: &Reply| self.denies(&xinfo_field(entry, "object").text());
+        let is_denial = |entry: &Reply| {
+            // The log names the key instead, if a selector allows the command for other keys.
+            xinfo_field(entry, "reason").text() == "key"
+                || self.denies(&xinfo_field(entry, "object").text())
+        };
         log.items().iter().any(is_denial)
     }
 
