@@ -301,7 +301,8 @@ impl Streams {
     /// Blocks until [`stop`](Self::stop) is called or a consumer fails under `on_error = "fail"`.
     ///
     /// Before it returns, the consumers are stopped and the buffered publishers are flushed.
-    /// Keeps blocking even if the error policy has stopped every partition.
+    /// Keeps blocking even if the error policy has stopped every partition, or if consumers have stopped because
+    /// their topic was recreated with another `co_locate_partitions`.
     ///
     /// # Errors
     ///

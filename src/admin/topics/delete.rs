@@ -273,6 +273,13 @@ impl DeleteTopic {
             preview.repeated.push(text.into());
         }
 
+        // A client may have published to these before it noticed that the topic was recreated.
+        let is_spread = !layout.co_located && !layout.has_existing_streams();
+        if is_spread && key_counts.contains_key(&KeyKind::Stream) {
+            let text = "the streams of a client with co_locate_partitions = true";
+            preview.unprocessed.push(text.into());
+        }
+
         match self.find_usage(client, layout, &with_leases, &with_failures, &mut preview) {
             // A corrupt key must not prevent the deletion.
             Err(e) if e.server_error_kind() == Some(ServerErrorKind::WrongType) => {

@@ -203,7 +203,8 @@ impl Admin {
             let is_new = !layout.has_metadata;
             let mut settings = all.topic(topic);
             if layout.partitions > 0 && !layout.has_existing_streams() {
-                settings.co_locate_partitions = layout.co_located;
+                // Existing streams override only the default. A request for a spread topic must fail instead.
+                settings.co_locate_partitions &= layout.co_located;
             }
             if is_new {
                 let new = TopicRef::new(client.keys, topic, &settings);

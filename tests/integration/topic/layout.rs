@@ -164,6 +164,23 @@ fn recorded_layout_wins_over_leftover_streams() {
 }
 
 #[test]
+fn leftover_streams_are_neither_deleted_nor_adopted_silently() {
+    let server = server();
+    let admin = client(&server, layout(false, 1)).admin();
+    run_command(&server, &["XADD", "re:s:{t}:0", "*", "b", "x", "t", "T"]);
+    assert_refused(admin.create("t", layout(false, 1)));
+
+    recreate(&server, "t", layout(false, 1));
+    let e = admin.delete("t").apply().unwrap_err();
+    assert_contains(&e.to_string(), &[SETTING]);
+    assert_eq!(command_int(&server, &["XLEN", "re:s:{t}:0"]), 1);
+
+    admin.delete("t").discard().apply().unwrap();
+    assert!(admin.create("t", layout(false, 1)).unwrap());
+    admin.delete("t").apply().unwrap();
+}
+
+#[test]
 fn layout_is_probed_before_it_is_recorded() {
     let server = single_node_cluster();
     run_command(&server, &["XADD", "re:s:{t}:0", "*", "b", "x", "t", "T"]);
