@@ -12,7 +12,10 @@ use crate::{
     },
     base::log,
     error::{Error, ErrorKind, Result},
-    net::commands,
+    net::{
+        commands,
+        scripts::{write_despite_oom, write_each_despite_oom},
+    },
     topic::{CommitMode, register_consumer},
     wire::{Keys, StreamId, check_consumer},
 };
@@ -220,10 +223,15 @@ impl CopyConsumer {
             // With the checkpoint of the old retry stream, a queue would report its new one as lost.
             fields.retain(|(name, _)| !name.starts_with(b"retries:"));
             if !fields.is_empty() {
-                copies.push((key, fields));
+                let write = commands::hset(&key, &fields).into_cmd();
+                copies.push((key, write));
             }
         }
-        client.run_all(&copies, |(key, fields)| commands::hset(key, fields))?;
+
+        let timeout = client.timeout();
+        for reply in write_each_despite_oom(client.connection, copies, timeout)? {
+            reply?;
+        }
 
         if !source.mode.is_group() {
             return Ok(());
@@ -234,10 +242,10 @@ impl CopyConsumer {
                 continue;
             };
             let entries_read = progress.ordinal.map_or(-1, u64::cast_signed);
-            client.pipeline((
-                commands::xgroup_create(stream.as_bytes(), to, &id.to_string()),
-                commands::xgroup_setid(stream, to, id, entries_read),
-            ))?;
+            let create = commands::xgroup_create(stream.as_bytes(), to, &id.to_string()).into_cmd();
+            let timeout = client.timeout();
+            write_despite_oom(client.connection, stream.as_bytes(), &[create], timeout)?;
+            client.run(&commands::xgroup_setid(stream, to, id, entries_read))?;
         }
         Ok(())
     }

@@ -612,3 +612,25 @@ fn reset_succeeds_at_maxmemory() {
         assert_eq!(positions, [Some(target); 3]);
     }
 }
+
+#[test]
+fn copy_of_a_reset_consumer_succeeds_at_maxmemory() {
+    let server = server();
+    let admin = admin_with_topic(&server, "t", 2);
+    run_command(&server, &["HSET", "re:c:{t}", "queue", "group"]);
+    run_command(&server, &["HSET", "re:c:{t}", "ordered", "positions"]);
+    for key in [0, 1].map(|p| stream_key("t", p)) {
+        add(&server, &key, 0..3);
+        run_command(&server, &["XGROUP", "CREATE", &key, "queue", "0"]);
+    }
+    run_command(&server, &["CONFIG", "SET", "maxmemory", "1"]);
+
+    for (from, to) in [("ordered", "a"), ("queue", "b")] {
+        let reset = admin.reset("t", from, ResetTo::Id(id(1)));
+        reset.discard().apply().unwrap();
+        admin.copy_consumer("t", from, to).apply().unwrap();
+
+        let copied = admin.copy_consumer("t", to, "unused").preview().unwrap();
+        assert_eq!(copied.positions, [Some(id(1)); 2], "{from}");
+    }
+}
