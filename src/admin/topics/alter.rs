@@ -12,6 +12,7 @@ use crate::{
     base::{Deadline, log},
     config::{Settings, TopicSettings, Trim, WhenFull},
     error::{Error, ErrorKind, Result},
+    metrics::Backlog,
     net::{commands, scripts::write_despite_oom},
     topic::{
         RetentionLimits, RetentionRecord, UNLIMITED,
@@ -59,7 +60,8 @@ pub struct AlterPreview {
     pub before: RetentionLimits,
     /// The new limits.
     pub after: RetentionLimits,
-    /// The number of messages that the new limits delete, over all partitions.
+    /// The number of messages that the new limits delete, over all partitions. It excludes the processed messages
+    /// that are deleted because the server is short of memory.
     pub deleted: u64,
     /// How many of those at least one consumer has not processed. All of them if no consumer
     /// stores progress.
@@ -79,7 +81,16 @@ impl fmt::Display for AlterPreview {
             f,
             "before: {}\nafter:  {}\ndeletes {least}{} messages, {most}{} of them not processed by a consumer",
             self.before, self.after, self.deleted, self.unprocessed
-        )
+        )?;
+
+        if trims_for_memory(self.after) && !trims_for_memory(self.before) {
+            write!(
+                f,
+                "\nalso deletes processed messages whenever the server uses {}% of maxmemory",
+                Backlog::TRIM_MEMORY_PERCENT
+            )?;
+        }
+        Ok(())
     }
 }
 
@@ -90,13 +101,13 @@ impl AlterTopic {
         self
     }
 
-    /// Sets the maximum number of unprocessed messages per partition. Lowering it deletes nothing.
+    /// Sets the maximum number of unprocessed messages per partition. Lowering it deletes none of them.
     pub fn max_backlog(mut self, messages: u64) -> Self {
         self.changes.max_backlog = Some(messages);
         self
     }
 
-    /// Sets the maximum size of the unprocessed messages per partition. Lowering it deletes nothing.
+    /// Sets the maximum size of the unprocessed messages per partition. Lowering it deletes none of them.
     pub fn max_backlog_bytes(mut self, bytes: u64) -> Self {
         self.changes.max_backlog_bytes = Some(bytes);
         self
@@ -401,6 +412,10 @@ impl AlterTopic {
     }
 }
 
+fn trims_for_memory(limits: RetentionLimits) -> bool {
+    limits.rejects() && limits.trim != Trim::None
+}
+
 fn trims_by_size(limits: RetentionLimits) -> bool {
-    limits.rejects() && limits.trim != Trim::None && limits.max_history_bytes.is_some()
+    trims_for_memory(limits) && limits.max_history_bytes.is_some()
 }

@@ -671,3 +671,24 @@ fn alter_scans_only_if_the_change_can_delete() {
         );
     }
 }
+
+#[test]
+fn alter_announces_that_it_enables_trims_for_memory() {
+    let server = server_with(one_partition().trim(Trim::None));
+    let admin = connect_admin(&server);
+
+    // Each change starts from the previous one.
+    for (alter, is_announced) in [
+        (admin.alter("t").max_backlog(5000), false),
+        (admin.alter("t").trim(Trim::Approx), true),
+        (admin.alter("t").trim(Trim::Exact), false),
+        (admin.alter("t").when_full(WhenFull::DropOldest), false),
+        (admin.alter("t").when_full(WhenFull::Reject), true),
+        (admin.alter("t").trim(Trim::None), false),
+        (admin.alter("t").max_len(50_000), true),
+    ] {
+        let preview = alter.preview().unwrap().to_string();
+        assert_eq!(preview.contains("maxmemory"), is_announced, "{preview}");
+        alter.apply().unwrap();
+    }
+}
