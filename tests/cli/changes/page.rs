@@ -102,7 +102,11 @@ impl Procedure {
     /// Provides a tool of the server's version. The server runs as that tool if it has its name.
     pub(crate) fn install_tool(&self, name: &str) {
         let server = r#""$(command -v "${STREAMLANE_TEST_SERVER:-redis-server}")""#;
-        self.shell(&format!("ln -sf {server} {name}")).stdout(0);
+
+        // A relative path starts in the test's directory, not in the server's.
+        let start = env::current_dir().unwrap();
+        let path = format!(r#""$(cd '{}' && realpath {server})""#, start.display());
+        self.shell(&format!("ln -sf {path} {name}")).stdout(0);
     }
 
     /// Returns the section's script.
