@@ -210,9 +210,10 @@ impl Forwarder {
     /// ```no_run
     /// # let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
     /// let sources = (0..4).map(|partition| format!("orders:{partition}"));
+    /// // Partitions can have the same IDs, so this dedupe ID is unique only if every message has a key.
     /// let shipping = streams
     ///     .forwarder("shipping")?
-    ///     .replace_redis_events("forward", sources, |m| Ok(format!("{}:{}", m.key(), m.id())))?;
+    ///     .replace_redis_events("forward", sources, |m| Ok(format!("{}:{}", m.key().as_str()?, m.id())))?;
     /// # Ok::<(), streamlane::Error>(())
     /// ```
     ///
