@@ -55,6 +55,11 @@ impl Baseline {
         })
     }
 
+    /// Returns whether there is a baseline, and the low watermark `low` has passed it.
+    pub(super) fn is_before(&self, low: StreamId) -> bool {
+        self.stored.is_some_and(|stored| stored.id < low)
+    }
+
     /// Moves the baseline to the end of the stream, if it is missing or the low watermark `low` has passed it. It
     /// stays as it is if Redis rejects the write.
     pub(super) fn advance(
@@ -63,7 +68,7 @@ impl Baseline {
         low: StreamId,
         by: Deadline,
     ) -> Result<()> {
-        if self.stored.is_some_and(|stored| stored.id >= low) {
+        if self.stored.is_some() && !self.is_before(low) {
             return Ok(());
         }
 

@@ -393,6 +393,8 @@ pub(super) fn measure_backlogs(
             let mut baseline = Baseline::read(c, keys, p, by.into())?;
             if purpose == Purpose::Credit {
                 baseline.advance(c, part.low, by.into())?;
+            } else if baseline.is_before(part.low) {
+                return Ok(Some(0)); // The next publisher advances it.
             }
             Ok(baseline.added_since())
         };

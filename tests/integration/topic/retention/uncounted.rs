@@ -129,6 +129,9 @@ fn each_commit_without_a_count_makes_room_for_a_limited_burst() {
         let ids = fill(&Settings::default().url(server.url()), 0, "200 behind");
         let position = ids[ids.len() - 200].to_string();
         run_command(&server, &["HSET", &positions_key("t"), "0", &position]);
+
+        let reported = connect_admin(&server).backlogs("t").unwrap().remove(0);
+        assert!(reported.messages <= 200, "{reported:?}");
     }
 }
 
