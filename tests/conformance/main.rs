@@ -176,6 +176,9 @@ promises! {
     delivery::metrics_count_each_outcome_once except NEEDS_SERVER;
     delivery::age_is_measured_from_the_publish_to_the_call except NEEDS_SERVER;
     health::blocked_start_is_not_ready except NEEDS_SERVER;
+    health::pause_before_the_first_read_is_ready except NEEDS_SERVER;
+    health::stop_fails_a_start_in_progress_but_no_later_one except NEEDS_SERVER;
+    health::failure_is_reported_while_another_call_runs except NEEDS_SERVER, NO_WINDOW, NO_POOL;
     health::gap_outlasts_a_move_of_its_partition except NEEDS_SERVER, NO_OWNERS, RETRIES_ARE_NOT_TRIMMED;
     health::failed_message_outlasts_a_move_of_its_partition except NEEDS_SERVER, NO_OWNERS, ONE_RETRY_LANE;
     health::missing_payload_outlasts_a_move_of_its_partition except NEEDS_SERVER, NO_OWNERS, ONE_RETRY_LANE, NO_CLAIM_CHECK;
@@ -392,6 +395,62 @@ in_modes!(
     pool
 );
 
+// These rows wait for timers or need positions, so they run only in the modes whose code differs.
+in_modes!(
+    paused_consumer_is_unready_only_during_an_outage,
+    health::paused_consumer_is_unready_only_during_an_outage,
+    ordered,
+    pool,
+    leased_queue,
+    transactional
+);
+in_modes!(
+    slow_batch_is_live_until_a_call_hangs,
+    health::slow_batch_is_live_until_a_call_hangs,
+    ordered,
+    leased_queue
+);
+in_modes!(
+    waiting_message_is_live_until_a_call_hangs,
+    health::waiting_message_is_live_until_a_call_hangs,
+    ordered,
+    keyed,
+    transactional,
+    polling
+);
+in_modes!(
+    block_ends_with_another_result,
+    health::block_ends_with_another_result,
+    ordered,
+    keyed,
+    batch,
+    transactional,
+    pool,
+    leased_queue
+);
+in_modes!(
+    deferral_does_not_reset_the_time_of_a_block,
+    health::deferral_does_not_reset_the_time_of_a_block,
+    ordered,
+    keyed
+);
+in_modes!(
+    start_time_causes_no_gap_and_hides_no_trim,
+    health::start_time_causes_no_gap_and_hides_no_trim,
+    ordered,
+    keyed,
+    transactional,
+    packed,
+    pool
+);
+in_modes!(
+    start_before_the_first_message_is_a_gap_only_after_a_trim,
+    health::start_before_the_first_message_is_a_gap_only_after_a_trim,
+    ordered,
+    transactional,
+    packed
+);
+
 /// The promises that need no stored progress, dead letters or owners also hold for a live reader.
 mod live {
     use super::{Mode, batches, delivery, faults, health, idle, lifecycle, outages, policies};
@@ -411,7 +470,9 @@ mod live {
         delivery::max_in_flight_limits_calls_and_starves_no_partition;
         delivery::backlog_does_not_keep_the_only_call_from_other_partitions;
         batches::only_the_bad_messages_of_a_batch_are_skipped;
-        health::blocked_start_is_not_ready;
+        health::pause_before_the_first_read_is_ready;
+        health::paused_consumer_is_unready_only_during_an_outage;
+        health::start_before_the_first_message_is_a_gap_only_after_a_trim;
         idle::idle_consumer_reports_a_frozen_server_within_five_seconds;
         idle::idle_lanes_reconnect_after_all_connections_go_silent;
         policies::best_effort_skips_only_the_failed_message;
