@@ -273,10 +273,11 @@ impl Context {
         self.topics.open_read_only(name, settings)
     }
 
-    fn start_watcher(&self) {
+    pub(crate) fn start_watcher(&self) {
         let counters = &self.counters;
         self.watcher.start(|| TopicWatcher {
             topics: TopicStates::new(&self.topics),
+            target: Arc::clone(&self.target),
             interval: self.settings.topic_refresh,
             next_refresh: clock::after(self.settings.topic_refresh),
             refreshes: 0,

@@ -18,7 +18,7 @@ use crate::{
     base::{Deadline, LogThrottle, OutageLog, clock, lock::Mutex, log},
     error::{Error, ErrorKind, Result},
     net::{
-        Connection, Pool,
+        Connection, Pool, Target,
         commands::{self, Work, run_each},
     },
     topic::{
@@ -44,6 +44,8 @@ const SURPLUS_REFRESHES: u32 = 120;
 /// Detects new partitions, changed limits, lost messages, replayed dead letters and deleted topics, and runs the janitor.
 pub(super) struct TopicWatcher {
     pub(super) topics: TopicStates<WatchState>,
+    /// The server that health reports on while no topic is in use.
+    pub(super) target: Arc<Target>,
     pub(super) interval: Duration,
     pub(super) next_refresh: Instant,
     /// The number of refreshes so far.
@@ -85,6 +87,7 @@ impl Service for TopicWatcher {
 
         let topics = self.topics.active().all();
         let mut read_only = self.topics.active().read_only();
+        let has_topics = !topics.is_empty() || !read_only.is_empty();
 
         // One refresh serves all requests, so clear every one of them.
         let mut is_requested = false;
@@ -94,6 +97,10 @@ impl Service for TopicWatcher {
         if !is_requested && clock::now() < self.next_refresh {
             self.janitor.run_round(round, Check::Requested);
             return;
+        }
+
+        if !has_topics && self.target.outage().is_some() {
+            self.probe_server(round);
         }
 
         let checks_idle = self.refreshes.is_multiple_of(IDLE_CHECK_PERIOD);
@@ -130,6 +137,15 @@ impl Service for TopicWatcher {
 }
 
 impl TopicWatcher {
+    /// Opens a new connection, whose handshake ends an outage. A process that is not ready receives no requests, so
+    /// none of its calls would.
+    fn probe_server(&self, round: &mut Round) {
+        let mut servers = [Arc::clone(&self.target)];
+        round.disconnect();
+        round.for_each_server(&mut servers, |server| server, |_, _, _| Ok(()));
+        round.disconnect();
+    }
+
     /// Refreshes the topics whose metadata has been read before.
     fn refresh_topics(&mut self, round: &mut Round, checks_idle: bool) {
         let timeout = round.timeout();

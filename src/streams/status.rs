@@ -95,7 +95,13 @@ impl Streams {
         }
 
         if targets.is_empty() {
-            targets.push(Arc::clone(&self.context.target));
+            let target = &self.context.target;
+            targets.push(Arc::clone(target));
+
+            // The watcher finds the end of an outage, but a client without handles has not started it.
+            if target.outage().is_some() && !target.process().is_forked() {
+                self.context.start_watcher();
+            }
         }
 
         // The open connections work, so the process stays ready. A lane that has none reports that itself.
