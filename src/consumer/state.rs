@@ -16,7 +16,10 @@ use crate::{
     consumer::{leases::Lease, position_table::PositionTable},
     error::{Error, ErrorKind},
     health::{PartitionStatus, RetryAges, SampleTarget, Thresholds},
-    metrics::{Cause, ConsumerSnapshot, Fault, LaneCounter, LaneEvents, LaneSnapshot, LaneState},
+    metrics::{
+        Cause, ConsumerSnapshot, Fault, LaneCounter, LaneEvents, LaneSnapshot, LaneState,
+        StateSnapshot,
+    },
     net::Target,
     services::{ConsumerEnv, ConsumerStatus},
     topic::{LeaseState, Ownership, Topic},
@@ -58,12 +61,23 @@ impl ConsumerState {
         }
     }
 
-    pub(super) fn status(&self, lane: &LaneHandle) -> PartitionStatus {
-        use LaneState::{Blocked, Paused, Refused, Running, Starting, Stopped};
+    /// Returns whether only a paused lane's last request shows an error. The lane sends no request that could end it.
+    fn is_outdated_error(&self, lane: &LaneHandle, reported: &StateSnapshot) -> bool {
+        use LaneState::{Disconnected, LeaseExpired, Refused};
+
+        // The error of a message, such as its size, does not end with an outage.
+        matches!(reported.state, Disconnected | Refused | LeaseExpired)
+            && reported.fault.message_id.is_none()
+            && self.lease.fence().allows_calls()
+            && self.env.target.for_key(&lane.spec.key).outage().is_none()
+    }
+
+    /// Returns the state to report for a lane, which includes the changes that the lane has not seen yet.
+    fn current_state(&self, lane: &LaneHandle) -> StateSnapshot {
+        use LaneState::{Blocked, Paused, Refused, Running, Starting};
 
         let spec = &lane.spec;
         let stats = &spec.stats;
-        let epoch = self.lease.token().incarnation();
         let failing_worker = stats.failing_worker();
         let reported = failing_worker.as_ref().unwrap_or(stats).read_state();
 
@@ -71,13 +85,22 @@ impl ConsumerState {
         let signals = spec.interrupt.bits();
         let described = |reason: &str| Fault::new(Cause::Healthy, None, reason);
         let suspended_for = self.lease.fence().suspended_for();
+        let pause = || match signals & STORED_PAUSE {
+            0 => Fault::default(),
+            _ => Fault::new(Cause::Paused, None, "paused by an operator"),
+        };
         let mut in_state = reported.elapsed;
         let (state, mut fault) = match reported.state {
-            Starting | Running | Paused | Blocked if signals & STORED_PAUSE != 0 => (
-                Paused,
-                Fault::new(Cause::Paused, None, "paused by an operator"),
-            ),
-            Running if signals & PAUSE != 0 => (Paused, Fault::default()),
+            Starting | Running | Paused | Blocked if signals & STORED_PAUSE != 0 => {
+                (Paused, pause())
+            }
+            Starting | Running if signals & PAUSE != 0 => (Paused, pause()),
+            _ if signals & PAUSE != 0
+                && failing_worker.is_none()
+                && self.is_outdated_error(lane, &reported) =>
+            {
+                (Paused, pause())
+            }
             Starting | Running if suspended_for.is_some() => {
                 in_state = suspended_for.unwrap_or_default();
                 (LaneState::LeaseExpired, described(SUSPENDED))
@@ -97,6 +120,25 @@ impl ConsumerState {
         {
             fault = Fault::new(Cause::Migrating, None, error);
         }
+
+        StateSnapshot {
+            state,
+            fault,
+            elapsed: in_state,
+        }
+    }
+
+    pub(super) fn status(&self, lane: &LaneHandle) -> PartitionStatus {
+        use LaneState::{Paused, Stopped};
+
+        let spec = &lane.spec;
+        let stats = &spec.stats;
+        let epoch = self.lease.token().incarnation();
+        let StateSnapshot {
+            state,
+            fault,
+            elapsed: in_state,
+        } = self.current_state(lane);
 
         let mut status = PartitionStatus {
             state,

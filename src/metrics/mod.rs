@@ -42,7 +42,7 @@ pub(crate) use self::{
     lane_id::LaneId,
     lane_stats::{
         ConsumerCounters, DURATION_BOUNDS, DeadLetterStats, ErrorAction, HistogramSnapshot,
-        LaneCounter, LaneEvents, LaneState, LaneStats, SIZE_BOUNDS,
+        LaneCounter, LaneEvents, LaneState, LaneStats, SIZE_BOUNDS, StateSnapshot,
     },
     loss::{Loss, report_loss},
     publish_stats::{PublishCounter, PublishCounts, PublishCountsByTopic},
