@@ -43,6 +43,7 @@ pub(super) fn start(
     handler: HandlerFactory,
     hooks: Hooks,
 ) -> Result<Consumer> {
+    let earlier_stops = context.consumers.stops();
     validate(&context.settings, entry, &hooks)?;
     let holder = LeaseHolder::new(context.instance, &context.pod);
     let env = describe(context, entry, &holder);
@@ -57,14 +58,12 @@ pub(super) fn start(
         );
     }
 
-    // A reader that is started again has a new name, but must replace the report of its failed start.
-    let name = if env.is_live() { "reader" } else { consumer };
-    context.consumers.track_start(topic, name, || {
+    context.consumers.track_start(&env, || {
         let with_acl_rules = |e| context.with_consumer_acl_rules(e, entry);
         let state = join(context, &env, holder, handler, hooks).map_err(with_acl_rules)?;
         let supervisor = Supervisor::new(state, name_guard);
         let handle = Consumer::new(Arc::clone(&supervisor), Arc::clone(context));
-        if let Err(e) = supervisor.start(context) {
+        if let Err(e) = supervisor.start(context, earlier_stops) {
             let _ = handle.stop(); // Other threads may have started.
             return Err(with_acl_rules(e));
         }

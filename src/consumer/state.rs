@@ -205,6 +205,7 @@ impl ConsumerState {
         PartitionStatus {
             topic: Arc::clone(&self.env.topic),
             consumer: Arc::clone(&self.env.name),
+            is_live_reader: self.env.is_live(),
             partition,
             skipped: events.skipped,
             dead_lettered: events.dead_lettered,

@@ -45,9 +45,9 @@ pub struct HealthContext {
     pub starting: Vec<String>,
     /// The consumers whose last start failed.
     pub failed_starts: Vec<FailedStart>,
-    /// The number of consumers.
+    /// The number of consumers. Live readers count only after `Streams::stop`.
     pub consumers: usize,
-    /// The number of consumers that were not stopped on request.
+    /// The number of those consumers that were not stopped on request.
     pub consumers_started: usize,
     /// Descriptions of thread failures that require a process restart.
     pub liveness_failures: Vec<String>,
@@ -63,6 +63,8 @@ pub struct FailedStart {
     pub error: String,
     /// The time since the failure.
     pub age: Duration,
+    /// Whether it was a live reader, whose failed start does not affect readiness.
+    pub is_live_reader: bool,
 }
 
 /// The health of all consumers and publishers of a client. Displays as one line, and implements `Serialize`.
@@ -170,7 +172,7 @@ impl Health {
     /// Readiness fails while a consumer starts, while Redis is unreachable or rejects reads or lease renewals, and if
     /// every consumer has failed to start or was stopped on request. It does not fail because of handler errors, lag
     /// or a full topic, even if the status is [`Unhealthy`](Status::Unhealthy). Those affect all instances at once,
-    /// so a probe would take the whole service offline.
+    /// so a probe would take the whole service offline. Live readers that start, fail to start or stop do not affect it.
     pub fn is_ready(&self) -> bool {
         self.is_ready
     }

@@ -150,7 +150,8 @@ fn can_use_redis(partitions: &[PartitionStatus], context: &HealthContext) -> boo
 
 /// Returns whether no start is in progress, and a process that has consumers has started one.
 fn has_started(problems: &[Problem], context: &HealthContext) -> bool {
-    let has_consumers = context.consumers > 0 || !context.failed_starts.is_empty();
+    let has_failed = context.failed_starts.iter().any(|s| !s.is_live_reader);
+    let has_consumers = context.consumers > 0 || has_failed;
     let is_starting = problems.iter().any(|p| p.cause == Cause::Starting);
     !is_starting && (context.consumers_started > 0 || !has_consumers)
 }
@@ -199,7 +200,7 @@ fn find_problems(partitions: &[PartitionStatus], context: &HealthContext) -> Vec
     for start in &context.failed_starts {
         let name = &start.subject;
         let message = format!("{name} failed to start: {}", start.error);
-        if context.consumers_started == 0 {
+        if context.consumers_started == 0 && !start.is_live_reader {
             add(name, Problem::new(Unhealthy, Cause::Stopped, message));
         } else if start.age <= EVENT_WINDOW {
             add(name, Problem::new(Degraded, Cause::Stopped, message));
@@ -284,7 +285,8 @@ fn process_problems(active: &[&PartitionStatus], context: &HealthContext) -> Vec
     };
 
     let starts = |p: &&PartitionStatus| p.state == LaneState::Starting;
-    if active.iter().any(starts) && !active.iter().any(reads) {
+    let of_consumers = || active.iter().filter(|p| !p.is_live_reader);
+    if of_consumers().any(starts) && !of_consumers().any(reads) {
         let message = "no partition has completed its first read".to_owned();
         found.push(Problem::new(Degraded, Cause::Starting, message));
     }

@@ -25,6 +25,8 @@ pub struct PartitionStatus {
     pub topic: Arc<str>,
     /// The consumer's name.
     pub consumer: Arc<str>,
+    /// Whether the consumer is a live reader.
+    pub(crate) is_live_reader: bool,
     /// The partition, or the retry lane of a queue.
     pub partition: LaneId,
     /// The state of the lane.

@@ -96,12 +96,18 @@ pub(crate) struct ConsumerSet {
 
 enum Start {
     InProgress,
-    Failed(String, Instant),
+    Failed {
+        error: String,
+        at: Instant,
+        is_live_reader: bool,
+    },
 }
 
 #[derive(Default)]
 struct ShutdownState {
     stopped: bool,
+    /// The number of stops that have begun.
+    stops: u64,
     error: Option<Error>,
     /// The first failure of a stop. Other callers must see it even if its consumer has been dropped.
     stop_error: Option<Error>,
@@ -134,12 +140,17 @@ impl ConsumerSet {
     /// Calls `start`, and records its progress and failure for health reports.
     pub(crate) fn track_start<T>(
         &self,
-        topic: &str,
-        consumer: &str,
+        env: &ConsumerEnv,
         start: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
-        let name = format!("{topic}/{consumer}");
-        self.starts.lock().insert(name.clone(), Start::InProgress);
+        // A reader that is started again has a new name, but must replace the report of its failed start.
+        let is_live_reader = env.is_live();
+        let consumer = if is_live_reader { "reader" } else { &*env.name };
+        let name = format!("{}/{consumer}", env.topic);
+        if !is_live_reader {
+            self.starts.lock().insert(name.clone(), Start::InProgress);
+        }
+
         let result = start();
         if result.is_ok() {
             self.dropped.lock().remove(&name);
@@ -148,7 +159,14 @@ impl ConsumerSet {
         let mut starts = self.starts.lock();
         match &result {
             Ok(_) => starts.remove(&name),
-            Err(e) => starts.insert(name, Start::Failed(e.to_string(), clock::now())),
+            Err(e) => {
+                let failed = Start::Failed {
+                    error: e.to_string(),
+                    at: clock::now(),
+                    is_live_reader,
+                };
+                starts.insert(name, failed)
+            }
         };
         result
     }
@@ -181,10 +199,15 @@ impl ConsumerSet {
         for (name, start) in &*self.starts.lock() {
             match start {
                 Start::InProgress => context.starting.push(name.clone()),
-                Start::Failed(error, at) => context.failed_starts.push(FailedStart {
+                Start::Failed {
+                    error,
+                    at,
+                    is_live_reader,
+                } => context.failed_starts.push(FailedStart {
                     subject: name.clone(),
                     error: error.clone(),
                     age: at.elapsed(),
+                    is_live_reader: *is_live_reader,
                 }),
             }
         }
@@ -213,6 +236,11 @@ impl ConsumerSet {
     pub(crate) fn all(&self) -> Vec<Arc<dyn RunningConsumer>> {
         let consumers = self.consumers.lock();
         consumers.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Returns the number of calls of [`stop`](Self::stop) that have begun.
+    pub(crate) fn stops(&self) -> u64 {
+        self.shutdown.lock().stops
     }
 
     /// Stops all consumers, then unblocks [`wait`](Self::wait).
@@ -278,7 +306,10 @@ impl ConsumerSet {
     }
 
     fn stop_all(&self) -> Result<()> {
+        // Count first. A consumer that is starting is then either in the list, or sees the new count.
+        self.shutdown.lock().stops += 1;
         let running = self.all();
+
         // The thread of one stopped consumer may drop the others.
         for consumer in &running {
             consumer.status().env().record_stop_call();

@@ -127,6 +127,10 @@ impl Streams {
             other => (None, other.map(|e| e.to_string())),
         };
 
+        // A service can start and stop a live reader for each of its clients.
+        let is_stopped = self.context.consumers.stops() > 0;
+        let counted = || statuses().filter(|c| is_stopped || !c.env().is_live());
+
         let outage = targets
             .iter()
             .find_map(|target| target.outage())
@@ -139,8 +143,8 @@ impl Streams {
             write_rejection,
             problems,
             backlogs: self.backlogs().map(|m| m.backlog).collect(),
-            consumers: consumers.len(),
-            consumers_started: statuses().filter(|c| c.is_started()).count(),
+            consumers: counted().count(),
+            consumers_started: counted().filter(|c| c.is_started()).count(),
             liveness_failures: threads.chain(not_running.liveness_failures).collect(),
             ..not_running
         };

@@ -467,8 +467,8 @@ impl ConsumerBuilder {
     /// Fails if there is not exactly one handler, another function or the filter was set twice, the settings are invalid or
     /// do not match the existing topic, a consumer with this topic and name is already running in this process, or the
     /// server is unreachable. Returns
-    /// [`ErrorKind::Stopped`] if [`Streams::stop`](crate::Streams::stop) is called while
-    /// waiting for the server.
+    /// [`ErrorKind::Stopped`] if [`Streams::stop`](crate::Streams::stop) is called during
+    /// this call. If the lanes were already starting, it returns a stopped consumer instead.
     pub fn start(mut self) -> Result<Consumer> {
         let settings = self.take_settings()?;
         let handler = self.take_handler()?;

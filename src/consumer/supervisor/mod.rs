@@ -144,8 +144,8 @@ impl Supervisor {
         }
     }
 
-    /// Starts all threads and background tasks.
-    pub(super) fn start(self: &Arc<Self>, context: &Context) -> Result<()> {
+    /// Starts all threads and background tasks. Fails if the client has had more than `earlier_stops` stops.
+    pub(super) fn start(self: &Arc<Self>, context: &Context, earlier_stops: u64) -> Result<()> {
         let state = &self.state;
         let timeout = self.state.env.timeout;
         match &state.progress {
@@ -156,6 +156,11 @@ impl Supervisor {
 
         self.spawn_workers()?;
         context.register(self);
+        if context.consumers.stops() != earlier_stops {
+            let message = format!("Streams::stop was called during the start ({self})");
+            return Err(Error::new(ErrorKind::Stopped, "start", message));
+        }
+
         match self.start_lanes(2 * timeout) {
             // The first lane can stop the consumer before the last one starts. `wait` or `on_fail` reports the cause.
             Err(e) if e.kind() == ErrorKind::Stopped && state.lanes.resources().is_none() => Ok(()),

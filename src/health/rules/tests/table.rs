@@ -49,6 +49,7 @@ fn failed_start(seconds_ago: u64, running: usize) -> HealthContext {
             subject: "orders/audit".into(),
             error: "why".into(),
             age: s(seconds_ago),
+            is_live_reader: false,
         }],
         ..consumers(running, running)
     }
