@@ -189,7 +189,8 @@ impl ConsumerState {
         }
         if status.state == LaneState::Running {
             // Exclude time in which the lane could not advance, such as a pause.
-            status.behind_for = status.behind_for.map(|t| t.min(status.in_state));
+            let limit = status.in_state.min(stats.max_stall());
+            status.behind_for = status.behind_for.map(|t| t.min(limit));
         }
 
         // In a shared stream, every pending message may be in a long call on another member.

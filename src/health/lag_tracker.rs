@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     base::{CheckBackoff, clock, lock::Mutex},
-    metrics::{LaneState, LaneStats},
+    metrics::{LaneCounter, LaneState, LaneStats},
     net::commands::StreamInfo,
     wire::{Position, StreamId},
 };
@@ -51,6 +51,8 @@ struct LagState {
     position_since_ms: u64,
     /// When the current position was first seen to be behind the tail.
     behind_ms: Option<u64>,
+    /// Queue modes: the last observed sum of the counters of processed messages.
+    processed: u64,
     /// An earlier tail that is not processed yet, and when it was sampled. Its age stands in for the
     /// lag if the IDs are not times.
     waiting: Option<(StreamId, u64)>,
@@ -187,7 +189,13 @@ impl LagTracker {
             last_read_empty: stats.is_caught_up(),
             last_empty_read_ms: stats.caught_up_ms(),
         };
-        let state = self.state.lock();
+        let acked = stats.get(LaneCounter::Acked);
+        let processed = acked + status.handled + status.retried + status.dead_lettered;
+
+        let mut state = self.state.lock();
+        if self.is_queue {
+            state.update_processed(processed, now_ms);
+        }
         state.fill_status(self, lane, status, now_ms, wall_ms);
 
         if status.sample_is_fresh
@@ -220,6 +228,14 @@ impl LagState {
         let tail = self.sample.as_ref().map(LagSample::tail);
         let is_behind = tail.is_some_and(|tail| tail > position);
         self.behind_ms = is_behind.then(|| self.behind_ms.unwrap_or(now_ms));
+    }
+
+    /// Records a queue's progress within a batch, which does not change the last delivered ID.
+    fn update_processed(&mut self, processed: u64, now_ms: u64) {
+        if processed > self.processed {
+            self.processed = processed;
+            self.behind_ms = self.behind_ms.and(Some(now_ms));
+        }
     }
 
     /// Returns the age of an entry that is next to be processed.

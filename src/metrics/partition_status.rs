@@ -93,8 +93,8 @@ pub struct PartitionStatus {
     /// Whether the sample is recent enough for health rules: at most one minute or four intervals
     /// old, whichever is longer.
     pub sample_is_fresh: bool,
-    /// How long the position has been behind the tail without changing. `None` if it is not behind
-    /// or the sample is stale.
+    /// How long the position has been behind the tail without progress or a wait for a retry. `None` if it
+    /// is not behind or the sample is stale.
     pub behind_for: Option<Duration>,
     /// Messages handled successfully since start. It can omit a transaction whose commit got no reply.
     pub handled: u64,

@@ -103,6 +103,13 @@ impl Shared {
         }
     }
 
+    /// Counts the reported time from the first block of `message`, if it is the oldest blocked one.
+    fn backdate_block(&self, message: MessageHandle, since: Instant) {
+        if self.blocked.keys().next() == Some(&message) {
+            self.stats.backdate(since);
+        }
+    }
+
     fn clear_report(&self) {
         self.stats.set_state(LaneState::Running, "");
         self.stats.set_failed_calls(0);
@@ -367,11 +374,15 @@ impl Task for KeyedTask {
             shared.messages.finish(message);
             shared.set_blocked(message, None);
         } else if let Some(delay) = retry_delay {
+            let blocked_since = retry.blocked_since;
             shared
                 .messages
                 .put_back(message, retry, clock::after(delay));
             let is_blocked = stats.state() == LaneState::Blocked;
             shared.set_blocked(message, is_blocked.then_some(stats));
+            if let Some(since) = blocked_since {
+                shared.backdate_block(message, since);
+            }
         } else {
             // A worker abandons its message if the lane's server is unreachable.
             let delay = if control.has_stale_ids() {

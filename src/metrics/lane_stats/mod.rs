@@ -19,7 +19,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
     },
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use self::errors::ErrorCounters;
@@ -206,6 +206,8 @@ pub(crate) struct LaneStats {
     skipped_ms: AtomicU64,
     /// When the last wait for the rate limit ends, on the coarse clock; 0 if there was none.
     rate_limited_ms: AtomicU64,
+    /// When the last wait for an in-place retry ends, on the coarse clock; 0 if there was none.
+    retry_due_ms: AtomicU64,
     /// Until this time on the coarse clock, the last empty read shows that the lane is caught up.
     caught_up_until_ms: AtomicU64,
     /// Time of the last empty read on the coarse clock; 0 if none.
@@ -329,6 +331,12 @@ impl LaneStats {
     /// Sets the state to [`Blocked`](LaneState::Blocked). Only [`Cause::Blocked`] blames the message.
     pub(crate) fn block(&self, fault: Fault) {
         self.enter(LaneState::Blocked, fault);
+    }
+
+    /// Counts the time in the current state from `start`, if that is earlier.
+    pub(crate) fn backdate(&self, start: Instant) {
+        let start_ms = clock::coarse_ms().saturating_sub(start.elapsed().as_millis() as u64);
+        self.since_ms.fetch_min(start_ms.max(1), Relaxed);
     }
 
     /// Sets the state and its cause.
@@ -521,6 +529,20 @@ impl LaneStats {
     pub(crate) fn record_skipped(&self, messages: u64) {
         self.add(LaneCounter::Skipped, messages);
         self.skipped_ms.store(clock::coarse_ms().max(1), Relaxed);
+    }
+
+    /// Records that a message waits for its next attempt. A worker can leave several messages waiting.
+    pub(crate) fn record_retry_wait(&self, delay: Duration) {
+        let due_ms = clock::coarse_ms().saturating_add(clock::ceil_ms(delay));
+        self.retry_due_ms.fetch_max(due_ms, Relaxed);
+    }
+
+    /// Returns the longest time for which the lane can have been stalled. Waiting for a retry is no stall, but a call
+    /// can hang meanwhile.
+    pub(crate) fn max_stall(&self) -> Duration {
+        let due_ms = self.fold(0, |at, s| at.max(s.retry_due_ms.load(Relaxed)));
+        let overdue_ms = clock::coarse_ms().saturating_sub(due_ms);
+        Duration::from_millis(overdue_ms.max(self.in_call_ms().unwrap_or(0)))
     }
 
     pub(crate) fn record_rate_limit_wait(&self, ms: u64) {

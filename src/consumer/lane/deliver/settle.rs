@@ -52,7 +52,8 @@ pub(crate) struct RetryState {
     failed_since: Option<Instant>,
     /// Retries of a blocked message that have waited with backoff.
     blocked_retries: u32,
-    blocked_since: Option<Instant>,
+    /// The time of the first block. Other results between two blocks do not change it.
+    pub(crate) blocked_since: Option<Instant>,
     /// Set if the message has failed, and storing its dead letter was interrupted.
     rejected: Option<Box<FailureSummary>>,
     /// Whether the lane reports that the message holds its partition.
@@ -316,6 +317,7 @@ impl RetryState {
             }
         };
         drop(failure);
+        control.stats().record_retry_wait(delay);
 
         d.tracker.commit(d.io, control)?; // No read will carry the commit of earlier messages.
         let waiting = &d.batch.records()[d.next..][..failed.count];
@@ -337,7 +339,7 @@ impl RetryState {
         failure: &Failure,
         call: &FailedCall,
     ) -> Duration {
-        self.blocked_since.get_or_insert_with(clock::now);
+        let since = *self.blocked_since.get_or_insert_with(clock::now);
 
         // One corrupt value blocks only the messages that read it, which an operator can skip.
         let request_error = failure
@@ -345,6 +347,7 @@ impl RetryState {
             .filter(|e| e.kind() != ErrorKind::MalformedState);
         let cause = request_error.map_or(Cause::Blocked, Cause::of_handler_request);
         control.stats().block(failed.fault(cause, "", failure));
+        control.stats().backdate(since);
 
         // One outage blocks many lanes at the same time.
         let jitter = control.settings().retry_jitter;
@@ -355,6 +358,13 @@ impl RetryState {
         exponential(self.blocked_retries, RETRY_DELAY, MAX_BLOCK_DELAY, jitter)
     }
 
+    /// Stops reporting the lane as blocked by this message.
+    fn end_block(&self, control: &Control) {
+        if self.blocked_since.is_some() && control.stats().state() == LaneState::Blocked {
+            control.stats().set_state(LaneState::Running, "");
+        }
+    }
+
     /// Reports messages whose retries hold their partition for long. Workers hold only a key.
     fn note_wait(
         &mut self,
@@ -363,6 +373,8 @@ impl RetryState {
         failure: &Failure,
         delay: Duration,
     ) {
+        self.end_block(control);
+
         let waited = self.failed_since.map(|at| at.elapsed()).unwrap_or_default();
         if waited.saturating_add(delay) >= MIN_REPORTED_WAIT && !control.is_worker() {
             let fault = failed.fault(Cause::Blocked, " waits for its next attempt", failure);
@@ -435,6 +447,7 @@ impl RetryState {
     /// Starts again for the next message.
     pub(super) fn reset(&mut self, control: &Control) {
         control.stats().set_failed_calls(0);
+        self.end_block(control);
         self.clear_note(control);
         *self = Self::default();
     }
