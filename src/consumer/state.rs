@@ -262,7 +262,10 @@ impl ConsumerStatus for ConsumerState {
     }
 
     fn is_started(&self) -> bool {
-        let failed = |lane: &Arc<LaneHandle>| lane.spec.stats.fault().cause != Cause::Healthy;
+        let failed = |lane: &Arc<LaneHandle>| {
+            let stats = &lane.spec.stats;
+            stats.fault().cause != Cause::Healthy || stats.current_note().cause == Cause::Stopped
+        };
         self.lanes.resources().is_some() || self.lanes.all().iter().any(failed)
     }
 

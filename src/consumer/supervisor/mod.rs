@@ -309,7 +309,7 @@ impl Supervisor {
     }
 
     /// Spawns the threads of the worker pool, if there is one.
-    fn spawn_workers(&self) -> Result<()> {
+    fn spawn_workers(self: &Arc<Self>) -> Result<()> {
         let Some(pool) = &self.workers else {
             return Ok(());
         };
@@ -318,6 +318,7 @@ impl Supervisor {
         };
 
         for index in 0..self.state.env.settings.concurrency.unwrap_or(0) {
+            let this = Arc::clone(self);
             let pool = Arc::clone(pool);
             let resources = Arc::clone(&resources);
             let role = ThreadRole::Worker {
@@ -325,7 +326,9 @@ impl Supervisor {
                 consumer: self.state.env.name.to_string(),
                 index,
             };
-            self.spawn(role, move || run_worker(&pool, index, &resources))?;
+            self.spawn(role, move || {
+                run_worker(&pool, index, &resources, |e| this.fail(e, &resources));
+            })?;
         }
         Ok(())
     }
@@ -384,25 +387,32 @@ impl Supervisor {
             LaneExit::Failed(e) => {
                 let cause = unwind::safe_to_string(&e);
                 spec.stats.stop_after_failure(&cause);
-
-                // The process may exit before the next regular report.
-                resources.consumers.report_now();
-                match &resources.hooks.on_fail {
-                    None => resources.consumers.fail(e),
-                    // Several lanes can fail before they see the stop signal. Call the hook only
-                    // once.
-                    Some(hook) if !self.failed.swap(true, Ordering::Relaxed) => {
-                        log::error!(
-                            "consumer failed, stopping: {cause} (event=consumer_failed {self})"
-                        );
-                        self.signal_stop();
-                        if let Err(cause) = unwind::catch(|| hook(&e)) {
-                            log::error!("on_fail hook panicked: {cause} (event=panicked {self})");
-                        }
-                    }
-                    Some(_) => {}
-                }
+                self.fail(e, resources);
             }
+        }
+    }
+
+    /// Stops this consumer and calls its `on_fail` hook, or else stops all consumers.
+    fn fail(&self, e: Error, resources: &LaneResources) {
+        // The process may exit before the next regular report.
+        resources.consumers.report_now();
+
+        // Several lanes and workers can fail before they see the stop signal.
+        let has_failed = self.failed.swap(true, Ordering::Relaxed);
+        if has_failed {
+            return;
+        }
+
+        let Some(hook) = &resources.hooks.on_fail else {
+            resources.consumers.fail(e);
+            return;
+        };
+
+        let cause = unwind::safe_to_string(&e);
+        log::error!("consumer failed, stopping: {cause} (event=consumer_failed {self})");
+        self.signal_stop();
+        if let Err(cause) = unwind::catch(|| hook(&e)) {
+            log::error!("on_fail hook panicked: {cause} (event=panicked {self})");
         }
     }
 

@@ -18,6 +18,7 @@ use crate::{
     base::{
         clock,
         lock::{Condvar, Mutex},
+        unwind,
     },
     consumer::lane::{
         control::{Control, LaneExit},
@@ -26,7 +27,8 @@ use crate::{
         signals::CHECK_INTERVAL,
         spec::LaneSpec,
     },
-    metrics::LaneId,
+    error::Error,
+    metrics::{Cause, Fault, LaneId},
     net::{Interrupt, STOP},
 };
 
@@ -97,6 +99,14 @@ impl WorkerPool {
     /// Returns the reason if a worker has stopped the lane.
     pub(crate) fn take_exit(&self, lane: LaneId) -> Option<LaneExit> {
         self.state.lock().exits.remove(&lane)
+    }
+
+    /// Returns the error if a worker has stopped the lane under `on_error = "fail"`.
+    pub(super) fn failure(&self, lane: LaneId) -> Option<Error> {
+        match self.state.lock().exits.get(&lane) {
+            Some(LaneExit::Failed(e)) => Some(e.clone()),
+            _ => None,
+        }
     }
 
     /// Returns `true` if no worker has been idle for `time`.
@@ -175,12 +185,21 @@ impl PooledLane {
     pub(crate) fn stop(&self, exit: LaneExit) {
         let pool = &self.pool;
         let id = self.spec.id;
-        match exit {
+
+        // The other calls can take long, so health must not wait for the exit.
+        let report = |reason: &str| {
+            let fault = Fault::new(Cause::Stopped, None, reason);
+            self.spec.stats.note(fault, Duration::MAX);
+        };
+        match &exit {
             LaneExit::Stopped => return,
-            LaneExit::ByPolicy(_) => {
+            LaneExit::ByPolicy(reason) => {
+                report(reason);
                 pool.state.lock().exits.entry(id).or_insert(exit);
             }
-            LaneExit::Failed(_) => {
+            LaneExit::Failed(e) => {
+                report(&unwind::safe_to_string(e));
+
                 // Drop a replaced error outside the lock, because that runs user code.
                 let _replaced = pool.state.lock().exits.insert(id, exit);
                 pool.close();

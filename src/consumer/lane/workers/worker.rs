@@ -14,13 +14,21 @@ use crate::consumer::lane::{
 };
 use crate::{
     base::{LogThrottle, log, unwind},
+    error::Error,
     metrics::LaneState,
     net::STOP,
     wire::client_name,
 };
 
 /// Runs worker number `index` on this thread until the pool is closed.
-pub(crate) fn run_worker(pool: &WorkerPool, index: u32, resources: &Arc<LaneResources>) {
+///
+/// Calls `on_failure` after a failure under `on_error = "fail"`, because the lane first waits for its other calls.
+pub(crate) fn run_worker(
+    pool: &WorkerPool,
+    index: u32,
+    resources: &Arc<LaneResources>,
+    on_failure: impl Fn(Error),
+) {
     // A stop does not interrupt this connection, because it sends the final acknowledgements.
     let env = &resources.env;
     let client_name = client_name(&["streams-worker", &env.topic, &env.name, &env.member]);
@@ -48,6 +56,11 @@ pub(crate) fn run_worker(pool: &WorkerPool, index: u32, resources: &Arc<LaneReso
                 &worker.control,
             );
         });
+        if spec.interrupt.bits() & STOP != 0
+            && let Some(e) = pool.failure(spec.id)
+        {
+            on_failure(e);
+        }
         let Err(cause) = result else { continue };
 
         // Usually the handler factory. The dispatcher catches the panics of handlers.
