@@ -139,6 +139,15 @@ pub(crate) fn check_gap(
         };
     }
 
+    // A start time, unlike the ID of an entry, can precede a stream that has lost nothing.
+    let earlier_first = observed.previous.and_then(|previous| previous.first);
+    let is_complete = now.removed == 0
+        && !observed.position_lost
+        && (earlier_first.is_none() || earlier_first == now.first);
+    if id.is_time_boundary() && ordinal.is_none() && is_complete && Some(id) < now.first {
+        return GapCheck::NoGap(Some(0));
+    }
+
     match now.first {
         // The stream is empty.
         None => compare(now.added, None, now.last),

@@ -166,7 +166,13 @@ impl GapDetector {
                 }
 
                 self.last_info = self.last_info.or(results.saved_info);
-                let found = self.compare(fetcher, committer, &now, results.is_stored);
+                let found = self.compare(
+                    fetcher,
+                    committer,
+                    &now,
+                    results.is_stored,
+                    results.server_ms,
+                );
                 self.apply_gap_check(fetcher, control, committer, &now, found, has_unprocessed)?;
                 self.save_stream_info(&mut fetcher.io, control, committer, &now);
                 self.can_join_read = has_script;
@@ -257,7 +263,13 @@ impl GapDetector {
         };
 
         let now = info.unwrap_or_default();
-        let found = self.compare(fetcher, committer, &now, replies.is_stored);
+        let found = self.compare(
+            fetcher,
+            committer,
+            &now,
+            replies.is_stored,
+            replies.server_ms,
+        );
         if affects_read(&replies, found, fetcher.cursor()) {
             fetcher.io.end_idle();
             fetcher.io.cancel_read();
@@ -290,6 +302,7 @@ impl GapDetector {
         committer: &Committer,
         now: &StreamInfo,
         is_stored: Option<bool>,
+        server_ms: Option<u64>,
     ) -> GapCheck {
         let position = ReadPosition {
             id: fetcher.cursor(),
@@ -301,7 +314,14 @@ impl GapDetector {
             position_lost: is_stored == Some(false),
             has_new_history: self.has_new_history,
         };
-        check_gap(position, now, &observed)
+
+        // Entries can still be added before a start time that the server has not reached, and would count as lost.
+        let is_in_future =
+            position.id > now.last && server_ms.is_some_and(|ms| ms <= position.id.ms());
+        match check_gap(position, now, &observed) {
+            GapCheck::NoGap(_) if is_in_future => GapCheck::NoGap(None),
+            found => found,
+        }
     }
 
     /// Acts on the result of a comparison.

@@ -17,7 +17,7 @@ use crate::{
     },
     wire::{
         StreamId, decimal,
-        resp::{self, Reply},
+        resp::{self, Cursor, Reply},
     },
 };
 
@@ -38,6 +38,7 @@ pub(super) enum QueryMode {
 
 #[derive(Clone, Copy)]
 enum Command {
+    Time,
     Stream,
     Ttl,
     Role(HistoryId),
@@ -51,12 +52,14 @@ pub(super) struct StreamQuery {
     mode: QueryMode,
     /// The history of the connection.
     history: Option<HistoryId>,
-    commands: SmallVec<[Command; 6]>,
+    commands: SmallVec<[Command; 7]>,
     /// When the query was encoded, on the coarse clock.
     pub(super) began_ms: u64,
 }
 
 pub(super) struct QueryReplies {
+    /// The server's time before `info`. Only queried for a start time whose ordinal is unknown.
+    pub(super) server_ms: Option<u64>,
     pub(super) info: Result<Option<StreamInfo>>,
     /// The stream's TTL in milliseconds, if it has one.
     pub(super) ttl: Option<u64>,
@@ -97,6 +100,11 @@ impl StreamQuery {
         committer: &mut Committer,
     ) -> usize {
         self.began_ms = clock::coarse_ms();
+        if committer.base().is_none() && committer.position().id.is_time_boundary() {
+            resp::encode_command(out, &[b"TIME"]);
+            self.commands.push(Command::Time);
+        }
+
         StreamInfo::encode_update(out, control.key(), self.known());
         resp::encode_command(out, &[b"PTTL", control.key()]);
         self.commands.extend([Command::Stream, Command::Ttl]);
@@ -146,6 +154,7 @@ impl StreamQuery {
     /// Blocks for the replies. Redis sends them at once, even if a read that follows them blocks.
     pub(super) fn receive(&self, c: &mut Connection, deadline: Deadline) -> Result<QueryReplies> {
         let mut replies = QueryReplies {
+            server_ms: None,
             info: Ok(None),
             ttl: None,
             was_demoted: false,
@@ -163,6 +172,11 @@ impl StreamQuery {
     fn parse(&self, command: Command, reply: Reply<'_>, replies: &mut QueryReplies) {
         let text = reply.contents();
         match command {
+            Command::Time => {
+                // The command may be denied.
+                let local_ms = || clock::unix_ms(clock::wall());
+                replies.server_ms = Some(parse_time(reply.bytes()).unwrap_or_else(local_ms));
+            }
             Command::Stream => replies.info = StreamInfo::from_update(reply.bytes(), self.known()),
             Command::Ttl => replies.ttl = decimal::parse(text), // PTTL is negative without a TTL.
             Command::Role(history) => {
@@ -186,4 +200,15 @@ impl StreamQuery {
             }
         }
     }
+}
+
+/// Converts the reply to `TIME` to Unix milliseconds.
+fn parse_time(reply: &[u8]) -> Option<u64> {
+    let mut cursor = Cursor::new(reply, 0);
+    cursor.head().ok()?;
+
+    let mut number = || decimal::parse(cursor.text().ok()??.of(reply));
+    let seconds = number()?;
+    let micros = number()?;
+    seconds.checked_mul(1000)?.checked_add(micros / 1000)
 }
