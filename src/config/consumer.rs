@@ -230,7 +230,7 @@ section! {
         degraded_lag: Duration = 2 * MINUTE, duration(ZERO, TEN_YEARS);
         /// A partition is Degraded if a handler call runs for this long. 0 disables the check.
         degraded_stalled: Duration = 5 * MINUTE, duration(ZERO, TEN_YEARS);
-        /// A caught-up consumer is Degraded if nothing is published to its topic for this long. 0
+        /// A caught-up instance is Degraded if nothing is published to its partitions for this long. 0
         /// disables the check.
         degraded_silence: Duration = ZERO, duration(ZERO, TEN_YEARS);
         /// A blocked partition is Degraded, and becomes Unhealthy after this time.

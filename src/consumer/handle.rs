@@ -196,6 +196,8 @@ impl Consumer {
     /// Pauses one partition. Returns `false` if this instance has no lane for it.
     ///
     /// In a `work_queue`, the partition's retries continue. Pass [`LaneId::Retry`] to pause all retries.
+    ///
+    /// The pause ends with the partition's assignment, which a long outage can also end.
     pub fn pause_partition(&self, partition: impl Into<LaneId>) -> bool {
         let Some(lane) = self.state().lanes.get(partition.into()) else {
             return false;

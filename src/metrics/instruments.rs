@@ -33,8 +33,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     ),
     Metric::new(
         Counter.named("streams.published", MESSAGES),
-        "Messages stored by any publishing method, excluding delayed messages that are not \
-         yet due.",
+        "Messages stored by any publishing method, excluding all delayed messages.",
         Custom(BY_PARTITION, |snapshot, out| {
             for p in snapshot.topics.iter().map(|t| &t.published) {
                 for (partition, n) in p.stored.iter().enumerate() {

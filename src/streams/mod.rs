@@ -270,8 +270,8 @@ impl Streams {
     /// Stops all consumers in parallel, then flushes all buffered publishers. Unblocks [`wait`](Self::wait).
     ///
     /// Stop your own publishing threads first, because the flush covers only the messages that are already queued.
-    /// Publishers and the delivery of delayed messages keep working until all publishers and all clones of
-    /// this client are dropped. Starting a consumer no longer waits for the server to become ready.
+    /// Publishers keep working. A topic's delayed messages are published only while a handle for that topic exists,
+    /// such as a publisher. Starting a consumer no longer waits for the server to become ready.
     ///
     /// Blocks for up to the longest `shutdown_timeout` of the consumers (default 10 s), plus 5 s for the flush and
     /// 1 s for trimming. While Redis is down, it can take that long; see [`Consumer::stop`](crate::Consumer::stop).

@@ -172,7 +172,8 @@ impl ConsumerBuilder {
     ///
     /// Each lane has its own handler. `make` is called on the lane's thread with the partition
     /// number, when the lane starts and after the handler panics. If `make` itself panics, the lane
-    /// keeps its current handler, or restarts after one second if it has none.
+    /// keeps its current handler, or restarts after one second if it has none. After a handler panics, `make` runs
+    /// before that handler is dropped.
     ///
     /// Each worker of [`concurrency`](Self::concurrency), and a queue's lane for retries, also calls `make` for each
     /// partition that it receives a message from. A partition can then have several handlers.
