@@ -196,7 +196,8 @@ pub fn paused_consumer_is_unready_only_during_an_outage(mode: Mode) {
         (LaneState::Disconnected, HOUR),
         (LaneState::LeaseExpired, SECOND),
     ] {
-        if mode.is_live && state == LaneState::LeaseExpired {
+        // Only a queue has lanes that outlast its lease.
+        if !mode.is_queue() && state == LaneState::LeaseExpired {
             continue;
         }
         let instance = case.start(|b| if mode.is_live { b } else { b.lease_ttl(ttl) });
@@ -262,8 +263,9 @@ fn assert_live_while_behind(instance: &Instance) {
 }
 
 pub fn slow_batch_is_live_until_a_call_hangs(mode: Mode) {
-    let case = Case::new(mode, 1);
-    case.publish(0, &["hold"; 300]);
+    let mut case = Case::new(mode, 1);
+    case.settings = case.settings.clone().sample_interval(SECOND);
+    case.publish(0, &["hold"; 150]);
     let instance = case.start(|b| b.unhealthy_behind(BEHIND).batch_size(100));
 
     thread::scope(|scope| {

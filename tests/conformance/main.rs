@@ -407,7 +407,7 @@ in_modes!(
 in_modes!(
     slow_batch_is_live_until_a_call_hangs,
     health::slow_batch_is_live_until_a_call_hangs,
-    ordered,
+    transactional,
     leased_queue
 );
 in_modes!(

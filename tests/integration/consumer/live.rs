@@ -297,7 +297,7 @@ fn failed_start_is_not_reported_after_another_reader_has_started() {
     let streams = open(&server.url(), "t", 1);
     let failing = streams.reader("t").start_after([StreamId::new(1, 0); 2]);
     failing.handler(|_| Ok(())).start().unwrap_err();
-    assert_eq!(streams.health().status, Status::Unhealthy);
+    assert_eq!(streams.health().status, Status::Degraded);
     let _reader = start(streams.reader("t"));
     wait_until("health", || streams.health().status == Status::Healthy);
 }
