@@ -593,7 +593,7 @@ fn one_cut_connection_does_not_make_a_transaction_too_large() {
         let bank = Bank::open(&proxy.url());
         bank.order(&[body]);
 
-        let large = "x".repeat(1_500_000);
+        let large = "x".repeat((1 << 20) + 1);
         let _consumer = bank.start(move |m, tx| {
             match body {
                 "output" => tx.send("large", &Record::new("T", &large))?,
