@@ -132,6 +132,18 @@ impl Failure {
         )
     }
 
+    /// Converts an error that occurs while the outputs of a successful call are forwarded. Unless the message can have
+    /// caused it, neither the `classify` hook nor the policy can skip the message.
+    #[cold]
+    pub(crate) fn not_forwarded(error: Error) -> Self {
+        if !error.blocks_message() {
+            return error.into();
+        }
+
+        // Unlike `Block`, this keeps the short retry interval of an outage.
+        Self::from_error(Some(Action::NeverSkip), error).skip_classify()
+    }
+
     /// Converts a panic in user code to an ordinary failure.
     #[cold]
     pub(crate) fn panicked(component: &'static str, payload: String) -> Self {

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     base::{Deadline, LogThrottle, clock, lock::Mutex, log},
     error::{Error, ErrorKind, Outcome, Result},
-    handler::HandlerResult,
+    handler::{Failure, HandlerResult},
     message::Message,
     net::{
         Pool, Repeat, Target, retry_write,
@@ -280,7 +280,8 @@ impl Forwarder {
         }
 
         let source = self.source_names.position_of(message)?;
-        self.forward(&source, &records)?;
+        self.forward(&source, &records)
+            .map_err(Failure::not_forwarded)?;
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use std::{collections::HashSet, sync::Arc};
 
 use crate::{
     error::{Error, Result},
-    handler::HandlerResult,
+    handler::{Failure, HandlerResult},
     message::Message,
     wire::{Keys, StreamId},
 };
@@ -75,9 +75,9 @@ impl SourceNames {
         let topic = message.topic();
         let partition = message.partition();
         let source_id = message.source_id().ok_or_else(|| {
-            Error::config(
+            Failure::not_forwarded(Error::config(
                 "the source topic has no ID; allow the consumer to write the topic's metadata",
-            )
+            ))
         })?;
 
         let of_consumer = |consumer: &str| {
@@ -93,9 +93,9 @@ impl SourceNames {
                 dedupe_id,
             } => {
                 let name = by_partition.get(partition as usize).ok_or_else(|| {
-                    Error::config(format!(
+                    Failure::not_forwarded(Error::config(format!(
                         "partition {partition} has no source name; add one in Forwarder::replace_redis_events"
-                    ))
+                    )))
                 })?;
                 // Topic names have no braces, so this is not the field of a consumer.
                 let field = format!("{{{name}}}");

@@ -236,8 +236,8 @@ impl ConsumerBuilder {
     ///
     /// When the closure returns `Ok`, one request publishes all its outputs or none. That blocks the lane for one round trip.
     /// It times out after the target's `publish_timeout`, unless a [slow transfer](crate::guide::guarantees) is in progress.
-    /// An error counts as the handler's. A call that fails or has seen a
-    /// [cancellation](Message::check_cancelled) publishes nothing.
+    /// An error counts as the handler's if the message can have caused it. Otherwise the message waits. A call that
+    /// fails or has seen a [cancellation](Message::check_cancelled) publishes nothing.
     ///
     /// All lanes call the closure concurrently. It can be called again for a message, but only the outputs of one call are
     /// published.
@@ -312,6 +312,8 @@ impl ConsumerBuilder {
     /// It runs on the lane or worker after a failure. If it returns `None` or panics, an error of this library
     /// [blocks the message](crate::guide::error_handling#outages) unless the message can have caused it, and the error
     /// policy applies to all others. Return [`Action::ApplyPolicy`] to apply the policy to both.
+    ///
+    /// It is not called when a forward or a transaction waits, for example for a full topic.
     ///
     /// Check all error types in one function. Starting fails if this is called twice.
     ///

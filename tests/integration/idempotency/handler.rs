@@ -4,8 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use streamlane::{
     admin::reset::ResetTo,
-    config::Delivery,
-    consumer::ConsumerBuilder,
+    config::{Delivery, TopicSettings},
+    consumer::{ConsumerBuilder, LaneState},
+    handler::Action,
     idempotency::{Forwarder, Outputs},
     testing::{Disposition, MemoryPublisher, PrivateServer, TestConsumer, TestMessage},
     *,
@@ -132,6 +133,66 @@ fn cancelled_call_forwards_nothing() {
 
     forward_all(&streams, "c", &to);
     assert_eq!(shipped(&server), ["a", "b"]);
+}
+
+#[test]
+fn classify_hook_decides_only_failures_that_the_message_can_cause() {
+    use Disposition::{Blocked, DeadLettered, Processed};
+
+    for settings in [Settings::default(), redis_events_settings("unix:///unused")] {
+        let (server, _streams, to) = start();
+        let to = to.replace_redis_events("old", ["zero"], |m| Ok(body_text(m)));
+        let configure = |c: ConsumerBuilder| {
+            c.name("c")
+                .classify(|_| Some(Action::DeadLetter))
+                .forwarding_handler(to.unwrap(), ship)
+        };
+        let mut consumer = TestConsumer::with_settings(&settings, "orders", configure).unwrap();
+        let mut deliver = |p, ms, body: &str| consumer.deliver(&message(p, ms, body)).disposition;
+        let run = |line: &str| run_command(&server, &line.split(' ').collect::<Vec<_>>());
+
+        for (ms, fault, repair) in [
+            (1, "CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0"),
+            (2, "ACL SETUSER default -xadd", "ACL SETUSER default +xadd"),
+        ] {
+            run(fault);
+            assert_eq!(deliver(0, ms, &ms.to_string()), Blocked, "{fault}");
+
+            run(repair);
+            assert_eq!(deliver(0, ms, &ms.to_string()), Processed, "{repair}");
+        }
+
+        assert_eq!(deliver(1, 3, "unnamed"), Blocked);
+        assert_eq!(deliver(0, 3, &"x".repeat(1025)), DeadLettered);
+        assert_eq!(shipped(&server), ["1", "2"]);
+    }
+}
+
+#[test]
+fn full_target_blocks_despite_a_classify_hook() {
+    let server = server();
+    let small = TopicSettings::default().partitions(1).max_backlog(100);
+    let settings = settings(&server.url(), "orders", 1).with_topic("shipping", small);
+    let streams = Streams::open(settings).unwrap();
+    publish_to(&streams, "orders", 0, &["a b c d e"; 50]);
+
+    let consumer = streams
+        .consumer("orders")
+        .name("c")
+        .classify(|_| Some(Action::DeadLetter))
+        .forwarding_handler(streams.forwarder("shipping").unwrap(), ship)
+        .start()
+        .unwrap();
+    wait_for_state(&consumer, 0, LaneState::Blocked);
+
+    let reader = streams.consumer("shipping").name("reader");
+    let _reader = reader
+        .commit_interval(SHORT)
+        .handler(|_| Ok(()))
+        .start()
+        .unwrap();
+    wait_until("all outputs", || shipped(&server).len() == 250);
+    assert!(read_dead_letters(&streams, "orders").is_empty());
 }
 
 #[test]
