@@ -27,6 +27,7 @@ mod limits;
 mod outages;
 mod policies;
 mod progress;
+mod short_runs;
 mod stopping;
 mod takeover;
 mod unfinished;
@@ -290,6 +291,8 @@ promises! {
     stopping::call_that_outlasts_a_stop_keeps_its_partition_like_any_other except NEEDS_SERVER, NO_OWNERS;
     stopping::hung_hook_delays_only_its_own_partition_in_a_stop except NEEDS_SERVER, NO_OWNERS;
 
+    short_runs::first_run_receives_the_waiting_replays except NEEDS_SERVER;
+
     faults::error_of_cancelled_call_uses_no_attempt except NEEDS_SERVER;
     faults::cancelled_call_does_not_commit_unseen_messages except NEEDS_SERVER;
     faults::partition_of_a_lost_call_moves_to_another_instance except NEEDS_SERVER, NO_OWNERS, RETRY_DELAYS_HANDOVER;
@@ -450,6 +453,27 @@ in_modes!(
     transactional,
     packed
 );
+
+/// The rows about short runs that take seconds, each in the modes that have their own code for it.
+mod short_run {
+    use super::{in_modes, short_runs};
+
+    macro_rules! rows {
+        ($($row:ident: $($mode:ident),+;)+) => {$(
+            in_modes!($row, short_runs::$row, $($mode),+);
+        )+};
+    }
+
+    rows! {
+        drain_waits_for_a_later_call_until_a_stop: ordered, keyed, transactional, pool, pool_timed, leased_queue;
+        drain_ends_although_later_jobs_keep_failing: work_queue, pool, leased_queue;
+        drain_reads_the_later_job_that_a_retry_needs: pool, leased_queue;
+        drain_survives_an_outage_until_a_stop: ordered, pool, leased_queue;
+        members_of_earlier_runs_are_removed: pool, leased_queue;
+        stop_deletes_expired_messages_that_all_have_processed: ordered, transactional, polling, pool, leased_queue;
+        stop_deletes_acknowledged_jobs: pool, leased_queue;
+    }
+}
 
 /// The promises that need no stored progress, dead letters or owners also hold for a live reader.
 mod live {
