@@ -100,6 +100,28 @@ pub(super) fn await_drained(
     published
 }
 
+/// Stops the lanes, and waits for their calls until the deadline or a stop.
+///
+/// The stop itself begins afterwards, so that its deadline stays short for another thread that calls `stop`.
+pub(super) fn finish_calls(state: &ConsumerState, deadline: Deadline) {
+    state.env.record_stop_call();
+    state.env.begin_stop_report();
+    state.lanes.stop_all();
+
+    let is_working = |lane: &Arc<LaneHandle>| {
+        let stats = &lane.spec.stats;
+        stats.running_calls() > 0 && !stats.has_only_overdue_calls() && !lane.is_lost()
+    };
+    while state.env.stop_deadline.get().is_none() && !deadline.remaining().is_zero() {
+        // Wait first, because a call that has just passed its check of the signals is not counted yet.
+        let until = clock::after(MAX_POLL_INTERVAL.min(deadline.remaining()));
+        let have_exited = state.lanes.wait_all_exited(until);
+        if have_exited || !state.lanes.all().iter().any(is_working) {
+            break;
+        }
+    }
+}
+
 struct Drain<'a> {
     context: &'a Context,
     state: &'a ConsumerState,

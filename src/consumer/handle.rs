@@ -3,7 +3,10 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
-    drain::await_drained, lane::LOCAL_PAUSE, lane::LaneId, state::ConsumerState,
+    drain::{await_drained, finish_calls},
+    lane::LOCAL_PAUSE,
+    lane::LaneId,
+    state::ConsumerState,
     supervisor::Supervisor,
 };
 use crate::{
@@ -155,7 +158,7 @@ impl Consumer {
     /// neither publishes them nor waits for them.
     ///
     /// Messages that are published during the call may stay for the next run, even if its own handlers publish them.
-    /// Some of them can start: the stop cancels those calls, and fails if one outlasts `shutdown_timeout`. If such a job
+    /// Some of them can start: those calls are cancelled, and awaited within `timeout` and `handler_timeout`. If such a job
     /// fails in a queue, its retries are awaited like any others.
     ///
     /// A backlog is left to another instance only after that instance makes progress or renews its lease, which
@@ -173,8 +176,12 @@ impl Consumer {
     /// [`ShutdownReport::into_result`], for example if the final commit has failed. The consumer is stopped in every case,
     /// and `stop` returns its report.
     pub fn drain(&self, timeout: Duration) -> Result<()> {
-        let outcome = await_drained(&self.context, self.state(), Deadline::after(timeout))
+        let deadline = Deadline::after(timeout);
+        let outcome = await_drained(&self.context, self.state(), deadline)
             .map_err(|e| e.with_operation(format!("drain {}/{}", self.topic(), self.name())));
+        if outcome.is_ok() {
+            finish_calls(self.state(), deadline);
+        }
 
         let stopped = self.stop().into_result();
         outcome.and(stopped)

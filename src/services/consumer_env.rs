@@ -56,6 +56,8 @@ pub(crate) struct ConsumerEnv {
     pub(crate) cleanup: Arc<Cleanup>,
     /// Set by [`begin_stop`](Self::begin_stop).
     pub(crate) stop_deadline: OnceLock<Instant>,
+    /// Set by [`begin_stop_report`](Self::begin_stop_report).
+    pub(crate) stop_report: OnceLock<()>,
     /// Set by [`record_stop_call`](Self::record_stop_call).
     pub(crate) was_stop_called: AtomicBool,
 }
@@ -108,6 +110,7 @@ impl ConsumerEnv {
             counters: Arc::default(),
             trims,
             stop_deadline: OnceLock::new(),
+            stop_report: OnceLock::new(),
             was_stop_called: AtomicBool::new(false),
         }
     }
@@ -145,10 +148,16 @@ impl ConsumerEnv {
         }
     }
 
+    /// Discards the failed commits of earlier rebalances, which are not part of the stop. Only the first call does so.
+    pub(crate) fn begin_stop_report(&self) {
+        self.stop_report
+            .get_or_init(|| self.counters.uncommitted.lock().clear());
+    }
+
     /// Returns the deadline for the calls, commits and releases of a stop. The first call sets it.
     pub(crate) fn begin_stop(&self) -> Instant {
         *self.stop_deadline.get_or_init(|| {
-            self.counters.uncommitted.lock().clear(); // Earlier rebalances are not part of the stop.
+            self.begin_stop_report();
             clock::now() + self.settings.shutdown_timeout
         })
     }
