@@ -14,6 +14,7 @@ use super::{
     lane_set::LaneHandle,
     ordered::has_replay,
     progress,
+    queue::GroupContext,
     state::ConsumerState,
 };
 use crate::{
@@ -24,6 +25,7 @@ use crate::{
         Connection, Interrupt, PooledConnection, STOP,
         commands::{self, has_reached, last_id},
         follow_redirects,
+        signals::DRAINED,
     },
     services::{ConsumerStatus, Context},
     topic::{
@@ -56,6 +58,7 @@ pub(super) fn await_drained(
         ),
         drained: BTreeSet::new(),
         grown_to: None,
+        retries: None,
         activity: BTreeMap::new(),
     };
     if state.lanes.resources().is_some() {
@@ -131,6 +134,8 @@ struct Drain<'a> {
     drained: BTreeSet<LaneId>,
     /// The partition count, if it was higher than the consumer's when the drain started.
     grown_to: Option<u32>,
+    /// The last count of a queue's retries, once its partitions are drained.
+    retries: Option<u64>,
     /// The last observation of each other member, by lane.
     activity: BTreeMap<(Member, LaneId), Activity>,
 }
@@ -347,6 +352,16 @@ impl Drain<'_> {
             if stopped.is_some() {
                 return Err(Error::new(ErrorKind::Stopped, "drain", summary));
             }
+
+            // The retries of later jobs can keep the retry lane busy without end.
+            if let Some(group) = state.progress.group()
+                && remaining.iter().all(|b| b.lane.spec.id == LaneId::Retry)
+                && let Err(e) = self.limit_retries(group)
+                && !self.deadline.remaining().is_zero()
+            {
+                return Err(e);
+            }
+
             if state.progress.group().is_some() || backlog.lane.state() == LaneState::Ahead {
                 interval = (interval + POLL_INTERVAL).min(MAX_POLL_INTERVAL);
             }
@@ -570,7 +585,7 @@ impl Drain<'_> {
             return Ok(None);
         };
 
-        let (retries, _) = self.query(|c, timeout| group.count_retries(c, timeout))?;
+        let retries = self.limit_retries(group)?;
         for member in other_members(&ownership) {
             if retries == 0 || self.is_active(member, LaneId::Retry, Progress::default())? {
                 return Ok(None);
@@ -587,6 +602,23 @@ impl Drain<'_> {
         }
 
         Ok((retries > 0).then(|| format!("retries are still waiting (retries={retries})")))
+    }
+
+    /// Counts the retries, and ends the reads of the drained partitions if the count has grown.
+    ///
+    /// Until then the reads continue, because a retry may succeed only after a later job.
+    fn limit_retries(&mut self, group: &GroupContext) -> Result<u64> {
+        let (retries, _) = self.query(|c, timeout| group.count_retries(c, timeout))?;
+        let has_grown = self.retries.is_some_and(|last| retries > last);
+        self.retries = Some(retries);
+
+        if has_grown {
+            let partitions = self.drained.iter().filter(|id| **id != LaneId::Retry);
+            for lane in partitions.filter_map(|id| self.state.lanes.get(*id)) {
+                lane.spec.interrupt.set(DRAINED);
+            }
+        }
+        Ok(retries)
     }
 
     /// Runs a query with the remaining time as its timeout. All queries share one connection.

@@ -159,7 +159,8 @@ impl Consumer {
     ///
     /// Messages that are published during the call may stay for the next run, even if its own handlers publish them.
     /// Some of them can start: those calls are cancelled, and awaited within `timeout` and `handler_timeout`. If such a job
-    /// fails in a queue, its retries are awaited like any others.
+    /// fails in a queue, its retries are awaited like any others. Once the backlog is processed, such a failure also ends
+    /// the reading of new jobs, so a retry that depends on a later job can then become a dead letter.
     ///
     /// A backlog is left to another instance only after that instance makes progress or renews its lease, which
     /// takes up to 2 s by default, or 10 s in a work queue.

@@ -20,7 +20,7 @@ use crate::{
         Cause, ConsumerSnapshot, Fault, LaneCounter, LaneEvents, LaneSnapshot, LaneState,
         StateSnapshot,
     },
-    net::Target,
+    net::{Target, signals::DRAINED},
     services::{ConsumerEnv, ConsumerStatus},
     topic::{LeaseState, Ownership, Topic},
     wire::Position,
@@ -169,8 +169,8 @@ impl ConsumerState {
             ..self.event_status(spec.id, &LaneEvents::default().plus(stats))
         };
 
-        // All instances share the retry stream.
-        if spec.id == LaneId::Retry {
+        // All instances share the retry stream, and a drained lane leaves its jobs on purpose.
+        if spec.id == LaneId::Retry || spec.interrupt.bits() & DRAINED != 0 {
             status.thresholds.unhealthy_behind = Duration::ZERO;
         }
 

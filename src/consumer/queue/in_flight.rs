@@ -22,7 +22,7 @@ use crate::{
     },
     consumer::lane::{Gap, LaneId, LaneSpec, PAUSE, ReadHistory, WAKE},
     metrics::{LaneCounter, LaneState, Loss, PartitionTrims, TrimReason, report_loss},
-    net::STOP,
+    net::{STOP, signals::DRAINED},
     services::ConsumerEnv,
     wire::StreamId,
 };
@@ -138,7 +138,7 @@ impl InFlight {
 
     /// Returns `true` if the lane could process claimed entries now. Otherwise they are left for other members.
     pub(super) fn can_take_more(&self) -> bool {
-        if self.has_signal(PAUSE | STOP) || !self.can_read() {
+        if self.has_signal(PAUSE | STOP | DRAINED) || !self.can_read() {
             return false;
         }
         let entries = self.entries.lock();

@@ -28,8 +28,8 @@ use crate::{
     base::{LogThrottle, clock, log},
     config::OnError,
     consumer::lane::{
-        Control, FetchResult, Fetched, FetchedBatch, Fetcher, Interruption, LOST, LaneId, LaneIo,
-        LaneSpec, PartitionLocks, Reader, Step, Tracker, WorkerPool, poll_signals,
+        CHECK_INTERVAL, Control, FetchResult, Fetched, FetchedBatch, Fetcher, Interruption, LOST,
+        LaneId, LaneIo, LaneSpec, PartitionLocks, Reader, Step, Tracker, WorkerPool, poll_signals,
     },
     error::{Error, Result},
     message::SkipReason,
@@ -37,6 +37,7 @@ use crate::{
     net::{
         commands::{self, is_group_missing},
         scripts::EvalMode,
+        signals::DRAINED,
     },
     wire::StreamId,
 };
@@ -435,6 +436,13 @@ impl Reader for GroupReader {
         // No other member can read a leased partition.
         if takes_batches || self.group.lease.is_some() {
             self.read_limit.disable();
+        }
+
+        // Only a read can end another state. The reclaimer acknowledges the finished jobs meanwhile.
+        while control.has_signal(DRAINED) && control.stats().state() == LaneState::Running {
+            self.release_worker();
+            control.sleep(CHECK_INTERVAL);
+            poll_signals(&mut self.tracker, io, control)?;
         }
 
         let scheduled = self.group.scheduled_retries.load(Relaxed);

@@ -22,6 +22,8 @@ pub(crate) const RESET: u32 = 1 << 4;
 pub(crate) const BY_OPERATOR: u32 = 1 << 5;
 /// Set with [`STOP`] when this instance lost the partition. In-flight results are discarded.
 pub(crate) const LOST: u32 = 1 << 6;
+/// Set by a drain that waits only for retries. The lane of a queue reads no more jobs, but its retries continue.
+pub(crate) const DRAINED: u32 = 1 << 18;
 
 // The background tasks of a consumer.
 
