@@ -22,8 +22,8 @@ use crate::{
     error::{Error, ErrorKind, Result},
     metrics::{LaneCounter, LaneState},
     net::{
-        Connection, Interrupt, PooledConnection, STOP,
-        commands::{self, has_reached, last_id},
+        Connection, Interrupt, PooledConnection, RedirectState, STOP,
+        commands::{self, has_reached, is_group_missing, last_id},
         follow_redirects,
         signals::DRAINED,
     },
@@ -52,6 +52,7 @@ pub(super) fn await_drained(
         context,
         state,
         deadline,
+        request_timeout: state.env.timeout.max(state.env.settings.read_timeout),
         connection: PooledConnection::private(
             &client_name(&["streams-admin", &context.pod]),
             &state.env.target,
@@ -129,6 +130,8 @@ struct Drain<'a> {
     context: &'a Context,
     state: &'a ConsumerState,
     deadline: Deadline,
+    /// Limits each request, so that a silent connection is replaced.
+    request_timeout: Duration,
     connection: PooledConnection,
     /// The partitions that have reached their tail.
     drained: BTreeSet<LaneId>,
@@ -177,18 +180,22 @@ impl Drain<'_> {
     fn find_new_partitions(&mut self) -> Result<()> {
         let context = self.context;
         let state = self.state;
-        let deadline = self.deadline;
         if state.env.topic_settings.has_existing_streams() {
             return Ok(());
         }
 
         let known = state.table.len();
-        let count = self.query(|c, _| {
+        let count = self.query(|c, timeout| {
             let recorded = read_metadata(&context.keys, &state.env.topic)
-                .run(c, deadline)?
+                .run(c, timeout)?
                 .partitions;
             let key = |p| state.env.stream_key(p);
-            count_streams(c, key, known.max(recorded.unwrap_or(0)), deadline)
+            count_streams(
+                c,
+                key,
+                known.max(recorded.unwrap_or(0)),
+                Deadline::after(timeout),
+            )
         })?;
         if count > known {
             self.grown_to = Some(count);
@@ -252,9 +259,8 @@ impl Drain<'_> {
 
     /// Returns the earliest due time in the delay queues, or `u64::MAX` if they are empty.
     fn earliest_due_ms(&mut self, queues: &BTreeSet<String>) -> Result<u64> {
-        let deadline = self.deadline;
         let requests = || queues.iter().map(|queue| first_due_ms(queue));
-        let times = self.query(|c, _| commands::run_all(c, requests(), deadline))?;
+        let times = self.query(|c, timeout| commands::run_all(c, requests(), timeout))?;
         Ok(times.into_iter().fold(u64::MAX, u64::min))
     }
 
@@ -469,22 +475,21 @@ impl Drain<'_> {
     /// Returns the stored progress of a partition, or `None` if it has no backlog.
     fn backlog_progress(&mut self, partition: u32) -> Result<Option<Progress>> {
         let state = self.state;
-        let deadline = self.deadline;
         let stream = state.env.stream_key(partition);
         let stream = stream.as_bytes();
 
-        self.query(|c, _| {
-            let tail = last_id(stream).run(c, deadline)?;
+        self.query(|c, timeout| {
+            let tail = last_id(stream).run(c, timeout)?;
             let (read, pending) = if state.env.group().is_some() {
                 let name = state.env.name.as_bytes();
-                let groups = commands::xinfo_groups(stream).run(c, deadline)?;
+                let groups = commands::xinfo_groups(stream).run(c, timeout)?;
                 let own_group = groups.iter().find(|g| *g.name == *name);
-                let pending = commands::xpending_summary(stream, name).run(c, deadline)?;
+                let pending = commands::xpending_summary(stream, name).run(c, timeout)?;
                 (own_group.map(|g| g.delivered), pending.first)
             } else {
                 let key = &state.env.keys.positions;
                 let positions = read_positions(key.as_bytes(), partition..partition + 1);
-                (positions.run(c, deadline)?.pop().flatten(), None)
+                (positions.run(c, timeout)?.pop().flatten(), None)
             };
 
             Ok((read < tail || pending.is_some()).then_some([read, pending]))
@@ -508,7 +513,7 @@ impl Drain<'_> {
         positions.replays.raise();
         state.lanes.wake();
         for lane in state.lanes.all() {
-            if self.query(|c, _| has_replay(c, env, lane.spec.id.number()))? {
+            if self.query(|c, timeout| has_replay(c, env, lane.spec.id.number(), timeout))? {
                 let description =
                     format!("a replayed message is waiting: {}", self.describe(&lane));
                 if lane.state() == LaneState::Stopped && state.lanes.is_active(&lane) {
@@ -621,14 +626,33 @@ impl Drain<'_> {
         Ok(retries)
     }
 
-    /// Runs a query with the remaining time as its timeout. All queries share one connection.
+    /// Runs a query, and retries temporary errors until the deadline or a stop.
     fn query<T>(&mut self, run: impl Fn(&mut Connection, Duration) -> Result<T>) -> Result<T> {
-        let target = &self.state.env.target;
-        let remaining = || self.deadline.remaining();
-        follow_redirects(target, self.deadline, || {
-            let timeout = remaining().min(self.context.settings.effective_connect_timeout());
-            run(self.connection.get_or_connect(timeout)?, remaining())
-                .inspect_err(|e| self.connection.on_error(e))
+        let mut backoff = RedirectState::default();
+        loop {
+            let e = match self.query_once(&run) {
+                // The lanes recreate a group that a restart has lost.
+                Err(e) if e.is_retryable() || is_group_missing(&e) => e,
+                done => return done,
+            };
+            if e.is_slow_transfer() {
+                self.request_timeout = self.request_timeout.saturating_mul(2);
+            }
+
+            let is_stopping = self.state.lanes.resources().is_none();
+            if is_stopping || self.expires_within(backoff.next_delay_without_deadline(&e)) {
+                return Err(e);
+            }
+        }
+    }
+
+    /// Calls `run` with the timeout of a request. All queries share one connection.
+    fn query_once<T>(&mut self, run: impl Fn(&mut Connection, Duration) -> Result<T>) -> Result<T> {
+        let env = &self.state.env;
+        let timeout = || self.request_timeout.min(self.deadline.remaining());
+        follow_redirects(&env.target, Deadline::after(timeout()), || {
+            let connection = self.connection.get_or_connect(timeout().min(env.timeout))?;
+            run(connection, timeout()).inspect_err(|e| self.connection.on_error(e))
         })
     }
 

@@ -168,7 +168,7 @@ impl Consumer {
     /// Only [`owned`](Self::owned) partitions are drained, and a log line reports if there are
     /// others. The partitions of a crashed instance may not be reassigned until `takeover_timeout` has elapsed.
     ///
-    /// Blocks for up to `timeout`, including Redis requests, plus the time needed to stop.
+    /// Blocks for up to `timeout`, including Redis requests and their retries in an outage, plus the time needed to stop.
     ///
     /// # Errors
     ///

@@ -218,11 +218,16 @@ fn own_replays(batch: &FetchedBatch, from: StreamId, control: &Control) -> Vec<R
 }
 
 /// Returns `true` if a replay of `partition` is waiting. Blocks for one round trip per page.
-pub(crate) fn has_replay(c: &mut Connection, env: &ConsumerEnv, partition: u32) -> Result<bool> {
+pub(crate) fn has_replay(
+    c: &mut Connection,
+    env: &ConsumerEnv,
+    partition: u32,
+    timeout: Duration,
+) -> Result<bool> {
     let mut from = StreamId::MIN;
     loop {
         let page = commands::xrange(&env.keys.retries, from, StreamId::MAX, PAGE_LEN as usize);
-        let page = page.run(c, env.timeout)?;
+        let page = page.run(c, timeout)?;
         let Some((last, _)) = page.last() else {
             return Ok(false);
         };
