@@ -14,7 +14,7 @@ use super::{
     lane_set::LaneHandle,
     ordered::has_replay,
     progress,
-    queue::GroupContext,
+    queue::{GroupContext, remove_departed_members},
     state::ConsumerState,
 };
 use crate::{
@@ -91,6 +91,8 @@ pub(super) fn await_drained(
         }
         remaining = Some(description);
     }
+
+    drain.remove_old_members();
 
     let owned = state.ownership().owned.len();
     let all = state.table.len();
@@ -624,6 +626,22 @@ impl Drain<'_> {
             }
         }
         Ok(retries)
+    }
+
+    /// Removes the group members of earlier runs, because a drain can end before the reclaimer's first search.
+    fn remove_old_members(&mut self) {
+        let state = self.state;
+        if state.progress.group().is_none() {
+            return;
+        }
+
+        let lanes = state.lanes.all();
+        let lanes: Vec<_> = lanes.iter().map(|lane| &lane.spec).collect();
+        let removed =
+            self.query_once(|c, timeout| remove_departed_members(c, &state.env, &lanes, timeout));
+        if let Err(e) = removed {
+            log::debug!("cannot remove dead group members: {e} ({state})");
+        }
     }
 
     /// Runs a query, and retries temporary errors until the deadline or a stop.

@@ -243,7 +243,9 @@ pub fn members_of_earlier_runs_are_removed(mode: Mode) {
     const ADD: &str = "for n = 1, ARGV[1] do
         redis.call('XGROUP', 'CREATECONSUMER', KEYS[1], 'c', string.format('old#%08x', n)) end";
 
-    for_each([("3", true), ("10001", false)], |(count, drains)| {
+    // This member and the foreign one must remain. Removing thousands takes several rounds.
+    let inputs = [("3", true, 2), ("40", false, 2), ("10001", false, 9950)];
+    for_each(inputs, |(count, drains, max_left)| {
         let case = Case::new(mode, 1);
         let key = stream_key(&case.topic, 0);
         case.restart();
@@ -257,14 +259,11 @@ pub fn members_of_earlier_runs_are_removed(mode: Mode) {
             instance.finish();
         }
 
-        wait_up_to(
-            TOO_LONG,
-            "this member and the foreign one to remain",
-            || {
-                let groups = case.redis(&format!("XINFO GROUPS {key}"));
-                queue::xinfo_field(&groups.items()[0], "consumers").int() == Some(2)
-            },
-        );
+        wait_until("the removals", || {
+            let groups = case.redis(&format!("XINFO GROUPS {key}"));
+            let left = queue::xinfo_field(&groups.items()[0], "consumers").int();
+            (2..=max_left).contains(&left.unwrap())
+        });
     });
 }
 

@@ -124,6 +124,10 @@ impl InFlight {
         &self.spec.checkpoints_key
     }
 
+    pub(super) fn spec(&self) -> &LaneSpec {
+        &self.spec
+    }
+
     pub(super) fn fields(&self) -> &[String; 3] {
         &self.fields
     }

@@ -50,7 +50,7 @@ pub(crate) use self::{
 };
 pub(crate) use self::{
     context::GroupContext,
-    member::check_shared_group,
+    member::{check_shared_group, remove_departed_members},
     reader::GroupReader,
     reclaimer::Reclaimer,
     recovery::{create_groups, create_groups_for_added, reject_other_groups},

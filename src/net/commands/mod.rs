@@ -50,7 +50,9 @@ pub(crate) use self::{
     },
     packed::{count_packed, length, read_packed},
     payloads::payload_bytes,
-    request::{Pipeline, Request, eval, is_group_missing, run_all, run_each, script},
+    request::{
+        Pipeline, Request, eval, is_group_missing, run_all, run_each, script, script_with_mode,
+    },
     scan::{require_stable_slot, scan, scan_page},
     server::{
         MemoryInfo, acl_dryrun, client_kill, client_list, client_list_id, config_get, discard,

@@ -61,7 +61,7 @@ pub(crate) fn script<T: FromRedisValue>(
 }
 
 /// Builds a call of a script whose callers choose the `mode`.
-pub(super) fn script_with_mode<T: FromRedisValue + 'static>(
+pub(crate) fn script_with_mode<T: FromRedisValue + 'static>(
     script: &Script,
     mode: EvalMode,
     keys: impl ToRedisArgs,

@@ -13,7 +13,7 @@ pub(super) enum Standing {
     Live,
     /// Has no heartbeat. `may_be_running` if a process with the same pod name may have overwritten it.
     Missing { may_be_running: bool },
-    /// Has been missing for `lease_ttl`.
+    /// Has been missing for `lease_ttl`. Without pending entries, it is enough to have been idle for that long.
     Dead,
 }
 

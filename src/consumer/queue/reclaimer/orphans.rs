@@ -18,10 +18,9 @@ use crate::{
         lane::LaneId,
         leases::{Lease, read_live_members},
         queue::{
-            checkpoint::missed_field,
             context::LaneStream,
             in_flight::InFlight,
-            member::is_streamlane_member,
+            member::{is_streamlane_member, is_unused, remove_members},
             retry_router::held_partition,
             xclaim::{ClaimedEntries, claim_pending},
         },
@@ -39,7 +38,6 @@ use crate::{
 
 scripts! {
     CLAIM_IDLE = "claim_idle", "allow-oom", [map, stream_id];
-    REMOVE_MEMBER = "remove_member", "allow-oom", [];
 }
 
 /// The maximum number of claim requests per member in one round.
@@ -62,7 +60,7 @@ pub(super) struct OrphanClaimer {
     last_known_members: Vec<Member>,
     /// Whether a shared stream had entries to claim.
     has_found_entries: bool,
-    /// Whether membership changed during a round.
+    /// Whether membership changed during a round, or the round has left work.
     has_changed: bool,
     /// When each dead member was first noticed.
     dead: BTreeMap<String, Instant>,
@@ -134,6 +132,7 @@ impl OrphanClaimer {
         }
 
         let mut connected = None;
+        let mut departed = Vec::new();
         let was_dead = !self.dead.is_empty();
         self.saw_dead = false;
         for in_flight in &lanes {
@@ -142,13 +141,21 @@ impl OrphanClaimer {
                 continue;
             }
             if was_dead || !self.scanned.contains(&lane) {
-                self.claim_from_dead_members(client, in_flight, &mut connected)?;
+                let names = self.claim_from_dead_members(client, in_flight, &mut connected)?;
+                departed.push((in_flight.spec(), names));
                 self.scanned.insert(lane);
             }
         }
 
         if !self.saw_dead {
             self.dead.clear();
+        }
+
+        // Removals come last, so that a slow or rejected one delays no claim.
+        if departed.iter().any(|(_, names)| !names.is_empty()) {
+            let env = Arc::clone(&client.group.env);
+            let is_complete = remove_members(client.connection()?, &env, &departed, env.timeout);
+            self.has_changed |= ignore_missing(is_complete)? == Some(false);
         }
         Ok(())
     }
@@ -168,13 +175,13 @@ impl OrphanClaimer {
         Ok(changed)
     }
 
-    /// Claims the entries of dead members, and removes dead members that have none.
+    /// Claims the entries of dead members, and returns the dead members that have none.
     fn claim_from_dead_members(
         &mut self,
         client: &mut ReclaimerClient,
         in_flight: &InFlight,
         connected: &mut Option<String>,
-    ) -> Result<()> {
+    ) -> Result<Vec<String>> {
         let lane = in_flight.lane();
         let stream = in_flight.stream();
         let group = Arc::clone(&client.group);
@@ -189,6 +196,7 @@ impl OrphanClaimer {
             self.has_changed |= self.refresh_members(client)?;
         }
 
+        let mut departed = Vec::new();
         for member in &members {
             let name = &member.name;
             let standing = self.standing(client, in_flight, member, connected)?;
@@ -200,16 +208,11 @@ impl OrphanClaimer {
                     self.has_changed |= matches!(standing, Standing::RetryHolder);
                     self.claim_from_member(client, in_flight, name)?;
                 }
-                MemberAction::Remove => {
-                    remove_member(client, in_flight, name)?;
-                    log::debug!(
-                        "removed dead group member ({client} partition={lane} member={name:?})"
-                    );
-                }
+                MemberAction::Remove => departed.push(name.clone()),
             }
         }
 
-        Ok(())
+        Ok(departed)
     }
 
     /// Returns `true` for another member of this library that had no heartbeat at the last check.
@@ -242,6 +245,9 @@ impl OrphanClaimer {
         }
         if !self.is_missing(client, name) {
             return Ok(Standing::Live);
+        }
+        if is_unused(member, env.settings.lease_ttl) {
+            return Ok(Standing::Dead);
         }
 
         self.saw_dead = true;
@@ -526,14 +532,4 @@ fn claim_idle(
         claimed: claimed.len(),
         deleted: deleted.iter().filter_map(parse).collect(),
     })
-}
-
-/// Removes a member and its loss counter, unless it has pending entries.
-fn remove_member(client: &mut ReclaimerClient, in_flight: &InFlight, name: &str) -> Result<()> {
-    let group = Arc::clone(&client.group);
-    let missed = missed_field(in_flight.lane(), name);
-    let args = [&*group.env.name, name, &missed];
-    let keys = [in_flight.stream(), in_flight.checkpoints_key().as_bytes()];
-    client.run_script::<()>(&REMOVE_MEMBER, &keys, &args)?;
-    Ok(())
 }
