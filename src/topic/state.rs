@@ -81,6 +81,10 @@ pub(super) struct TrimRequests {
 #[derive(Debug)]
 pub(crate) struct TrimRequest {
     pub(crate) partitions: BTreeSet<u32>,
+    /// Whether a consumer has stopped, which makes the deletion by age due.
+    pub(crate) is_final: bool,
+    /// Whether that consumer has `ack_delete`.
+    pub(crate) by_ack: bool,
     /// Keeps the topic active after its last publisher is dropped.
     _topic: Arc<Topic>,
     _pending: ExitGuard,
@@ -284,16 +288,23 @@ impl Topic {
         self.limits.has_payloads()
     }
 
-    /// Makes the janitor delete the payloads of the jobs that a stopping consumer has deleted last.
+    /// Makes the janitor do its periodic deletions for a consumer that has stopped, possibly before they were due.
     pub(crate) fn request_final_sweep(self: &Arc<Self>, cleanup: &Cleanup) {
-        if cleanup.ack_delete == AckDelete::None || !cleanup.has_read_payloads() {
+        let by_ack = cleanup.ack_delete != AckDelete::None;
+        if !by_ack && self.limits.current().age_limit().is_none() {
             return;
         }
 
-        self.note_payloads();
-        for partition in 0..self.readable() {
-            self.request_trim(partition);
+        if cleanup.has_read_payloads() {
+            self.note_payloads();
         }
+        self.update_trim_request(|request| {
+            request.is_final = true;
+            request.by_ack |= by_ack;
+            if by_ack && cleanup.has_read_payloads() {
+                request.partitions.extend(0..self.readable());
+            }
+        });
     }
 
     /// Returns the cached count, or 0 if unknown. Cheap enough to call per message.
@@ -408,6 +419,12 @@ impl Topic {
 
     /// Makes the janitor trim a partition now.
     pub(crate) fn request_trim(self: &Arc<Self>, partition: u32) {
+        self.update_trim_request(|request| {
+            request.partitions.insert(partition);
+        });
+    }
+
+    fn update_trim_request(self: &Arc<Self>, update: impl FnOnce(&mut TrimRequest)) {
         let Some(requests) = self.shared.trim_requests.upgrade() else {
             return;
         };
@@ -418,11 +435,13 @@ impl Topic {
             *served = Some(signal);
             TrimRequest {
                 partitions: BTreeSet::new(),
+                is_final: false,
+                by_ack: false,
                 _topic: Arc::clone(self),
                 _pending: pending,
             }
         });
-        request.partitions.insert(partition);
+        update(request);
         self.shared.watcher.set(WAKE);
     }
 

@@ -104,10 +104,11 @@ fn join_threads(supervisor: &Supervisor) {
         task.wait_until(until);
     }
 
-    supervisor
-        .state
-        .topic
-        .request_final_sweep(&supervisor.state.env.cleanup);
+    let state = &supervisor.state;
+    let is_first_stop = supervisor.name_guard.lock().is_some();
+    if is_first_stop && !state.env.is_live() {
+        state.topic.request_final_sweep(&state.env.cleanup);
+    }
     drop(supervisor.name_guard.lock().take());
 }
 

@@ -142,6 +142,8 @@ struct Expiry {
 #[derive(Default)]
 struct Work {
     partitions: BTreeMap<u32, Expiry>,
+    /// The deletions that are due before their time, because a consumer has stopped.
+    requested: Expiry,
     age_limit: Option<AgeLimit>,
     /// Whether to decide again if consumers may delete as they acknowledge.
     checks_immediate: bool,
@@ -207,10 +209,19 @@ impl Janitor {
         topics.retain_mut(|ServedTopic { topic, state }| {
             let owned = self.owned.get(&topic.name);
             state.owned = owned.filter(|_| !topic.has_publisher()).cloned();
-            let requested = requests.get(&topic.name).map(|request| &request.partitions);
+
+            let request = requests.get(&topic.name);
+            let is_final = request.is_some_and(|request| request.is_final);
+            state.work.requested = Expiry {
+                by_ack: request.is_some_and(|request| request.by_ack),
+                by_age: is_final && state.last.age_due(topic).is_some(),
+            };
+
+            let requested = request.map(|request| &request.partitions);
             let has_work = state.select_partitions(topic, check, requested);
-            let has_payload_work = state.select_payloads(topic, check, requested);
-            has_work || has_payload_work || is_due(state.next_step(topic))
+            let payload_check = if is_final { Check::All } else { check };
+            let has_payload_work = state.select_payloads(topic, payload_check, requested);
+            is_final || has_work || has_payload_work || is_due(state.next_step(topic))
         });
 
         let mut is_any_low = false;
@@ -497,7 +508,7 @@ impl TopicState {
 
     /// If a deletion by acknowledgement or age is due, adds the partitions that it may affect to the work.
     fn find_expired(&mut self, c: &mut Connection, topic: &Topic, timeout: Duration) -> Result<()> {
-        let by_ack = is_due(self.last.acknowledged_due(topic));
+        let by_ack = self.work.requested.by_ack || is_due(self.last.acknowledged_due(topic));
         if by_ack {
             self.last.acknowledged = clock::now();
 
@@ -507,7 +518,7 @@ impl TopicState {
                 .iter()
                 .any(|c| c.ack_delete == AckDelete::Immediate);
         }
-        if is_due(self.last.age_due(topic)) {
+        if self.work.requested.by_age || is_due(self.last.age_due(topic)) {
             self.last.age = clock::now();
             self.work.age_limit = AgeLimit::load(c, topic, timeout)?;
         }
