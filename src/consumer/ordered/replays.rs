@@ -60,6 +60,22 @@ pub(crate) struct ReplaySignal {
 }
 
 impl ReplaySignal {
+    /// Creates a signal that is raised if replays are waiting, because a short run ends before the topic watcher polls.
+    pub(super) fn load(c: &mut Connection, env: &ConsumerEnv) -> Result<Self> {
+        let signal = Self::default();
+        if env.is_live() {
+            return Ok(signal);
+        }
+
+        match commands::xlen(&env.keys.retries).run(c, env.timeout) {
+            Ok(1..) => signal.raise(),
+            Err(e) if e.is_retryable() => return Err(e),
+            // The topic watcher logs a rejection.
+            _ => {}
+        }
+        Ok(signal)
+    }
+
     pub(crate) fn raise(&self) {
         self.raised.fetch_add(1, Relaxed);
     }

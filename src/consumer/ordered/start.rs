@@ -46,7 +46,7 @@ impl Positions {
             starts: Mutex::new(resolve(connection, env, streams, persisted)?),
             store,
             resets: Arc::default(),
-            replays: ReplaySignal::default(),
+            replays: ReplaySignal::load(connection, env)?,
         })
     }
 
