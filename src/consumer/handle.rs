@@ -151,7 +151,8 @@ impl Consumer {
     ///
     /// It also waits for work that no other instance is doing: unassigned or [orphaned](Ownership::orphaned)
     /// partitions that this instance may take, pending entries of members that are gone and, if this is the only
-    /// instance of a queue, scheduled retries. Partitions added before the call are included.
+    /// instance of a queue, scheduled retries. Partitions added before the call are included. The pending entries of other
+    /// client libraries are not awaited, and runs that overlap can leave a job to the next run.
     ///
     /// [Delayed messages](crate::guide::timers) that are due at the call are published first, and are included. Later
     /// ones cause no wait. The call can also wait for the due messages of the topic's other partitions. A live reader
