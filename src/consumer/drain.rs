@@ -106,14 +106,8 @@ pub(super) fn await_drained(
     published
 }
 
-/// Stops the lanes, and waits for their calls until the deadline or a stop.
-///
-/// The stop itself begins afterwards, so that its deadline stays short for another thread that calls `stop`.
-pub(super) fn finish_calls(state: &ConsumerState, deadline: Deadline) {
-    state.env.record_stop_call();
-    state.env.begin_stop_report();
-    state.lanes.stop_all();
-
+/// Waits for the calls of the stopping lanes, until `deadline` or until another thread stops the consumer.
+pub(super) fn await_calls(state: &ConsumerState, deadline: Deadline) {
     let is_working = |lane: &Arc<LaneHandle>| {
         let stats = &lane.spec.stats;
         stats.running_calls() > 0 && !stats.has_only_overdue_calls() && !lane.is_lost()

@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
-    drain::{await_drained, finish_calls},
+    drain::{await_calls, await_drained},
     lane::LOCAL_PAUSE,
     lane::LaneId,
     state::ConsumerState,
@@ -170,6 +170,7 @@ impl Consumer {
     /// others. The partitions of a crashed instance may not be reassigned until `takeover_timeout` has elapsed.
     ///
     /// Blocks for up to `timeout`, including Redis requests and their retries in an outage, plus the time needed to stop.
+    /// A stop by another thread, including that of another drain, ends the wait.
     ///
     /// # Errors
     ///
@@ -182,7 +183,9 @@ impl Consumer {
         let outcome = await_drained(&self.context, self.state(), deadline)
             .map_err(|e| e.with_operation(format!("drain {}/{}", self.topic(), self.name())));
         if outcome.is_ok() {
-            finish_calls(self.state(), deadline);
+            // A stop with the drain's deadline would also make another thread's `stop` wait that long.
+            self.supervisor.signal_stop_without_deadline();
+            await_calls(self.state(), deadline);
         }
 
         let stopped = self.stop().into_result();

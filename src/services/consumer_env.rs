@@ -154,6 +154,12 @@ impl ConsumerEnv {
             .get_or_init(|| self.counters.uncommitted.lock().clear());
     }
 
+    /// Returns the deadline of the stop. Until that is set, returns the one that a stop at `now` would have.
+    pub(crate) fn stop_deadline_at(&self, now: Instant) -> Instant {
+        let deadline = self.stop_deadline.get().copied();
+        deadline.unwrap_or(now + self.settings.shutdown_timeout)
+    }
+
     /// Returns the deadline for the calls, commits and releases of a stop. The first call sets it.
     pub(crate) fn begin_stop(&self) -> Instant {
         *self.stop_deadline.get_or_init(|| {

@@ -91,7 +91,15 @@ pub fn drain_waits_for_a_later_call_until_a_stop(mode: Mode) {
 
             match end {
                 End::Return => {
+                    // The other partition does not wait for the call.
+                    let next = case.start_as("b", |b| b, case.handler()).unwrap();
+                    case.publish(1, &["other"]);
+                    case.processed.wait_for(2);
+
                     thread::sleep(3 * SECOND);
+                    next.stop().into_result().unwrap();
+                    assert_eq!(case.calls.len(), 3);
+
                     may_return.turn_on();
                     drain.join().unwrap().unwrap();
                     assert_eq!(bodies(&case.restart()), [""; 0]);

@@ -364,8 +364,7 @@ impl Control {
         mut write: impl FnMut(&mut Connection, Duration) -> Result<()>,
     ) -> Result<()> {
         let env = self.env();
-        let own_deadline = clock::now() + env.settings.shutdown_timeout;
-        let deadline = *env.stop_deadline.get().unwrap_or(&own_deadline);
+        let deadline = env.stop_deadline_at(clock::now());
         loop {
             // A call that has outlasted the stop still gets one attempt.
             let timeout = match clock::until(deadline) {

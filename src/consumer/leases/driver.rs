@@ -59,9 +59,7 @@ struct Driver {
 enum Stage {
     Running,
     /// Releases each finished partition, and renews the others.
-    Stopping {
-        deadline: Instant,
-    },
+    Stopping,
 }
 
 impl Task for Driver {
@@ -80,7 +78,7 @@ impl Task for Driver {
         match self.stage {
             Stage::Running if mailbox.is_closing() => self.begin_stop(),
             Stage::Running => Some(self.run()),
-            Stage::Stopping { deadline } => self.stop(deadline),
+            Stage::Stopping => self.stop(),
         }
     }
 
@@ -134,33 +132,34 @@ impl Driver {
     /// Reports a failed request, and returns the delay until the renewal that repeats it.
     fn retry_delay(&mut self, e: &Error) -> Duration {
         let delay = self.renewer.on_failure(e);
+        let now = clock::now();
+        let deadline = self.renewer.lease().env.stop_deadline_at(now);
         match self.stage {
-            Stage::Stopping { deadline } if e.is_retryable() && clock::now() < deadline => {
-                STOP_RETRY_DELAY
-            }
+            Stage::Stopping if e.is_retryable() && now < deadline => STOP_RETRY_DELAY,
             _ => delay,
         }
     }
 
     fn begin_stop(&mut self) -> Option<NextStep> {
-        let deadline = self.renewer.lease().env.begin_stop();
-        self.stage = Stage::Stopping { deadline };
+        self.stage = Stage::Stopping;
 
         // The plan must not return a released partition to this member. Members without partitions normally leave at
         // once, so they avoid the survey that this renewal causes.
         if !self.renewer.mailbox().ownership().owned.is_empty() {
             self.next_renewal = clock::now();
         }
-        self.stop(deadline)
+        self.stop()
     }
 
-    fn stop(&mut self, deadline: Instant) -> Option<NextStep> {
+    fn stop(&mut self) -> Option<NextStep> {
         // Clear first, so that a partition which finishes during this step causes another one.
         self.renewer.mailbox().interrupt().clear(NOTIFY);
 
         // The deadline ends the commits, but cannot end a call. Its lease is renewed until it returns, and if the
         // process exits first, the other members take over as after any crash.
-        let is_overdue = clock::now() >= deadline;
+        let now = clock::now();
+        let deadline = self.renewer.lease().env.stop_deadline_at(now);
+        let is_overdue = now >= deadline;
         let lanes = &self.callbacks.lanes;
         let unfinished = if is_overdue {
             lanes.running()

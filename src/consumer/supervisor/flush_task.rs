@@ -64,9 +64,10 @@ impl Task for FlushTask {
             return Some(self.flusher.step(CLOSING));
         }
 
-        let deadline = self.supervisor.state.env.begin_stop();
+        let now = clock::now();
+        let deadline = self.supervisor.state.env.stop_deadline_at(now);
         self.supervisor.flush_interrupt.clear(LANE_EXITED);
-        if clock::now() < deadline {
+        if now < deadline {
             let next_flush = self.flush(deadline);
             // The assignment task can now release the partitions that this flush has finished.
             self.supervisor.state.lease.mailbox().notify();

@@ -168,6 +168,12 @@ impl Supervisor {
         }
     }
 
+    /// Begins the stop that ends a drain. Its `shutdown_timeout` counts from a later `signal_stop`.
+    pub(super) fn signal_stop_without_deadline(&self) {
+        self.state.env.record_stop_call();
+        stop::signal_without_deadline(self);
+    }
+
     /// Starts the assignment task, and the lanes that need no assignment.
     fn start_lanes(self: &Arc<Self>, timeout: Duration) -> Result<()> {
         let state = &self.state;

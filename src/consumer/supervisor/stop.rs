@@ -32,6 +32,12 @@ pub(super) fn signal(supervisor: &Supervisor) {
         return;
     }
     supervisor.state.env.begin_stop();
+    signal_without_deadline(supervisor);
+}
+
+/// Like [`signal`], but the calls, commits and releases have no deadline until that is called too.
+pub(super) fn signal_without_deadline(supervisor: &Supervisor) {
+    supervisor.state.env.begin_stop_report();
     supervisor.state.lanes.stop_all();
     if let Some(pool) = &supervisor.workers {
         pool.close();
