@@ -322,6 +322,11 @@ impl Drain<'_> {
             }
         }
 
+        // The failures of a backlog that was taken over are not those of later jobs.
+        if remaining.iter().any(|b| b.lane.spec.id != LaneId::Retry) {
+            self.retries = None;
+        }
+
         let mut interval = POLL_INTERVAL;
         let mut is_repeated = false;
         loop {
