@@ -63,6 +63,8 @@ pub(super) struct Supervisor {
     state: ConsumerState,
     /// Set under `concurrency`.
     workers: Option<Arc<WorkerPool>>,
+    /// Whether the first lanes have started. Until then, the topic watcher must not start any.
+    has_started: AtomicBool,
     /// Whether a caller has waited for the stop, so that progress which is uncommitted now stays so.
     has_stopped: AtomicBool,
     /// Whether a lane was still running at the shutdown timeout.
@@ -91,6 +93,7 @@ impl Supervisor {
         Arc::new(Self {
             workers: state.env.settings.concurrency.map(|_| Arc::default()),
             state,
+            has_started: AtomicBool::new(false),
             has_stopped: AtomicBool::new(false),
             has_timed_out: AtomicBool::new(false),
             flush_interrupt: Arc::default(),
@@ -188,6 +191,8 @@ impl Supervisor {
         if let Some(group) = state.progress.group() {
             self.start_group_lane(LaneId::Retry, group)?;
         }
+
+        self.has_started.store(true, Ordering::Release);
         Ok(())
     }
 
@@ -361,6 +366,10 @@ impl Supervisor {
 
     /// Returns the partitions that were added to the topic and are not read yet.
     fn new_partitions(&self) -> Range<u32> {
+        if !self.has_started.load(Ordering::Acquire) {
+            return 0..0;
+        }
+
         let state = &self.state;
         // Counting the lanes of a live reader retries those that failed to start.
         let known = if state.env.is_live() {
