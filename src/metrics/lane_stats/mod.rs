@@ -537,6 +537,11 @@ impl LaneStats {
         self.retry_due_ms.fetch_max(due_ms, Relaxed);
     }
 
+    /// Records that no message waits for its next attempt any longer.
+    pub(crate) fn end_retry_wait(&self) {
+        self.retry_due_ms.store(clock::coarse_ms(), Relaxed);
+    }
+
     /// Returns the longest time for which the lane can have been stalled. Waiting for a retry is no stall, but a call
     /// can hang meanwhile.
     pub(crate) fn max_stall(&self) -> Duration {

@@ -328,7 +328,11 @@ impl RetryState {
                 .find(failed.partition, waiting)
                 .is_some()
         };
-        d.tracker.wait_for_retry(control, delay, &is_skipped)
+        d.tracker.wait_for_retry(control, delay, &is_skipped)?;
+
+        // A skip or a reset can end the wait early.
+        control.stats().end_retry_wait();
+        Ok(())
     }
 
     /// Reports the lane as blocked, and returns the delay before the next call.
