@@ -395,7 +395,10 @@ pub fn deferral_does_not_reset_the_time_of_a_block(mode: Mode) {
 }
 
 pub fn start_time_causes_no_gap_and_hides_no_trim(mode: Mode) {
-    let case = Case::new(mode, 3);
+    let case = Case::new(mode, 4);
+    case.publish(3, &["expired"]);
+    case.redis(&format!("XTRIM {} MAXLEN 0", stream_key(&case.topic, 3)));
+
     let time = SystemTime::now() + SECOND;
     let start = || case.start(|b| b.start_from(StartFrom::Timestamp(time)));
     let run = || {
@@ -406,11 +409,12 @@ pub fn start_time_causes_no_gap_and_hides_no_trim(mode: Mode) {
     };
     assert_eq!(run(), [0, 0]);
 
-    // Partition 0 has a message before the start, 1 has only a later one, and 2 stays empty.
+    // Partition 0 has a message before the start, 1 has only a later one, 2 stays empty, and 3 was emptied earlier.
     case.publish(0, &["early"]);
     wait_until("the start", || SystemTime::now() > time + SOON);
     case.publish(0, &["a"]);
     case.publish(1, &["a"]);
+    case.publish(3, &["a"]);
     assert_eq!([run(), run()], [[0, 0]; 2]);
 
     for partition in 0..3 {

@@ -144,8 +144,12 @@ pub(crate) fn check_gap(
     let is_complete = now.removed == 0
         && !observed.position_lost
         && (earlier_first.is_none() || earlier_first == now.first);
-    if id.is_time_boundary() && ordinal.is_none() && is_complete && Some(id) < now.first {
-        return GapCheck::NoGap(Some(0));
+
+    // The stream may also have lost exactly the entries that it had before that time.
+    let precedes_start = |previous: StreamInfo| previous.last < id && previous.added == now.removed;
+    let is_intact = is_complete || same_stream && observed.previous.is_some_and(precedes_start);
+    if id.is_time_boundary() && ordinal.is_none() && is_intact && Some(id) < now.first {
+        return GapCheck::NoGap(Some(now.removed));
     }
 
     match now.first {
