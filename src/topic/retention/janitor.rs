@@ -207,15 +207,16 @@ impl Janitor {
         let mut topics = self.topics.select(|_| true);
         let timeout = round.timeout();
         topics.retain_mut(|ServedTopic { topic, state }| {
-            let owned = self.owned.get(&topic.name);
-            state.owned = owned.filter(|_| !topic.has_publisher()).cloned();
-
             let request = requests.get(&topic.name);
             let is_final = request.is_some_and(|request| request.is_final);
             state.work.requested = Expiry {
                 by_ack: request.is_some_and(|request| request.by_ack),
                 by_age: is_final && state.last.age_due(topic).is_some(),
             };
+
+            // A consumer that has stopped may have had other partitions than at the last refresh.
+            let owned = self.owned.get(&topic.name).filter(|_| !is_final);
+            state.owned = owned.filter(|_| !topic.has_publisher()).cloned();
 
             let requested = request.map(|request| &request.partitions);
             let has_work = state.select_partitions(topic, check, requested);
