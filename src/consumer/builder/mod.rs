@@ -427,8 +427,10 @@ impl ConsumerBuilder {
 
     /// Sets a hook that is called once when the consumer fails under `on_error = "fail"`.
     ///
-    /// It runs on a lane or worker after the stop was signalled, while other calls may still run. Without a hook,
-    /// all consumers of the [`Streams`](crate::Streams) stop, [liveness](crate::health::Health::is_live) fails, and
+    /// It runs on a lane or worker after the stop was signalled, while other calls may still run. Progress may be
+    /// uncommitted, so let another thread stop the consumer before the process exits.
+    ///
+    /// Without a hook, all consumers of the [`Streams`](crate::Streams) stop, [liveness](crate::health::Health::is_live) fails, and
     /// [`Streams::wait`](crate::Streams::wait) returns the error.
     pub fn on_fail(mut self, f: impl Fn(&Error) + Send + Sync + 'static) -> Self {
         self.once("on_fail");
