@@ -89,19 +89,19 @@ fn transaction_changes_nothing_if_the_payload_index_has_another_type() {
     features::index_of_another_type(&Trial::new("large transactional", None));
 }
 
-/// Returns whether the environment variable is unset, or lists `name`.
-fn is_selected(variable: &str, name: &str) -> bool {
-    let list = env::var(variable).ok();
-    list.is_none_or(|list| list.split(',').any(|item| item == name))
+/// Returns whether the environment variable, or else `default`, lists `name` or `all`.
+fn is_selected(variable: &str, default: &str, name: &str) -> bool {
+    let list = env::var(variable).unwrap_or_else(|_| default.into());
+    list.split(',').any(|item| item == name || item == "all")
 }
 
-/// `STREAMLANE_FEATURES` and `STREAMLANE_COMMANDS` can select cases. Both are lists with commas.
+/// `STREAMLANE_FEATURES` and `STREAMLANE_COMMANDS` select the cases, as lists with commas. The default is a small
+/// sample, and `bash .ci/extended permissions` runs them all.
 #[test]
-#[ignore = "takes minutes; run `bash .ci/extended permissions`"]
 fn every_feature_survives_the_denial_of_each_command() {
     let mut cases = Vec::new();
     let features = FEATURES.iter().map(|(name, ..)| *name);
-    for feature in features.filter(|name| is_selected("STREAMLANE_FEATURES", name)) {
+    for feature in features.filter(|name| is_selected("STREAMLANE_FEATURES", "dedupe", name)) {
         let trial = Trial::run(feature, None);
         assert_nothing_denied(&trial.server);
 
@@ -110,7 +110,8 @@ fn every_feature_survives_the_denial_of_each_command() {
         cases.extend(denials.into_iter().map(|denial| (feature, denial)));
     }
 
-    cases.retain(|(_, denial)| is_selected("STREAMLANE_COMMANDS", denial.command));
+    cases.retain(|(_, denial)| is_selected("STREAMLANE_COMMANDS", "set,xadd", denial.command));
+    assert!(!cases.is_empty());
     eprintln!("{} cases", cases.len());
     check_all(&cases, |feature, denial| {
         Trial::run(feature, Some(denial));
