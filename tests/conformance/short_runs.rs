@@ -92,6 +92,8 @@ pub fn drain_waits_for_a_later_call_until_a_stop(mode: Mode) {
             match end {
                 End::Return => {
                     // The other partition does not wait for the call.
+                    let has_lease = format!("HEXISTS re:o:{{{}}}:c 1", case.topic);
+                    wait_until("the release", || case.redis(&has_lease).int() == Some(0));
                     let next = case.start_as("b", |b| b, case.handler()).unwrap();
                     case.publish(1, &["other"]);
                     case.processed.wait_for(2);
