@@ -61,7 +61,8 @@ pub struct AlterPreview {
     /// The new limits.
     pub after: RetentionLimits,
     /// The number of messages that the new limits delete, over all partitions. It excludes the processed messages
-    /// that are deleted because the server is short of memory.
+    /// that are deleted because the server is short of memory, or because a lower backlog limit shortens the
+    /// resend window.
     pub deleted: u64,
     /// How many of those at least one consumer has not processed. All of them if no consumer
     /// stores progress.
