@@ -62,17 +62,21 @@ pub fn server_error(reply: &str) -> Error {
     Error::server("test", reply.as_bytes())
 }
 
-/// Polls a condition every 2 ms until it holds or the timeout elapses. Returns whether it held.
+/// Polls a condition until it holds or the timeout elapses. Returns whether it held.
+///
+/// The pauses grow from 2 ms to 25 ms, so that a long wait does not starve the code under test.
 pub fn eventually(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let start = clock::now();
     loop {
         if condition() {
             return true;
         }
-        if start.elapsed() >= timeout {
+
+        let elapsed = start.elapsed();
+        if elapsed >= timeout {
             return false;
         }
-        sleep(Duration::from_millis(2));
+        sleep((elapsed / 16).clamp(Duration::from_millis(2), Duration::from_millis(25)));
     }
 }
 

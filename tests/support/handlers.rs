@@ -6,8 +6,6 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
     },
-    thread,
-    time::Duration,
 };
 
 use streamlane::{
@@ -17,7 +15,7 @@ use streamlane::{
     *,
 };
 
-use super::{WAIT_TIMEOUT, wait_until};
+use super::{NEVER, WAIT_TIMEOUT, wait_until};
 
 /// A shared list that handlers append to and tests inspect.
 #[derive(Clone, Debug)]
@@ -162,9 +160,9 @@ impl HandlerGate {
     /// Blocks until the call is released or cancelled.
     pub fn enter(&self, m: &Message<'_>) -> HandlerResult {
         let turn = self.entered.fetch_add(1, SeqCst);
-        while self.allowed.load(SeqCst) <= turn && m.check_cancelled().is_ok() {
-            thread::sleep(Duration::from_millis(1));
-        }
+        eventually(NEVER, || {
+            self.allowed.load(SeqCst) > turn || m.check_cancelled().is_err()
+        });
         Ok(m.check_cancelled()?)
     }
 }

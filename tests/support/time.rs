@@ -1,9 +1,6 @@
 //! Durations and waiting for conditions.
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use streamlane::testing::eventually;
 
@@ -56,15 +53,9 @@ pub fn wait_until(description: &str, condition: impl FnMut() -> bool) {
 }
 
 #[track_caller]
-pub fn wait_up_to(timeout: Duration, description: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    // Back off during long waits, so that polling does not starve the server.
-    let poll = || {
-        thread::sleep((start.elapsed() / 50).min(Duration::from_millis(20)));
-        condition()
-    };
+pub fn wait_up_to(timeout: Duration, description: &str, condition: impl FnMut() -> bool) {
     assert!(
-        eventually(timeout, poll),
+        eventually(timeout, condition),
         "timed out waiting for: {description}"
     );
 }
