@@ -25,9 +25,12 @@ use crate::support::*;
 
 /// Publishes the numbers below `count`, to each partition in turn.
 fn publish_numbers(case: &Case, partitions: u32, count: u32) {
-    for n in 0..count {
-        case.publish(n % partitions, &[n.to_string()]);
-    }
+    let record = |n: u32| {
+        Record::new("T", n.to_string())
+            .key("k")
+            .partition(n % partitions)
+    };
+    case.send_all(&(0..count).map(record).collect::<Vec<_>>());
 }
 
 pub fn every_message_is_delivered_once_and_committed(mode: Mode) {

@@ -34,7 +34,7 @@ use streamlane::{
     *,
 };
 
-use crate::source_tree::{Export, SourceTree};
+use crate::source_tree::{Export, SourceTree, library};
 
 fn send_and_sync<T: Send + Sync>() {}
 fn send<T: Send>() {}
@@ -270,10 +270,6 @@ fn error_types_implement_std_traits() {
     assert_eq!(no_id.unwrap_err().action(), Some(Action::Block));
 }
 
-fn library() -> SourceTree {
-    SourceTree::read("src/lib.rs")
-}
-
 fn paths<'a>(exports: impl Iterator<Item = &'a Export<'a>>) -> Vec<String> {
     let mut paths: Vec<_> = exports.map(|export| export.path.join("::")).collect();
     paths.sort();
@@ -311,7 +307,7 @@ fn duplicate_paths(tree: &SourceTree) -> Vec<Vec<String>> {
 
 #[test]
 fn every_public_item_has_one_path() {
-    let duplicates = duplicate_paths(&library());
+    let duplicates = duplicate_paths(library());
     assert!(duplicates.is_empty(), "{duplicates:?}");
     let tree = SourceTree::parse("pub use a::A as B; pub mod a { pub struct A; }");
     assert_eq!(duplicate_paths(&tree), [["B", "a::A"]]);
@@ -461,7 +457,7 @@ fn public_enums_and_plain_structs_are_non_exhaustive() {
             && declaration.is_some_and(|item| {
                 match item.attributes.iter().find_map(|a| a.strip_suffix('!')) {
                     // The input of a macro does not show the fields that it generates.
-                    Some(name) => !adds_non_exhaustive(&library, name),
+                    Some(name) => !adds_non_exhaustive(library, name),
                     None => {
                         (item.keyword == "enum" || item.has_only_public_fields)
                             && !item.has_attribute("non_exhaustive")

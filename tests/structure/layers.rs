@@ -6,7 +6,7 @@ use std::{
     process::Command,
 };
 
-use crate::source_tree::{ItemPath, SourceTree};
+use crate::source_tree::{ItemPath, SourceTree, library};
 
 /// The library's top-level modules. Each may import only the modules before it.
 const LAYERS: &[&str] = &[
@@ -53,9 +53,9 @@ const ASYNC_CRATES: [&str; 11] = [
 
 #[test]
 fn modules_import_only_lower_layers() {
-    let library = SourceTree::read("src/lib.rs");
-    assert!(sibling_imports(&library).len() > 200, "imports were missed");
-    assert_none(&layer_violations(&library, LAYERS));
+    let library = library();
+    assert!(sibling_imports(library).len() > 200, "imports were missed");
+    assert_none(&layer_violations(library, LAYERS));
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn library_uses_no_wait_that_yields() {
     ];
 
     let mut violations = Vec::new();
-    for (name, module) in &SourceTree::read("src/lib.rs").modules {
+    for (name, module) in &library().modules {
         let name = name.join("::");
         for (path, line) in &module.references {
             let yields = match path[0].as_str() {
@@ -119,7 +119,7 @@ fn library_uses_no_wait_that_yields() {
 /// `base::thread` requires a role, and runs the application's hook.
 #[test]
 fn only_one_module_spawns_threads() {
-    let library = SourceTree::read(concat!(env!("CARGO_MANIFEST_DIR"), "/src/lib.rs"));
+    let library = library();
     let mut violations = Vec::new();
     for (name, module) in &library.modules {
         let name = name.join("::");
@@ -264,7 +264,7 @@ fn assert_none(violations: &[String]) {
 
 /// Runs `check` on the library and on each binary.
 fn check_all_crates(check: fn(&SourceTree) -> Vec<String>) -> Vec<String> {
-    let mut violations = check(&SourceTree::read("src/lib.rs"));
+    let mut violations = check(library());
     for entry in fs::read_dir("src/bin").unwrap() {
         let mut root = entry.unwrap().path();
         if root.is_dir() {

@@ -1,6 +1,9 @@
 //! A private server with one topic, and a handler whose result is chosen by each message.
 
-use std::time::{Duration, Instant};
+use std::{
+    slice,
+    time::{Duration, Instant},
+};
 
 use streamlane::{
     admin::dead_letters::DeadLetter,
@@ -145,44 +148,37 @@ impl Case {
             .map(|body| Record::new(body.as_ref(), body.as_ref()))
             .map(|r| r.key("k").partition(partition))
             .collect();
-        if !self.mode.is_packed {
-            return records.iter().map(|record| self.send(record)).collect();
-        }
-
-        let acks = self
-            .streams
-            .publisher(&self.topic)
-            .unwrap()
-            .send_batch(&records);
-        let ids: Vec<_> = acks.into_iter().map(|ack| ack.unwrap().id).collect();
-        for (record, id) in records.iter().zip(&ids) {
-            self.published.push(self.to_message(record).with_id(*id));
-        }
-        ids
-    }
-
-    fn to_message(&self, record: &Record<'_>) -> TestMessage {
-        let memory = MemoryPublisher::with_settings(&self.settings, &self.topic).unwrap();
-        memory.send(record).unwrap();
-        memory.take_messages().remove(0)
+        self.send_all(&records)
     }
 
     /// Publishes a record, which must have a partition. In the retry modes, schedules a retry of it instead.
     pub fn send(&self, record: &Record<'_>) -> StreamId {
-        let message = self.to_message(record);
+        self.send_all(slice::from_ref(record))[0]
+    }
+
+    /// Like [`send`](Self::send), but sets up only one publisher. On a packed topic, the records share entries.
+    pub fn send_all(&self, records: &[Record<'_>]) -> Vec<StreamId> {
+        let memory = MemoryPublisher::with_settings(&self.settings, &self.topic).unwrap();
+        let messages = records.iter().map(|record| {
+            memory.send(record).unwrap();
+            memory.take_messages().remove(0)
+        });
         if self.mode.is_retry || self.mode.is_double {
-            return self.add(message);
+            return messages.map(|message| self.add(message)).collect();
         }
 
-        let id = self
-            .streams
-            .publisher(&self.topic)
-            .unwrap()
-            .send(record)
-            .unwrap()
-            .id;
-        self.published.push(message.with_id(id));
-        id
+        let publisher = self.streams.publisher(&self.topic).unwrap();
+        let acks = if self.mode.is_packed {
+            publisher.send_batch(records)
+        } else {
+            records.iter().map(|r| publisher.send(r)).collect()
+        };
+
+        let ids: Vec<_> = acks.into_iter().map(|ack| ack.unwrap().id).collect();
+        for (message, id) in messages.zip(&ids) {
+            self.published.push(message.with_id(*id));
+        }
+        ids
     }
 
     /// Stores an entry whose field names and values are separated by spaces, even at `maxmemory`.

@@ -231,10 +231,14 @@ pub const MB: usize = 1 << 20;
 
 /// Returns a JSON document of the given size, distinct for each `n`.
 pub fn json_document(n: usize, bytes: usize) -> String {
+    const PERIOD: usize = 251 * 26;
+
     let start = format!(r#"{{"n":{n},"text":""#);
     let text = bytes.saturating_sub(start.len() + 2);
-    let letters = (0..text).map(|i| char::from(b'a' + ((i * 7 + i / 251 + n) % 26) as u8));
-    start + &letters.collect::<String>() + r#""}"#
+    let letters =
+        (0..PERIOD.min(text)).map(|i| char::from(b'a' + ((i * 7 + i / 251 + n) % 26) as u8));
+    let repeated = letters.collect::<String>().repeat(text.div_ceil(PERIOD));
+    start + &repeated[..text] + r#""}"#
 }
 
 pub fn claim_check_settings() -> TopicSettings {

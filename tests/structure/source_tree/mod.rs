@@ -10,6 +10,7 @@ use std::{
     collections::BTreeMap,
     fs, mem,
     path::{Path, PathBuf},
+    sync::LazyLock,
 };
 
 use lexer::{Token, tokenize};
@@ -71,6 +72,12 @@ pub struct Export<'a> {
     pub item: &'a Item,
     /// `None` for an item of another crate.
     pub definition: Option<Definition>,
+}
+
+/// Returns the tree of the library, which all tests share.
+pub fn library() -> &'static SourceTree {
+    static TREE: LazyLock<SourceTree> = LazyLock::new(|| SourceTree::read("src/lib.rs"));
+    &TREE
 }
 
 impl SourceTree {

@@ -35,8 +35,16 @@ fn keyed() -> Case {
 
 /// Publishes each body with its own key.
 fn publish_keys(case: &Case, bodies: impl IntoIterator<Item: AsRef<str>>) -> Vec<StreamId> {
-    let send = |body: &str| case.send(&Record::new("T", body).key(body).partition(0));
-    bodies.into_iter().map(|body| send(body.as_ref())).collect()
+    let bodies: Vec<_> = bodies.into_iter().collect();
+    let records: Vec<_> = bodies
+        .iter()
+        .map(|body| {
+            Record::new("T", body.as_ref())
+                .key(body.as_ref())
+                .partition(0)
+        })
+        .collect();
+    case.send_all(&records)
 }
 
 fn position(case: &Case) -> Option<StreamId> {
@@ -88,9 +96,8 @@ fn waiting_keys_delay_only_themselves_until_they_fill_the_look_ahead() {
         let waiting: Vec<_> = (0..keys).map(|n| format!("{word} key{n}")).collect();
         let holder = publish_keys(&case, &waiting)[0];
         publish_keys(&case, numbers(0..100));
-        for _ in 0..LOOK_AHEAD {
-            case.send(&Record::new("T", "same key").key(&waiting[0]).partition(0));
-        }
+        let follower = Record::new("T", "same key").key(&waiting[0]).partition(0);
+        case.send_all(&vec![follower; LOOK_AHEAD]);
 
         let last = publish_keys(&case, ["last"])[0];
         let release = Switch::default();
