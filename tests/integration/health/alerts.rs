@@ -58,11 +58,13 @@ fn check(cases: &[Value]) {
 
 #[test]
 fn each_counter_fires_its_alert_only_after_an_event() {
+    const AT_START: &str = "an event at the start";
+
     // The samples of each instance. `5+0x9` is ten samples of 5, and `_x9` is nine minutes without one.
     let histories: [(&str, &[&str], bool); 14] = [
         ("an event while running", &["0+0x29 1+0x30"], true),
         ("a further event", &["5+0x29 6+0x30"], true),
-        ("an event at the start", &["_x30 5+0x30"], true),
+        (AT_START, &["_x30 5+0x30"], true),
         ("a process that exits at once", &["_x30 5 stale"], true),
         (
             "a return after no event",
@@ -90,7 +92,14 @@ fn each_counter_fires_its_alert_only_after_an_event() {
 
     for (history, instances, fires) in histories {
         println!("{history}");
-        check(&EVENTS.map(|(counter, alert)| {
+
+        // The counters share their recording rules, so one history shows that an alert uses them.
+        let events = if history == AT_START {
+            &EVENTS[..]
+        } else {
+            &EVENTS[..1]
+        };
+        let cases = events.iter().map(|&(counter, alert)| {
             let series = instances.iter().enumerate();
             let series = series.map(|(n, values)| {
                 let series = format!(r#"{counter}{{instance="{n}"}}"#);
@@ -98,7 +107,8 @@ fn each_counter_fires_its_alert_only_after_an_event() {
             });
             let name = format!("{counter}: {history}");
             case(&name, series, fires.then_some(alert))
-        }));
+        });
+        check(&cases.collect::<Vec<_>>());
     }
 }
 

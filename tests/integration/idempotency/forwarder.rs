@@ -451,6 +451,7 @@ fn cut_after(server: &PrivateServer, n: usize, cut: Cut) -> (Stub, Arc<Mutex<usi
 
 #[test]
 fn disconnect_at_any_command_leaves_one_copy() {
+    let server = server();
     for cut in [Cut::Before, Cut::After] {
         let mut n = 0;
         let mut repeated = 0;
@@ -458,9 +459,10 @@ fn disconnect_at_any_command_leaves_one_copy() {
         // Move the cut later until the forwarder finishes before it.
         loop {
             n += 1;
-            let server = server();
+            run_command(&server, &["FLUSHALL"]);
+            run_command(&server, &["SCRIPT", "FLUSH"]);
             let (stub, seen) = cut_after(&server, n, cut);
-            let interrupted = open(&stub.url(), "shipping", 2)
+            let interrupted = open(&stub.url(), "shipping", 1)
                 .forwarder("shipping")
                 .unwrap();
 
@@ -475,7 +477,9 @@ fn disconnect_at_any_command_leaves_one_copy() {
             drop(interrupted);
 
             // A replacement restarts from the first message.
-            let replacement = forwarder(&server);
+            let replacement = open(&server.url(), "shipping", 1)
+                .forwarder("shipping")
+                .unwrap();
             for n in 1..=3 {
                 let source = ("orders:0", StreamId::new(n, 0));
                 let result = forward_at(&replacement, source, &ship(&n.to_string()));

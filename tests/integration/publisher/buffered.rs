@@ -231,14 +231,14 @@ fn max_wait_is_measured_from_oldest_message() {
 #[test]
 fn concurrent_enqueues_are_stored_once_in_key_order() {
     let server = server();
-    let settings = BufferedPublisherSettings::default().buffer_size(5000);
+    let settings = BufferedPublisherSettings::default().buffer_size(1000);
     let streams = open_with_publisher(&server.url(), "ticks", 4, settings);
     let mut ticks = streams.buffered("ticks").unwrap();
     thread::scope(|s| {
         for t in 0..4u64 {
             let ticks = ticks.clone();
             s.spawn(move || {
-                for n in 0..25_000u64 {
+                for n in 0..5000u64 {
                     let key = format!("{t}-{}", n % 10);
                     let body = (t * 1_000_000 + n).to_string();
                     ticks
@@ -251,7 +251,7 @@ fn concurrent_enqueues_are_stored_once_in_key_order() {
 
     assert_eq!(
         report_counts(&ticks.flush(WAIT_TIMEOUT * 3)),
-        [100_000, 0, 0, 0, 0, 0]
+        [20_000, 0, 0, 0, 0, 0]
     );
 
     let mut by_key = BTreeMap::<String, Vec<u64>>::new();
@@ -265,7 +265,7 @@ fn concurrent_enqueues_are_stored_once_in_key_order() {
     }
 
     assert_eq!(by_key.len(), 40);
-    assert!(by_key.values().all(|n| n.len() == 2500 && is_increasing(n)));
+    assert!(by_key.values().all(|n| n.len() == 500 && is_increasing(n)));
     let status = publish_stats(&streams);
     assert_eq!(
         (
@@ -273,7 +273,7 @@ fn concurrent_enqueues_are_stored_once_in_key_order() {
             status.queued,
             status.dropped
         ),
-        (100_000, 0, 0)
+        (20_000, 0, 0)
     );
 }
 

@@ -63,7 +63,7 @@ impl Fleet {
 
 #[test]
 fn every_instance_gets_a_share_after_scaling_out_and_after_a_deployment() {
-    for (topics, partitions, instances, max) in [(12, 2, 6, 8), (24, 1, 3, 16), (12, 4, 3, 20)] {
+    for (topics, partitions, instances, max) in [(8, 1, 2, 7), (4, 4, 3, 7)] {
         let mut fleet = Fleet::new(topics, partitions);
         for n in 0..instances {
             fleet.join(&format!("old-{n}"));

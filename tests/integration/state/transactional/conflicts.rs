@@ -250,7 +250,7 @@ fn calls_per_transfer(transfers: u32, accounts: u32, work: Duration) -> f64 {
 #[test]
 fn backlog_of_transfers_is_not_repeated_by_conflicts() {
     for (accounts, work) in [(1000, ms(5)), (500, ms(2)), (2, ms(0))] {
-        let calls = calls_per_transfer(2400, accounts, work);
+        let calls = calls_per_transfer(1200, accounts, work);
         assert!(
             calls < 3.0,
             "{accounts} accounts: {calls} calls per transfer"

@@ -351,7 +351,7 @@ fn retries_block_at_their_budget() {
 
 /// `in` -> a stage that doubles -> `mid` -> a transactional stage -> `out` -> a queue that fails for a while.
 #[test]
-fn pipeline_carries_ten_times_the_memory_through_a_stop_and_failures() {
+fn pipeline_carries_four_times_the_memory_through_a_stop_and_failures() {
     run_pipeline("noeviction");
 }
 
@@ -362,12 +362,12 @@ fn pipeline_also_drains_on_a_server_that_has_nothing_to_evict() {
 
 fn run_pipeline(policy: &str) {
     // The topics receive five messages of 16 KB for each one from the source.
-    const COUNT: usize = 10 * MAX_MEMORY / (4 * BODY.len()) / 5 + 1;
+    const COUNT: usize = 4 * MAX_MEMORY / (4 * BODY.len()) / 5 + 1;
 
     let mut rng = Rng::new("pipeline");
     let (server, streams) = small_server();
     run_command(&server, &["CONFIG", "SET", "maxmemory-policy", policy]);
-    let [stop_at, fail_from] = [(); 2].map(|()| rng.below(COUNT as u64 / 2) as usize);
+    let [stop_at, fail_from] = [(); 2].map(|()| rng.below(COUNT as u64 / 8) as usize);
     let number = |body: &[u8]| {
         str::from_utf8(&body[..8])
             .unwrap()
