@@ -32,7 +32,8 @@ impl AofReplay {
     /// the next start would still read the old rules. Sentinel can rewrite the file of a running server.
     pub const REMEDY: &str = "give clients, replicas and sentinels their own users; then stop each server, replace \
         the default user's line in its configuration or ACL file with `user default off ~* &* +@all`, and start it; \
-        if one has already restarted, first see the security guide to recover its data";
+        with replicas, or if a server has already restarted, first read 'The default user' in the security guide, \
+        or you can lose data";
 
     /// Checks the keys with `prefix`. `info` returns a field of `INFO`. Blocks for one round trip if the
     /// AOF is on and the version is affected.

@@ -138,6 +138,7 @@ impl Site {
                     "{text}"
                 );
                 assert!(text.contains("stop each server, replace"), "{text}");
+                assert!(text.contains("with replicas, or if"), "{text}");
                 assert!(!text.contains("SETUSER"), "{text}");
             }
         }
