@@ -355,8 +355,11 @@ impl Drain<'_> {
                 return Ok(());
             };
 
+            // A lane whose call hangs does not become `Stopped`.
+            let stop_deadline = state.env.stop_deadline.get();
+            let is_stop_overdue = stop_deadline.is_some_and(|at| *at <= clock::now());
             let summary = self.describe(&backlog.lane);
-            if stopped.is_some() {
+            if stopped.is_some() || is_stop_overdue {
                 return Err(Error::new(ErrorKind::Stopped, "drain", summary));
             }
 

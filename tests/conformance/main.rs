@@ -466,6 +466,7 @@ mod short_run {
 
     rows! {
         drain_waits_for_a_later_call_until_a_stop: ordered, keyed, transactional, pool, pool_timed, leased_queue;
+        stop_ends_a_drain_whose_backlog_call_hangs: ordered, keyed, pool, leased_queue;
         drain_ends_although_later_jobs_keep_failing: work_queue, pool, leased_queue;
         drain_reads_the_later_job_that_a_retry_needs: pool, leased_queue;
         drain_survives_an_outage_until_a_stop: ordered, pool, leased_queue;

@@ -125,6 +125,31 @@ pub fn drain_waits_for_a_later_call_until_a_stop(mode: Mode) {
     });
 }
 
+pub fn stop_ends_a_drain_whose_backlog_call_hangs(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let may_return = Switch::default();
+    let switch = may_return.clone();
+    let obey = case.handler();
+    let handler = move |m: &Message<'_>| {
+        let result = obey(m);
+        wait_up_to(TOO_LONG, "the end of the job", || switch.is_on());
+        result
+    };
+    case.publish(0, &["hold"]);
+    let configure = |b: ConsumerBuilder| b.shutdown_timeout(SHORT);
+    let instance = case.start_as("a", configure, handler).unwrap();
+
+    let result = thread::scope(|s| {
+        let drain = begin_drain(s, &case, &instance);
+        instance.streams.stop().unwrap_err();
+        wait_until("the drain to end", || drain.is_finished());
+        drain.join().unwrap()
+    });
+
+    may_return.turn_on();
+    assert_eq!(result.unwrap_err().kind(), ErrorKind::Stopped);
+}
+
 fn with_retries(builder: ConsumerBuilder, retries: u32) -> ConsumerBuilder {
     retrying(OnError::Retry, retries)(builder)
         .retry_backoff(3 * SHORT)
