@@ -159,7 +159,8 @@ impl Health {
     ///
     /// Liveness fails if a thread exited unexpectedly, a panic has dropped a consumer, a handler call exceeds
     /// `degraded_stalled`, a pool has abandoned too many calls after `handler_timeout`, a position exceeds
-    /// `unhealthy_behind`, or `on_error = "fail"` has stopped all consumers.
+    /// `unhealthy_behind`, a consumer's topic was recreated with another `co_locate_partitions`, or
+    /// `on_error = "fail"` has stopped all consumers.
     ///
     /// It does not fail because of a Redis outage, a pause, an idle topic or a partition stopped by its error policy,
     /// since a restart would not help. Nor does it fail for a consumer whose `on_fail` hook was called.
