@@ -228,6 +228,7 @@ struct Repr {
     /// Whether a retry cannot help, although the cause may be temporary.
     is_permanent: bool,
     is_slow_transfer: bool,
+    is_wrong_peer: bool,
     /// The server's error reply. Unlike `message`, it is never reworded.
     reply: Option<(ServerErrorKind, Box<str>)>,
     source: Option<Arc<dyn error::Error + Send + Sync>>,
@@ -366,6 +367,7 @@ impl Error {
             advice: None,
             is_node_failure: false,
             is_slow_transfer: false,
+            is_wrong_peer: false,
             is_permanent: false,
             source: None,
             details: None,
@@ -537,6 +539,13 @@ impl Error {
         self
     }
 
+    /// Records that the peer has not answered the handshake like a Redis server, which no message can cause.
+    #[must_use]
+    pub(crate) fn into_wrong_peer(mut self) -> Self {
+        self.0.is_wrong_peer = true;
+        self
+    }
+
     /// Makes the error not retryable, whatever its kind.
     #[must_use]
     pub(crate) fn into_permanent(mut self) -> Self {
@@ -636,8 +645,8 @@ impl Error {
             | ErrorKind::NotDurable
             | ErrorKind::Conflict => true,
             // The data that one message refers to can cause an unexpected reply every time.
-            ErrorKind::Protocol
-            | ErrorKind::Argument
+            ErrorKind::Protocol => self.0.is_wrong_peer,
+            ErrorKind::Argument
             | ErrorKind::Malformed
             | ErrorKind::Cancelled
             | ErrorKind::PayloadMissing

@@ -380,7 +380,7 @@ impl Handshake<'_> {
             )
         };
 
-        Error::new(ErrorKind::Protocol, "connect", message)
+        Error::new(ErrorKind::Protocol, "connect", message).into_wrong_peer()
     }
 }
 

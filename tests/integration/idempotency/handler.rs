@@ -1,6 +1,9 @@
 //! A forwarding handler publishes all outputs of a message once, or none.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::{
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
 
 use streamlane::{
     admin::reset::ResetTo,
@@ -12,7 +15,7 @@ use streamlane::{
     *,
 };
 
-use crate::support::*;
+use crate::support::{harness::StubResponse, proxy::intercepting_proxy, *};
 
 fn start() -> (PrivateServer, Streams, Forwarder) {
     let server = server();
@@ -193,6 +196,34 @@ fn full_target_blocks_despite_a_classify_hook() {
         .unwrap();
     wait_until("all outputs", || shipped(&server).len() == 250);
     assert!(read_dead_letters(&streams, "orders").is_empty());
+}
+
+#[test]
+fn target_that_is_not_redis_blocks_the_message() {
+    static IS_DOWN: AtomicBool = AtomicBool::new(false);
+
+    let server = server();
+    let gateway = intercepting_proxy(&server, |args, _| {
+        let response = match &*args[0] {
+            b"HELLO" | b"CLIENT" | b"PING" => StubResponse::Bytes(b"HTTP/1.1 503\r\n".to_vec()),
+            _ => StubResponse::Close,
+        };
+        IS_DOWN.load(Relaxed).then_some(response)
+    });
+    let settings = Settings::default().url(gateway.url());
+    let streams = Streams::open(settings.publish_timeout(Duration::from_millis(300))).unwrap();
+    let forwarder = streams.forwarder("shipping").unwrap();
+    let deliver = || consumer_of(forwarder.clone()).deliver(&message(0, 1, "a"));
+
+    IS_DOWN.store(true, Relaxed);
+    let report = deliver();
+    assert_eq!(report.disposition, Disposition::Blocked, "{report:?}");
+
+    IS_DOWN.store(false, Relaxed);
+    wait_until("the output", || {
+        deliver().disposition == Disposition::Processed
+    });
+    assert_eq!(shipped(&server), ["a"]);
 }
 
 #[test]
