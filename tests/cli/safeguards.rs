@@ -579,6 +579,26 @@ fn replay_stops_before_unread_messages_can_be_trimmed() {
 }
 
 #[test]
+fn create_adopts_spread_streams_unless_co_location_is_requested() {
+    let server = server();
+    let co_located = |topic: &str| {
+        let line = format!("topics create {topic} --co-locate-partitions true");
+        cli(&server, &line)
+    };
+    query(&server, "XADD re:s:spread:0 * b x t T");
+    query(&server, "XADD re:s:{tagged}:0 * b x t T");
+
+    let error = co_located("spread").stderr(2);
+    assert!(error.contains("topics delete spread --dry-run"), "{error}");
+    assert_eq!(number(&server, "EXISTS re:m:{spread}"), 0);
+
+    assert_eq!(cli(&server, "topics create spread").status, 0);
+    for (topic, status) in [("spread", 1), ("tagged", 0), ("new", 0)] {
+        assert_eq!(co_located(topic).status, status, "{topic}");
+    }
+}
+
+#[test]
 fn reset_uses_the_stored_layout_of_a_configured_topic() {
     let server = server();
     cli(

@@ -25,6 +25,7 @@ use crate::{
         table::Table,
     },
     overview::{mode, topic_names},
+    suggestion::command_line,
 };
 
 /// List, describe, create, alter, grow and delete topics
@@ -302,6 +303,19 @@ impl Create {
             return Err(CliError::usage(
                 "--body-field, --key-field and --type-field require --stream-keys",
             ));
+        }
+
+        // `Admin::create` cannot distinguish this request from the default, which adopts the streams.
+        if self.co_locate_partitions == Some(true)
+            && let Some(found) = admin.describe(&self.topic)?
+            && !found.has_metadata
+            && !found.co_located
+        {
+            return Err(CliError::failed(format!(
+                "nothing was changed, because streams with co_locate_partitions = false exist; stop their \
+                 clients, and preview `{}`",
+                command_line("topics delete {T} --dry-run", &self.topic, "")
+            )));
         }
 
         let created = admin.create(&self.topic, settings)?;
