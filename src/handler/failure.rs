@@ -38,7 +38,7 @@ pub enum Action {
     /// Stop this partition and leave its position before the message.
     Stop,
     /// [`Block`](Self::Block), unless the `classify` hook chooses another action or the policy is `stop_partition` or
-    /// `fail`, which also keep the position before the message.
+    /// `fail`, which also keep the position before the message. An error with the outcome `Applied` stops the partition.
     NeverSkip,
 }
 

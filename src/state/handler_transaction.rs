@@ -139,6 +139,7 @@ impl<'a> HandlerTransaction<'a> {
     /// Name every key with [`Command::key`], because only those are watched for other writers.
     ///
     /// A new order of a set or hash is not a change, so use `HGETALL` instead of pairing `HKEYS` with `HVALS`.
+    /// A script must sort such a reply itself.
     ///
     /// # Errors
     ///

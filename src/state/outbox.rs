@@ -384,6 +384,7 @@ impl Update {
     /// The reply does not reflect commands added to this update.
     ///
     /// A new order of a set or hash is not a change, so use `HGETALL` instead of pairing `HKEYS` with `HVALS`.
+    /// A script must sort such a reply itself.
     ///
     /// # Errors
     ///
