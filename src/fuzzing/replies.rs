@@ -116,20 +116,14 @@ fn without_long_strings(reply: &[u8]) -> Vec<u8> {
 }
 
 /// RESP fragments, so that short inputs produce plausible replies.
-const FRAGMENTS: [&[u8]; 32] = [
+const FRAGMENTS: [&[u8]; 22] = [
     b"*0\r\n",
     b"*1\r\n",
     b"*2\r\n",
     b"*3\r\n",
     b"*4\r\n",
-    b"%0\r\n",
-    b"%1\r\n",
-    b"%2\r\n",
-    b"~2\r\n",
-    b"|1\r\n",
     b"*-1\r\n",
     b"$-1\r\n",
-    b"_\r\n",
     b"$0\r\n\r\n",
     b"$1\r\nb\r\n",
     b"$1\r\nt\r\n",
@@ -142,10 +136,6 @@ const FRAGMENTS: [&[u8]; 32] = [
     b"+OK\r\n",
     b"-ERR x\r\n",
     b":5\r\n",
-    b"#t\r\n",
-    b",1.5\r\n",
-    b"=7\r\ntxt:abc\r\n",
-    b"!5\r\nERR x\r\n",
     b"$3\r\nabcde",
     b"$1\r\nx\r\n",
     b"$34\r\n0123456789abcdef0123456789abcdef 5\r\n",
@@ -161,8 +151,8 @@ fn from_fragments(data: &[u8]) -> Vec<u8> {
 ///
 /// The comparison excludes intentional differences. Unlike this parser, the `redis` crate:
 ///
-/// - treats push messages as values;
-/// - accepts signs or spaces in lengths, text after a null marker, and line feeds inside lines;
+/// - accepts RESP3;
+/// - accepts signs or spaces in lengths, and line feeds inside lines;
 /// - validates numbers and UTF-8;
 /// - rejects nesting deeper than 100 levels.
 pub fn resp_value(data: &[u8]) {

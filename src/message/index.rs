@@ -221,10 +221,6 @@ pub(crate) struct Index {
     records: Vec<IndexEntry>,
     at: usize,
     state: ParseState,
-    layout: ReplyLayout,
-    /// Whether the reply has several streams, so that keys must be compared.
-    multi_stream: bool,
-    found: bool,
     last: Option<StreamId>,
     read: u32,
     nils: u32,
@@ -255,24 +251,10 @@ pub(crate) enum SkipReason {
 enum ParseState {
     #[default]
     Top,
-    Stream {
-        left: usize,
-    },
     Entries {
         left: usize,
-        streams_left: usize,
     },
     End,
-}
-
-/// How the streams of the reply are laid out.
-#[derive(Clone, Copy, Debug, Default)]
-enum ReplyLayout {
-    /// An array of two-element arrays.
-    #[default]
-    Nested,
-    /// A map, or the same flattened: key, entries, key, entries.
-    Flat,
 }
 
 impl Index {
@@ -296,7 +278,6 @@ impl Index {
         self.records.clear();
         self.at = at;
         self.state = ParseState::Top;
-        self.found = false;
         self.last = None;
         self.read = 0;
         self.nils = 0;
@@ -446,37 +427,29 @@ impl Index {
         loop {
             let mut c = Cursor::new(bytes, self.at);
             self.state = match self.state {
-                ParseState::Top => match self.top(&mut c, bytes)? {
-                    Ok(state) => state,
-                    Err(rejection) => return Ok(ParseProgress::ErrorReply(rejection)),
+                ParseState::Top => match c.head()? {
+                    Head::Nil => ParseState::End,
+                    Head::Error(text) => return Ok(ParseProgress::ErrorReply(text)),
+                    Head::Array(1) => Self::stream(&mut c, bytes, key)?,
+                    Head::Array(_) => return Err(Invalid("a number of streams other than one")),
+                    Head::Text(_) | Head::Scalar(_) => {
+                        return Err(Invalid("a scalar instead of a list of streams"));
+                    }
                 },
-                ParseState::Stream { left: 0 } => {
-                    if self.multi_stream && !self.found {
-                        return Err(Invalid("several streams, but not the requested one"));
-                    }
-                    if self.nils > 0 && self.read == 0 {
-                        return Err(Invalid("only nil entries, so the cursor cannot advance"));
-                    }
-                    ParseState::End
-                }
-                ParseState::Stream { left } => self.stream(&mut c, bytes, key, left)?,
-                ParseState::Entries {
-                    left: 0,
-                    streams_left,
-                } => ParseState::Stream { left: streams_left },
-                ParseState::Entries { left, streams_left } => {
+                ParseState::Entries { left } => {
                     for left in (0..left).rev() {
                         if let Err(e) = self.entry(&mut c, bytes, cursor, filter) {
                             // Resume at this entry when more bytes arrive.
-                            self.state = ParseState::Entries {
-                                left: left + 1,
-                                streams_left,
-                            };
+                            self.state = ParseState::Entries { left: left + 1 };
                             return Err(e);
                         }
                         self.at = c.at();
                     }
-                    ParseState::Stream { left: streams_left }
+
+                    if self.nils > 0 && self.read == 0 {
+                        return Err(Invalid("only nil entries, so the cursor cannot advance"));
+                    }
+                    ParseState::End
                 }
                 ParseState::End => return Ok(ParseProgress::Complete(self.at)),
             };
@@ -484,76 +457,20 @@ impl Index {
         }
     }
 
-    fn top(
-        &mut self,
-        c: &mut Cursor<'_>,
-        bytes: &[u8],
-    ) -> ParseResult<Result<ParseState, ByteRange>> {
-        let streams = loop {
-            match c.head()? {
-                Head::Nil => return Ok(Ok(ParseState::End)),
-                Head::Error(text) => return Ok(Err(text)),
-                Head::Array(n) => {
-                    self.layout = ReplyLayout::Nested;
-                    // A flattened map starts with a key instead of a pair.
-                    if n > 0 && !matches!(Cursor::new(bytes, c.at()).head()?, Head::Array(_)) {
-                        if n % 2 != 0 {
-                            return Err(Invalid("a stream key without its entries"));
-                        }
-                        self.layout = ReplyLayout::Flat;
-                        break n / 2;
-                    }
-                    break n;
-                }
-                Head::Map(n) => {
-                    self.layout = ReplyLayout::Flat;
-                    break n;
-                }
-                Head::Push(n) => {
-                    for _ in 0..n {
-                        c.skip()?;
-                    }
-                }
-                Head::Attribute(pairs) => {
-                    for _ in 0..2 * pairs {
-                        c.skip()?;
-                    }
-                }
-                Head::Text(_) | Head::Scalar(_) => {
-                    return Err(Invalid("a scalar instead of a list of streams"));
-                }
-            }
-        };
-
-        self.multi_stream = streams > 1;
-        Ok(Ok(ParseState::Stream { left: streams }))
-    }
-
-    fn stream(
-        &mut self,
-        c: &mut Cursor<'_>,
-        bytes: &[u8],
-        key: &[u8],
-        left: usize,
-    ) -> ParseResult<ParseState> {
-        if matches!(self.layout, ReplyLayout::Nested) && c.head()? != Head::Array(2) {
+    /// Parses the stream `key` up to its first entry.
+    fn stream(c: &mut Cursor<'_>, bytes: &[u8], key: &[u8]) -> ParseResult<ParseState> {
+        if c.head()? != Head::Array(2) {
             return Err(Invalid("a stream that is not a pair of key and entries"));
         }
-        let name = c.text()?.ok_or(Invalid("a stream without a key"))?;
 
-        // Accept a single stream under any name, because a proxy may rewrite keys.
-        if self.multi_stream && name.of(bytes) != key {
-            c.skip()?;
-            return Ok(ParseState::Stream { left: left - 1 });
+        let name = c.text()?.ok_or(Invalid("a stream without a key"))?;
+        if name.of(bytes) != key {
+            return Err(Invalid("a stream other than the requested one"));
         }
 
-        self.found = true;
         match c.head()? {
-            Head::Array(n) => Ok(ParseState::Entries {
-                left: n,
-                streams_left: left - 1,
-            }),
-            Head::Nil => Ok(ParseState::Stream { left: left - 1 }),
+            Head::Array(left) => Ok(ParseState::Entries { left }),
+            Head::Nil => Ok(ParseState::End),
             _ => Err(Invalid("something other than entries")),
         }
     }
@@ -585,7 +502,6 @@ impl Index {
 
         let (fields, odd) = match c.aggregate()? {
             Head::Array(n) => (n / 2, n % 2 != 0),
-            Head::Map(n) => (n, false),
             Head::Nil => {
                 if let Some(skipped) = &mut self.skipped {
                     skipped.push((id, SkipReason::Deleted));

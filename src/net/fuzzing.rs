@@ -15,7 +15,7 @@ use crate::{
     wire::{
         StreamId,
         fuzzing::{Pair, assert_entry_count, round_trip},
-        resp::{Cursor, Head, error_text},
+        resp::error_text,
     },
 };
 
@@ -68,7 +68,7 @@ fn check_counters(info: &StreamInfo) {
     assert!(info.is_same_stream(info));
 }
 
-/// Checks the parsers that read RESP in place. A map and its flat array must have the same result.
+/// Checks the parsers that read RESP in place.
 pub(crate) fn raw_reply(reply: &[u8]) {
     if let Some(text) = error_text(reply) {
         let error = Error::server("read", text);
@@ -76,22 +76,9 @@ pub(crate) fn raw_reply(reply: &[u8]) {
         routing::fuzzing::error(&error);
     }
 
-    let parse = |reply| {
-        let hello =
-            parse_hello(reply, "name").map(|hello| (hello.version, hello.client.map(|c| c.id)));
-        (hello, StreamInfo::from_reply(reply).ok().flatten())
-    };
-    let parsed = parse(reply);
-    parsed.1.as_ref().inspect(|info| check_counters(info));
-
-    let mut cursor = Cursor::new(reply, 0);
-    if let Ok(Head::Array(len)) = cursor.head() {
-        let map = [
-            format!("%{}\r\n", len / 2).as_bytes(),
-            &reply[cursor.at()..],
-        ]
-        .concat();
-        assert_eq!(parse(&map), parsed);
+    parse_hello(reply, "name");
+    if let Ok(Some(info)) = StreamInfo::from_reply(reply) {
+        check_counters(&info);
     }
 }
 

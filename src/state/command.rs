@@ -2,7 +2,7 @@
 
 use std::{fmt, ops::Range};
 
-use redis::{ToRedisArgs, Value};
+use redis::Value;
 
 use crate::{
     base::Deadline,
@@ -292,26 +292,14 @@ impl Reply {
     }
 
     pub(crate) fn from_value(value: Value) -> Self {
-        let array =
-            |values: Vec<Value>| Self::Array(values.into_iter().map(Self::from_value).collect());
         match value {
             Value::Int(n) => Self::Int(n),
-            Value::Boolean(b) => Self::Int(b.into()),
             Value::Okay => Self::Text(b"OK".to_vec()),
             Value::BulkString(bytes) => Self::Text(bytes),
-            // The type of `n` depends on the feature `redis/num-bigint`.
-            Value::BigNumber(n) => Self::Text(n.to_redis_args().concat()),
-            Value::SimpleString(text) | Value::VerbatimString { text, .. } => {
-                Self::Text(text.into_bytes())
-            }
-            Value::Double(n) => Self::Text(n.to_string().into_bytes()),
-            Value::Array(values) | Value::Set(values) | Value::Push { data: values, .. } => {
-                array(values)
-            }
-            Value::Map(pairs) => array(pairs.into_iter().flat_map(|(k, v)| [k, v]).collect()),
-            Value::Attribute { data, .. } => Self::from_value(*data),
+            Value::SimpleString(text) => Self::Text(text.into_bytes()),
+            Value::Array(values) => Self::Array(values.into_iter().map(Self::from_value).collect()),
             Value::ServerError(e) => Self::Failed(error_line(&e)),
-            // Nil, and any variants added to `Value` later.
+            // Nil. The other variants are RESP3 types, which the connection has already rejected.
             _ => Self::Nil,
         }
     }
@@ -407,17 +395,12 @@ mod tests {
         let text = |t: &str| Reply::Text(t.into());
         for (wire, want) in [
             (&b"$-1\r\n"[..], Reply::Nil),
-            (b"_\r\n", Reply::Nil),
             (b":-3\r\n", Reply::Int(-3)),
-            (b"#t\r\n", Reply::Int(1)),
             (b"+OK\r\n", text("OK")),
             (b"+fine\r\n", text("fine")),
             (b"$2\r\nab\r\n", text("ab")),
-            (b",1.5\r\n", text("1.5")),
-            (b"(-12\r\n", text("-12")),
-            (b"=6\r\ntxt:ab\r\n", text("ab")),
             (
-                b"%1\r\n+k\r\n*1\r\n:1\r\n",
+                b"*2\r\n+k\r\n*1\r\n:1\r\n",
                 Reply::Array(vec![text("k"), Reply::Array(vec![Reply::Int(1)])]),
             ),
             (

@@ -19,14 +19,9 @@ use streamlane::{
     event_sourcing::{Event, RedisViewStore, ViewStore},
     handler::{Codec, typed_owned},
     message::{Json, MessagePack, Scratch},
-    state::{Command, Reply},
     testing::PrivateServer,
 };
 
-use crate::harness::{Stub, StubResponse};
-
-#[path = "../support/harness/mod.rs"]
-mod harness;
 mod settings;
 mod sql_outbox;
 mod sql_sink;
@@ -112,20 +107,6 @@ fn tls_works_before_and_after_the_application_installs_a_provider() {
     let references = Arc::strong_count(CryptoProvider::get_default().unwrap());
     assert!(references > 1, "no connection uses the installed provider");
     assert_round_trip(&streams, "installed");
-}
-
-#[test]
-fn big_number_replies_are_decimal_text() {
-    const DIGITS: &str = "-3492890328409238509324850943850943825024385";
-    let server = Stub::start(|args, _| match &args[0][..] {
-        b"GET" => StubResponse::Bytes(format!("({DIGITS}\r\n").into()),
-        _ => StubResponse::Default,
-    })
-    .unwrap();
-    let streams = Streams::connect(server.url()).unwrap();
-    let mut session = streams.admin().session().unwrap();
-    let reply = session.call(&Command::new("GET").key("k"), TIMEOUT);
-    assert_eq!(reply.unwrap(), Reply::Text(DIGITS.into()));
 }
 
 #[test]

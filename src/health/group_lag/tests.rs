@@ -150,7 +150,7 @@ fn trimmed_unread_entries_invalidate_anchor() {
 }
 
 #[test]
-fn parses_group_from_resp2_and_resp3() {
+fn parses_group_by_name() {
     let facts = |name: &str, read: &str| {
         format!(
             "$4\r\nname\r\n${}\r\n{name}\r\n+consumers\r\n:2\r\n+pending\r\n:3\r\n\
@@ -160,18 +160,16 @@ fn parses_group_from_resp2_and_resp3() {
     };
     let a = facts("other", ":1");
     let b = facts("mine", ":6");
-    for (all, each) in [("*2", "*12"), ("~2", "%6")] {
-        let reply = format!("{all}\r\n{each}\r\n{a}{each}\r\n{b}");
-        let group = parse_group(reply.as_bytes(), b"mine").unwrap();
-        let want = GroupSample {
-            delivered: StreamId::new(7, 1),
-            pending: 3,
-            read: Some(6),
-            is_at_end: false,
-        };
-        assert_eq!(group, want);
-        assert_eq!(parse_group(reply.as_bytes(), b"nobody"), None);
-    }
+    let reply = format!("*2\r\n*12\r\n{a}*12\r\n{b}");
+    let group = parse_group(reply.as_bytes(), b"mine").unwrap();
+    let want = GroupSample {
+        delivered: StreamId::new(7, 1),
+        pending: 3,
+        read: Some(6),
+        is_at_end: false,
+    };
+    assert_eq!(group, want);
+    assert_eq!(parse_group(reply.as_bytes(), b"nobody"), None);
 
     let nil = format!("*1\r\n*12\r\n{}", facts("mine", "$-1"));
     assert_eq!(parse_group(nil.as_bytes(), b"mine").unwrap().read, None);

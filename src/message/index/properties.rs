@@ -3,7 +3,7 @@
 use proptest::{collection::vec, option, prelude::*, sample::select};
 
 use super::{
-    tests::{AFTER, KEY, array, bulk, describe, scan, sized},
+    tests::{AFTER, KEY, array, bulk, describe, scan},
     *,
 };
 
@@ -67,10 +67,6 @@ mod oracle {
         let id = String::from_utf8(text(id)??).ok()?;
         let values: Vec<Value> = match fields {
             Value::Array(values) => values.clone(),
-            Value::Map(pairs) => pairs
-                .iter()
-                .flat_map(|(k, v)| [k.clone(), v.clone()])
-                .collect(),
             Value::Nil => Vec::new(),
             _ => return None,
         };
@@ -87,50 +83,25 @@ mod oracle {
     }
 
     pub(super) fn read(reply: &[u8], key: &[u8]) -> Option<Vec<Entry>> {
-        let streams: Vec<(Value, Value)> = match redis::parse_redis_value(reply).unwrap() {
+        let streams = match redis::parse_redis_value(reply).unwrap() {
             Value::Nil => return Some(Vec::new()),
-            Value::Map(pairs) => pairs,
-            Value::Array(items) if matches!(items.first(), None | Some(Value::Array(_))) => {
-                let pair = |v| match v {
-                    Value::Array(p) => <[Value; 2]>::try_from(p).ok().map(|[k, v]| (k, v)),
-                    _ => None,
-                };
-                items.into_iter().map(pair).collect::<Option<_>>()?
-            }
-            Value::Array(items) if items.len() % 2 == 0 => items
-                .chunks_exact(2)
-                .map(|p| (p[0].clone(), p[1].clone()))
-                .collect(),
+            Value::Array(streams) => streams,
             _ => return None,
         };
-
-        let several = streams.len() > 1;
-        let mut read = Vec::new();
-        let mut found = false;
-        let mut nils = 0;
-        for (name, entries) in &streams {
-            if several && text(name)?? != key {
-                continue;
-            }
-
-            text(name)??;
-            found = true;
-            match entries {
-                Value::Nil => {}
-                Value::Array(items) => {
-                    for item in items {
-                        match item {
-                            Value::Nil => nils += 1,
-                            item => read.push(entry(item)?),
-                        }
-                    }
-                }
-                _ => return None,
-            }
+        let [Value::Array(stream)] = &streams[..] else {
+            return None;
+        };
+        let [name, entries] = &stream[..] else {
+            return None;
+        };
+        if text(name)?? != key {
+            return None;
         }
 
-        let lost = several && !found || nils > 0 && read.is_empty();
-        (!lost).then_some(read)
+        let items = entries.as_sequence()?;
+        let present = items.iter().filter(|item| **item != Value::Nil);
+        let read: Vec<_> = present.map(entry).collect::<Option<_>>()?;
+        (items.is_empty() || !read.is_empty()).then_some(read)
     }
 }
 
@@ -168,37 +139,23 @@ fn some_text() -> impl Strategy<Value = Vec<u8>> {
         3 => select(vec![&b""[..], REFERENCE]).prop_map(bulk),
         1 => Just(b"+OK\r\n".to_vec()),
         1 => Just(b"$-1\r\n".to_vec()),
-        1 => Just(b"_\r\n".to_vec()),
     ]
 }
 
 fn some_fields() -> impl Strategy<Value = Vec<u8>> {
     let name = select(vec!["b", "t", "k", "c", "p", "h", "x", "", "bb"]).prop_map(bulk);
-    let pairs = vec((name, some_text()), 0..6).prop_map(|p| {
-        p.into_iter()
-            .map(|(n, v)| [n, v].concat())
-            .collect::<Vec<_>>()
-    });
-
-    (
-        pairs,
-        select(vec!['*', '*', '*', '%']),
-        option::weighted(0.1, some_text()),
-    )
-        .prop_map(|(pairs, mark, odd)| {
-            let n = pairs.len() * if mark == '*' { 2 } else { 1 };
-            match odd {
-                Some(odd) if mark == '*' => sized('*', n + 1, &[pairs.concat(), odd]),
-                _ => sized(mark, n, &pairs),
-            }
-        })
+    let pairs = vec((name, some_text()), 0..6);
+    (pairs, option::weighted(0.1, some_text())).prop_map(|(pairs, odd)| {
+        let values = pairs.into_iter().flat_map(|(n, v)| [n, v]).chain(odd);
+        array(&values.collect::<Vec<_>>())
+    })
 }
 
 /// Generates an ID increment and fields, or `u64::MAX` and an invalid entry.
 fn some_entry() -> impl Strategy<Value = (u64, Vec<u8>)> {
     let wrong = select(vec![
         "*-1\r\n",
-        "_\r\n",
+        "$-1\r\n",
         "*-1\r\n",
         ":1\r\n",
         "*1\r\n$3\r\n9-9\r\n",
@@ -226,21 +183,16 @@ fn some_entries() -> impl Strategy<Value = Vec<u8>> {
         });
         array(&entries.collect::<Vec<_>>())
     });
-    prop_oneof![30 => entries, 1 => Just(b"_\r\n".to_vec()), 1 => Just(b":1\r\n".to_vec())]
+    prop_oneof![30 => entries, 1 => Just(b"$-1\r\n".to_vec()), 1 => Just(b":1\r\n".to_vec())]
 }
 
 fn some_reply() -> impl Strategy<Value = Vec<u8>> {
-    let key =
-        prop_oneof![8 => Just(bulk(KEY)), 2 => Just(bulk("other")), 1 => Just(b"_\r\n".to_vec())];
-    let streams = prop_oneof![9 => vec((key.clone(), some_entries()), 1..2), 2 => vec((key, some_entries()), 0..4)];
-    (streams, select(vec!["nested", "flat", "map"])).prop_map(|(streams, layout)| {
-        let pairs = streams.into_iter().map(|(k, e)| [k, e]);
-        match layout {
-            "nested" => array(&pairs.map(|p| array(&p)).collect::<Vec<_>>()),
-            "flat" => array(&pairs.flatten().collect::<Vec<_>>()),
-            _ => sized('%', pairs.len(), &pairs.flatten().collect::<Vec<_>>()),
-        }
-    })
+    let key = prop_oneof![
+        30 => Just(bulk(KEY)),
+        1 => Just(bulk("other")),
+        1 => Just(b"$-1\r\n".to_vec()),
+    ];
+    (key, some_entries()).prop_map(|(key, entries)| array(&[array(&[key, entries])]))
 }
 
 proptest! {

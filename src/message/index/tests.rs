@@ -1,4 +1,5 @@
 use super::*;
+use crate::wire::resp::ReplyReader;
 
 pub(super) const KEY: &[u8] = b"re:s:{t}:0";
 pub(super) const AFTER: StreamId = StreamId::MIN;
@@ -9,14 +10,10 @@ pub(super) fn bulk(bytes: impl AsRef<[u8]>) -> Vec<u8> {
     out
 }
 
-pub(super) fn sized(mark: char, n: usize, items: &[Vec<u8>]) -> Vec<u8> {
-    let mut out = format!("{mark}{n}\r\n").into_bytes();
+pub(super) fn array(items: &[Vec<u8>]) -> Vec<u8> {
+    let mut out = format!("*{}\r\n", items.len()).into_bytes();
     out.extend(items.concat());
     out
-}
-
-pub(super) fn array(items: &[Vec<u8>]) -> Vec<u8> {
-    sized('*', items.len(), items)
 }
 
 fn entry(id: &str, fields: &[&str]) -> Vec<u8> {
@@ -28,7 +25,7 @@ fn good(id: &str) -> Vec<u8> {
     entry(id, &["b", "B", "t", "T", "k", "K"])
 }
 
-/// Builds a single-stream RESP2 reply.
+/// Builds the reply to a read of [`KEY`].
 fn nested(entries: &[Vec<u8>]) -> Vec<u8> {
     array(&[array(&[bulk(KEY), array(entries)])])
 }
@@ -82,71 +79,64 @@ fn assert_rejected(bytes: &[u8], expected: &str) {
 }
 
 #[test]
-fn resp2_and_resp3_layouts_are_equivalent() {
-    let entries = array(&[good("1-0"), good("1-1")]);
-    let want = ["1-0 #1 B,T,K", "1-1 #2 B,T,K"];
-    let key = bulk(KEY);
-    let pair = [bulk(KEY), entries.clone()];
-    assert_parses(&array(&[array(&pair)]), &want);
-    assert_parses(&array(&pair), &want);
-    assert_parses(&sized('%', 1, &pair), &want);
-    assert_parses(&sized('~', 1, &[sized('~', 2, &pair)]), &want);
-
-    let verbatim = sized('%', 1, &[b"=14\r\ntxt:re:s:{t}:0\r\n".to_vec(), entries]);
-    assert_parses(&verbatim, &want);
-    let as_map = array(&[bulk("7-7"), sized('%', 2, &["b", "B", "t", "T"].map(bulk))]);
-    assert_parses(&array(&[array(&[key, array(&[as_map])])]), &["7-7 #1 B,T,"]);
-}
-
-#[test]
 fn all_empty_reply_forms_yield_no_messages() {
-    let key = bulk(KEY);
-    for none in ["*-1\r\n", "$-1\r\n", "_\r\n", "*0\r\n", "%0\r\n", "~0\r\n"] {
-        let none = none.as_bytes().to_vec();
-        assert_parses(&none, &[]);
-        if none != b"%0\r\n" {
-            assert_parses(&array(&[array(&[key.clone(), none.clone()])]), &[]);
-            assert_parses(&array(&[key.clone(), none.clone()]), &[]);
-            assert_parses(&sized('%', 1, &[key.clone(), none]), &[]);
-        }
+    for nil in [b"*-1\r\n", b"$-1\r\n"] {
+        assert_parses(nil, &[]);
+        assert_parses(&array(&[array(&[bulk(KEY), nil.to_vec()])]), &[]);
     }
+    assert_parses(&nested(&[]), &[]);
 
     let index = scan(b"*-1\r\n").unwrap();
     assert_eq!((index.last(), index.read(), index.filtered()), (None, 0, 0));
 }
 
 #[test]
-fn requested_stream_is_selected_among_several() {
-    let stream = |key: &str, id| [bulk(key), array(&[good(id)])];
-    let ours = stream("re:s:{t}:0", "2-0");
-    let other = stream("other", "1-0");
-    let want = ["2-0 #1 B,T,K"];
-    for pair in [[&ours, &other], [&other, &ours]] {
-        assert_parses(&array(&pair.map(|s| array(s))), &want);
-        assert_parses(&array(&pair.map(|s| s.concat())).replace_count(4), &want);
-        assert_parses(&sized('%', 2, &pair.map(|s| s.concat())), &want);
+fn resp3_and_unrequested_streams_are_errors() {
+    let entries = array(&[good("1-0")]);
+    let stream = |key: &[u8]| array(&[bulk(key), entries.clone()]);
+    for (streams, expected) in [
+        (vec![], "number of streams"),
+        (vec![stream(KEY), stream(KEY)], "number of streams"),
+        (vec![stream(KEY), stream(b"other")], "number of streams"),
+        (vec![stream(b"other"), stream(KEY)], "number of streams"),
+        (vec![bulk(KEY), entries.clone()], "number of streams"),
+        (vec![stream(b"other")], "other than the requested"),
+    ] {
+        assert_rejected(&array(&streams), expected);
     }
 
-    let unrelated = [array(&other), array(&stream("third", "1-0"))];
-    assert_rejected(&array(&unrelated), "not the requested one");
-    let name = "a single stream should be accepted under any name";
-    assert_eq!(scan(&array(&[array(&other)])).unwrap().read(), 1, "{name}");
-}
+    // Insert each RESP3 type before each value of a valid reply.
+    let valid = nested(&[good("1-0"), good("2-0")]);
+    let mut c = Cursor::new(&valid, 0);
+    while c.at() < valid.len() {
+        let (before, after) = valid.split_at(c.at());
+        for value in [
+            "_",
+            "#t",
+            ",1.5",
+            "(12",
+            "!3\r\nERR",
+            "=5\r\ntxt:a",
+            "%1",
+            "~2",
+            ">0",
+            "|0",
+        ] {
+            let reply = [before, value.as_bytes(), b"\r\n", after].concat();
+            assert_rejected(&reply, "an unknown type byte");
 
-trait ReplaceCount {
-    fn replace_count(self, n: usize) -> Self;
-}
-
-impl ReplaceCount for Vec<u8> {
-    /// Replaces the array length, because a flattened map has two elements per pair.
-    fn replace_count(self, n: usize) -> Self {
-        sized('*', n, &[self[4..].to_vec()])
+            // The replies to other commands pass through this reader.
+            let mut reader = ReplyReader::default();
+            reader.push(&reply);
+            assert_eq!(reader.try_read(), Err("an unknown type byte"), "{value}");
+        }
+        c.head().unwrap();
     }
 }
 
 #[test]
 fn nil_entries_are_skipped_but_all_nil_is_an_error() {
-    for nil in ["*-1\r\n", "$-1\r\n", "_\r\n"] {
+    for nil in ["*-1\r\n", "$-1\r\n"] {
         let nil = nil.as_bytes().to_vec();
         let some = [nil.clone(), good("1-0"), nil.clone(), good("1-1")];
         assert_parses(&nested(&some), &["1-0 #1 B,T,K", "1-1 #2 B,T,K"]);
@@ -171,7 +161,10 @@ fn unexpected_reply_shape_is_an_error() {
             array(&[array(&[good("1-0")])]),
             "not a pair of id and fields",
         ),
-        (array(&[b"_\r\n".to_vec(), fields.clone()]), "without an id"),
+        (
+            array(&[b"$-1\r\n".to_vec(), fields.clone()]),
+            "without an id",
+        ),
         (array(&[array(&[]), fields.clone()]), "other than a string"),
         (array(&[bulk("x"), fields.clone()]), "invalid entry id"),
         (array(&[bulk("1"), fields.clone()]), "invalid entry id"),
@@ -194,9 +187,9 @@ fn unexpected_reply_shape_is_an_error() {
     assert_rejected(&array(&[array(&[stream])]), "not a pair of key and entries");
     let three = array(&[bulk(KEY), entries.clone(), bulk("x")]);
     assert_rejected(&array(&[three]), "not a pair of key and entries");
-    assert_rejected(&array(&[bulk(KEY)]), "a stream key without its entries");
+    assert_rejected(&array(&[bulk(KEY)]), "not a pair of key and entries");
     assert_rejected(
-        &array(&[bulk(KEY), bulk("x")]),
+        &array(&[array(&[bulk(KEY), bulk("x")])]),
         "something other than entries",
     );
     assert_rejected(
@@ -204,7 +197,7 @@ fn unexpected_reply_shape_is_an_error() {
         "other than a string",
     );
 
-    for scalar in ["+OK\r\n", ":7\r\n", "$1\r\nx\r\n", "#t\r\n", ",1.5\r\n"] {
+    for scalar in ["+OK\r\n", ":7\r\n", "$1\r\nx\r\n"] {
         assert_rejected(scalar.as_bytes(), "a scalar instead of");
     }
 }
@@ -384,19 +377,12 @@ fn filter_keeps_listed_types_and_counts_others() {
 }
 
 #[test]
-fn error_replies_are_detected_and_pushes_skipped() {
-    let mut index = Index::with_capacity(1);
-    for rejection in [&b"-LOADING wait\r\n"[..], b"!12\r\nLOADING wait\r\n"] {
-        index.clear(0);
-        match index.advance(rejection, KEY, AFTER, &Filter::default()) {
-            Ok(ParseProgress::ErrorReply(text)) => assert_eq!(text.of(rejection), b"LOADING wait"),
-            other => panic!("{other:?}"),
-        }
+fn error_replies_are_detected() {
+    let rejection = b"-LOADING wait\r\n";
+    match Index::default().advance(rejection, KEY, AFTER, &Filter::default()) {
+        Ok(ParseProgress::ErrorReply(text)) => assert_eq!(text.of(rejection), b"LOADING wait"),
+        other => panic!("{other:?}"),
     }
-
-    let mut reply = b">2\r\n+invalidate\r\n*1\r\n+k\r\n|2\r\n+a\r\n:1\r\n+b\r\n:2\r\n".to_vec();
-    reply.extend(nested(&[good("1-0")]));
-    assert_parses(&reply, &["1-0 #1 B,T,K"]);
 }
 
 #[test]
@@ -415,11 +401,10 @@ fn parsing_resumes_after_split_at_any_byte() {
     let entries = [
         good("1-0"),
         entry("1-1", &["b"]),
-        b"_\r\n".to_vec(),
+        b"$-1\r\n".to_vec(),
         good("2-0"),
     ];
-    let map = sized('%', 2, &[bulk("x"), array(&[]), bulk(KEY), array(&entries)]);
-    for reply in [nested(&entries), map] {
+    for reply in [nested(&entries), nested(&[])] {
         let whole = scan(&reply).unwrap();
         for cut in 0..reply.len() {
             let mut index = Index::with_capacity(4);

@@ -120,8 +120,7 @@ impl StreamInfo {
                 Err(Error::server("XINFO", text))
             }
             Ok(Head::Array(n)) => Self::from_pairs(c, reply, n / 2).map(Some),
-            Ok(Head::Map(n)) => Self::from_pairs(c, reply, n).map(Some),
-            _ => Err(invalid_reply("a type other than array or map")),
+            _ => Err(invalid_reply("a type other than array")),
         }
     }
 
@@ -455,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_fields_in_any_order_in_resp2_and_resp3() {
+    fn parses_fields_in_any_order() {
         let want = Some(StreamInfo {
             newest: Some(StreamId::new(8, 0)),
             deleted: Some(StreamId::new(6, 0)),
@@ -477,14 +476,9 @@ mod tests {
             let mut fields = fields.clone();
             fields.rotate_left(turn);
             let body = fields.concat();
-            for head in ["*16", "%8"] {
-                let reply = format!("{head}\r\n{body}");
-                assert_eq!(
-                    StreamInfo::from_reply(reply.as_bytes()).unwrap(),
-                    want,
-                    "{reply}"
-                );
-            }
+            let reply = format!("*16\r\n{body}");
+            let parsed = StreamInfo::from_reply(reply.as_bytes()).unwrap();
+            assert_eq!(parsed, want, "{reply}");
         }
     }
 

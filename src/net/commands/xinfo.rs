@@ -126,7 +126,7 @@ impl InfoFields {
 fn text(value: &Value) -> Option<&[u8]> {
     match value {
         Value::BulkString(text) => Some(text),
-        Value::SimpleString(text) | Value::VerbatimString { text, .. } => Some(text.as_bytes()),
+        Value::SimpleString(text) => Some(text.as_bytes()),
         _ => None,
     }
 }
@@ -148,13 +148,13 @@ mod tests {
         vec![
             (bulk("lag"), Value::Nil),
             (bulk("new"), Value::Array(vec![Value::Int(1), Value::Nil])),
-            (Value::Int(7), Value::Double(0.5)),
-            (Value::BulkString(vec![0xff]), Value::Boolean(true)),
-            (simple("more"), Value::Map(vec![(bulk("name"), bulk("x"))])),
+            (Value::Int(7), bulk("0.5")),
+            (Value::BulkString(vec![0xff]), Value::Int(1)),
+            (simple("more"), Value::Array(vec![bulk("name"), bulk("x")])),
         ]
     }
 
-    /// Returns every rotation of the fields, in RESP2 and RESP3 form.
+    /// Returns every rotation of the fields.
     fn shuffled(fields: &[(Value, Value)]) -> Vec<Value> {
         let mut all = Vec::new();
         for turn in 0..fields.len() {
@@ -162,7 +162,6 @@ mod tests {
             fields.rotate_left(turn);
             let flat = fields.iter().flat_map(|(k, v)| [k.clone(), v.clone()]);
             all.push(Value::Array(flat.collect()));
-            all.push(Value::Map(fields));
         }
         all
     }
@@ -194,11 +193,11 @@ mod tests {
                 let reply = Value::Array(shuffled(&fields));
                 let groups = parse_groups(reply).unwrap();
                 assert!(groups.iter().all(|g| *g == want), "{groups:?}");
-                assert_eq!(groups.len(), 2 * fields.len());
+                assert_eq!(groups.len(), fields.len());
             }
 
             fields.push((bulk("entries-read"), Value::Int(9)));
-            let groups = parse_groups(Value::Array(vec![Value::Map(fields)])).unwrap();
+            let groups = parse_groups(Value::Array(shuffled(&fields))).unwrap();
             assert_eq!(groups[0].read, Some(9));
         }
         assert_eq!(parse_groups(Value::Nil).unwrap(), []);

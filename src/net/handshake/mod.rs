@@ -389,16 +389,14 @@ fn is_tls(received: &[u8]) -> bool {
     matches!(received, [0x15 | 0x16, 0x03, ..])
 }
 
-/// Parses a `HELLO` reply in array or map form.
+/// Parses a `HELLO` reply.
 pub(super) fn parse_hello(reply: &[u8], client_name: &str) -> Option<HelloReply> {
     let mut cursor = Cursor::new(reply, 0);
-    let pairs = match cursor.head().ok()? {
-        Head::Array(n) => n / 2,
-        Head::Map(n) => n,
-        _ => return None,
+    let Head::Array(len) = cursor.head().ok()? else {
+        return None;
     };
     let mut server = HelloReply::default();
-    for _ in 0..pairs {
+    for _ in 0..len / 2 {
         let name = cursor.text().ok()??;
         let value = match name.of(reply) {
             b"version" => &mut server.version,
@@ -441,7 +439,7 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(20);
     const MASTER: &str = "*4\r\n$7\r\nversion\r\n$6\r\n7.0.15\r\n$4\r\nrole\r\n$6\r\nmaster\r\n";
-    const REPLICA: &str = "%2\r\n+version\r\n+9.1\r\n+role\r\n+replica\r\n";
+    const REPLICA: &str = "*4\r\n+version\r\n+9.1\r\n+role\r\n+replica\r\n";
 
     /// Runs a handshake against a peer that replies with `first` and `second`, then disconnects.
     /// Returns the result and the bytes the client sent.

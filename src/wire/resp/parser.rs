@@ -1,4 +1,6 @@
-//! Zero-copy RESP2 and RESP3 parsing. Never allocates based on a length sent by the peer.
+//! Zero-copy RESP2 parsing. Never allocates based on a length sent by the peer.
+//!
+//! No connection selects RESP3, so its types are invalid.
 
 /// Why scanning stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,22 +35,16 @@ impl ByteRange {
 /// A complete scalar, or the header of an aggregate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Head {
-    /// A bulk, simple or verbatim string.
+    /// A bulk or simple string.
     Text(ByteRange),
     /// An error reply, without its type byte and CRLF.
     Error(ByteRange),
-    /// A RESP2 or RESP3 nil.
+    /// A nil string or array.
     Nil,
-    /// A number or boolean.
+    /// An integer.
     Scalar(ByteRange),
-    /// An array or set, with its element count.
+    /// An array, with its element count.
     Array(usize),
-    /// A map, with its pair count.
-    Map(usize),
-    /// An out-of-band push, with its element count.
-    Push(usize),
-    /// Attributes of the following value, with their pair count.
-    Attribute(usize),
 }
 
 impl Head {
@@ -57,10 +53,6 @@ impl Head {
     pub(crate) fn following_values(self) -> usize {
         match self {
             Self::Array(n) => n,
-            Self::Map(n) => n.saturating_mul(2),
-            // Pushes and attributes precede the actual value.
-            Self::Push(n) => n.saturating_add(1),
-            Self::Attribute(n) => n.saturating_mul(2).saturating_add(1),
             Self::Text(_) | Self::Error(_) | Self::Nil | Self::Scalar(_) => 0,
         }
     }
@@ -170,30 +162,12 @@ impl<'a> Cursor<'a> {
         let head = match tag {
             b'+' => Head::Text(span),
             b'-' => Head::Error(span),
-            b'_' if text.is_empty() => Head::Nil,
-            b':' | b',' | b'#' | b'(' => Head::Scalar(span),
-            b'$' | b'=' | b'!' => match size(text)? {
+            b':' => Head::Scalar(span),
+            b'$' => match size(text)? {
                 None => Head::Nil,
-                Some(n) => {
-                    let body = self.payload(n)?;
-                    match tag {
-                        b'!' => Head::Error(body),
-                        // Skip the verbatim string's `txt:` or `mkd:` prefix.
-                        b'=' if body.len >= 4 => Head::Text(ByteRange {
-                            at: body.at + 4,
-                            len: body.len - 4,
-                        }),
-                        _ => Head::Text(body),
-                    }
-                }
+                Some(n) => Head::Text(self.payload(n)?),
             },
-            b'*' | b'~' | b'%' | b'>' | b'|' => match size(text)? {
-                None => Head::Nil,
-                Some(n) if tag == b'%' => Head::Map(n),
-                Some(n) if tag == b'>' => Head::Push(n),
-                Some(n) if tag == b'|' => Head::Attribute(n),
-                Some(n) => Head::Array(n),
-            },
+            b'*' => size(text)?.map_or(Head::Nil, Head::Array),
             _ => return Err(ParseError::Invalid("an unknown type byte")),
         };
 
@@ -279,7 +253,7 @@ fn digit(b: u8) -> usize {
     usize::from(b - b'0')
 }
 
-/// Parses a length. Returns `None` for the RESP2 nil length, -1.
+/// Parses a length. Returns `None` for the nil length, -1.
 fn size(text: &[u8]) -> ParseResult<Option<usize>> {
     if text == b"-1" {
         return Ok(None);

@@ -329,7 +329,7 @@ mod tests {
         let short = [":12\r\n", "+OK\r\n", "-ERR no\r\n", "$-1\r\n", "*-1\r\n"];
         let mut replies = short.map(String::from).to_vec();
         replies.extend([
-            "*2\r\n$1\r\na\r\n*1\r\n%1\r\n+k\r\n_\r\n".to_owned(),
+            "*2\r\n$1\r\na\r\n*1\r\n*2\r\n+k\r\n$-1\r\n".to_owned(),
             string(256),
             long.to_owned(),
             format!("*3\r\n$4\r\nname\r\n{long}:7\r\n"),
@@ -381,7 +381,6 @@ mod tests {
         for (start, item) in [
             ("*9999999999\r\n", ":1\r\n"),
             ("", "*1\r\n"),
-            ("", ">1\r\n+push\r\n"),
             ("$1000000000\r\n", "x"),
         ] {
             let bytes = format!("{start}{}", item.repeat(2 * LIMIT));
@@ -421,7 +420,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_never_panic(
-            text in "([$*%:+!_-](-1|[0-9]{0,4})\r\n|[ -~]{0,9}){0,20}",
+            text in "([$*:+-](-1|[0-9]{0,4})\r\n|[ -~]{0,9}){0,20}",
             chunk in 1..9usize,
             drops_long_strings: bool,
         ) {

@@ -74,7 +74,7 @@ impl<'a> Reply<'a> {
     }
 }
 
-/// Returns the message of a RESP2 or RESP3 error reply.
+/// Returns the message of an error reply.
 pub(crate) fn error_text(reply: &[u8]) -> Option<&[u8]> {
     match Cursor::new(reply, 0).head() {
         Ok(Head::Error(text)) => Some(text.of(reply)),
@@ -106,7 +106,6 @@ mod tests {
             (b"$-1\r\n", Ok(b"")),
             (b"-ERR no\r\n", Err(ErrorKind::Server)),
             (b"*1\r\n:1\r\n", Err(ErrorKind::Protocol)),
-            (b"%0\r\n", Err(ErrorKind::Protocol)),
         ] {
             assert_eq!(reply(bytes).text().map_err(|e| e.kind()), expected);
         }
@@ -116,13 +115,16 @@ mod tests {
     fn values_are_reported_by_index_skipping_nils() {
         for (bytes, expected) in [
             (
-                &b"*3\r\n$-1\r\n$3\r\n0-0\r\n_\r\n"[..],
+                &b"*3\r\n$-1\r\n$3\r\n0-0\r\n$-1\r\n"[..],
                 Ok(vec![(1, &b"0-0"[..])]),
             ),
             (b"-WRONGTYPE no hash\r\n", Err(ErrorKind::Server)),
             (b"*2\r\n$-1\r\n$-1\r\n", Err(ErrorKind::Protocol)),
             (b":3\r\n", Err(ErrorKind::Protocol)),
-            (b"*3\r\n*1\r\n:1\r\n_\r\n_\r\n", Err(ErrorKind::Protocol)),
+            (
+                b"*3\r\n*1\r\n:1\r\n$-1\r\n$-1\r\n",
+                Err(ErrorKind::Protocol),
+            ),
         ] {
             let mut seen = Vec::new();
             let result = reply(bytes).for_each_value(3, |i, value| seen.push((i, value)));
@@ -133,7 +135,6 @@ mod tests {
     #[test]
     fn error_text_is_extracted() {
         assert_eq!(error_text(b"-ERR no\r\n"), Some(&b"ERR no"[..]));
-        assert_eq!(error_text(b"!6\r\nERR no\r\n"), Some(&b"ERR no"[..]));
         assert_eq!(error_text(b"+ERR no\r\n"), None);
     }
 }

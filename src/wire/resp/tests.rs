@@ -3,28 +3,19 @@ use proptest::{collection::vec, prelude::*};
 use super::*;
 
 #[test]
-fn parses_resp2_and_resp3_headers() {
+fn parses_headers() {
     let text = |at, len| Head::Text(ByteRange { at, len });
     for (bytes, want) in [
         (&b"$0\r\n\r\n"[..], text(4, 0)),
         (b"$3\r\nabc\r\n", text(4, 3)),
         (b"+OK\r\n", text(1, 2)),
-        (b"=7\r\ntxt:abc\r\n", text(8, 3)),
         (b"$-1\r\n", Head::Nil),
         (b"*-1\r\n", Head::Nil),
-        (b"_\r\n", Head::Nil),
         (b"*0\r\n", Head::Array(0)),
         (b"*12\r\n", Head::Array(12)),
         (b"*1234\r\n", Head::Array(1234)),
-        (b"~2\r\n", Head::Array(2)),
-        (b"%1\r\n", Head::Map(1)),
-        (b">2\r\n", Head::Push(2)),
-        (b"|1\r\n", Head::Attribute(1)),
         (b"-ERR no\r\n", Head::Error(ByteRange { at: 1, len: 6 })),
-        (b"!5\r\nERR x\r\n", Head::Error(ByteRange { at: 4, len: 5 })),
         (b":-7\r\n", Head::Scalar(ByteRange { at: 1, len: 2 })),
-        (b"#t\r\n", Head::Scalar(ByteRange { at: 1, len: 1 })),
-        (b",1.5\r\n", Head::Scalar(ByteRange { at: 1, len: 3 })),
     ] {
         let mut c = Cursor::new(bytes, 0);
         assert_eq!(c.head(), Ok(want), "{}", bytes.escape_ascii());
@@ -126,13 +117,6 @@ fn lengths_round_trip() {
     }
 }
 
-#[test]
-fn attributes_and_pushes_are_skipped_with_next_value() {
-    let wire = b"|1\r\n+a\r\n+b\r\n>2\r\n+x\r\n:1\r\n*2\r\n:1\r\n%1\r\n+k\r\n_\r\n+next\r\n";
-    let end = value_end(wire).unwrap().unwrap();
-    assert_eq!(&wire[end..], b"+next\r\n");
-}
-
 fn value() -> impl Strategy<Value = Vec<u8>> {
     let leaf = prop_oneof![
         vec(any::<u8>(), 0..1200).prop_map(|b| {
@@ -140,16 +124,14 @@ fn value() -> impl Strategy<Value = Vec<u8>> {
             arg(&mut out, &b);
             out
         }),
-        Just(b"_\r\n".to_vec()),
+        Just(b"$-1\r\n".to_vec()),
         Just(b"*-1\r\n".to_vec()),
         any::<i64>().prop_map(|n| format!(":{n}\r\n").into_bytes()),
     ];
 
     leaf.prop_recursive(4, 40, 6, |inner| {
-        (vec(inner, 0..6), any::<bool>()).prop_map(|(items, map)| {
-            let map = map && items.len() % 2 == 0;
-            let n = if map { items.len() / 2 } else { items.len() };
-            let mut out = format!("{}{n}\r\n", if map { '%' } else { '*' }).into_bytes();
+        vec(inner, 0..6).prop_map(|items| {
+            let mut out = format!("*{}\r\n", items.len()).into_bytes();
             out.extend(items.concat());
             out
         })

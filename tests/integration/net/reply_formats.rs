@@ -1,4 +1,4 @@
-//! Empty, malformed, RESP3 and oversized replies.
+//! Empty, malformed and oversized replies.
 
 use std::{
     collections::BTreeMap,
@@ -60,6 +60,13 @@ fn partition(args: &[Vec<u8>]) -> usize {
     key.rsplit(':').next().unwrap().parse().unwrap()
 }
 
+/// Replies with `template`, in which `KEY` stands for the stream that an `XREAD` targets.
+fn with_key(template: &str, args: &[Vec<u8>]) -> StubResponse {
+    let key = Reply::bulk(&args[args.len() - 2]).to_bytes();
+    let key = String::from_utf8(key).unwrap();
+    StubResponse::Bytes(template.replace("KEY", &key).into_bytes())
+}
+
 fn fill(server: &PrivateServer, topic: &str, partitions: usize) {
     for p in 0..partitions {
         let key = format!("re:s:{{{topic}}}:{p}");
@@ -82,13 +89,8 @@ fn immediate_empty_replies_cause_backoff_not_errors() {
     let encodings = [
         "*-1\r\n",
         "$-1\r\n",
-        "_\r\n",
-        "*0\r\n",
-        "%0\r\n",
         "*1\r\n*2\r\nKEY*0\r\n",
         "*1\r\n*2\r\nKEY*-1\r\n",
-        "*2\r\nKEY*0\r\n",
-        "%1\r\nKEY_\r\n",
     ];
 
     let server = server();
@@ -98,12 +100,7 @@ fn immediate_empty_replies_cause_backoff_not_errors() {
         if !is_read(args) || script_full.load(SeqCst) {
             return None;
         }
-        let key = Reply::Bulk(args[args.len() - 2].clone()).to_bytes();
-        let encoding = encodings[partition(args)];
-        let key = String::from_utf8(key).unwrap();
-        Some(StubResponse::Bytes(
-            encoding.replace("KEY", &key).into_bytes(),
-        ))
+        Some(with_key(encodings[partition(args)], args))
     });
     let streams = open(&stub.url(), "empty", encodings.len() as u32);
     let seen = Seen::default();
@@ -156,26 +153,29 @@ fn immediate_empty_replies_cause_backoff_not_errors() {
 
 #[test]
 fn lane_recovers_from_malformed_replies() {
-    let wrong: [(&[u8], &str); 7] = [
+    let wrong = [
+        ("%1\r\nKEY*0\r\n", "unknown type byte"),
+        ("*0\r\n", "number of streams"),
+        ("*1\r\n*2\r\n+s\r\n*0\r\n", "other than the requested"),
         (
-            b"*1\r\n*1\r\n*2\r\n$1\r\ns\r\n*0\r\n",
+            "*1\r\n*1\r\n*2\r\nKEY*0\r\n",
             "not a pair of key and entries",
         ),
         (
-            b"*1\r\n*2\r\n$1\r\ns\r\n*1\r\n*1\r\n$3\r\n1-0\r\n",
+            "*1\r\n*2\r\nKEY*1\r\n*1\r\n$3\r\n1-0\r\n",
             "not a pair of id and fields",
         ),
         (
-            b"*1\r\n*2\r\n$1\r\ns\r\n*1\r\n*2\r\n$5\r\nabc-1\r\n*0\r\n",
+            "*1\r\n*2\r\nKEY*1\r\n*2\r\n$5\r\nabc-1\r\n*0\r\n",
             "invalid entry id",
         ),
-        (b"*1\r\n*2\r\n$1\r\ns\r\n*1\r\n*-1\r\n", "only nil entries"),
+        ("*1\r\n*2\r\nKEY*1\r\n*-1\r\n", "only nil entries"),
         (
-            b"*1\r\n*2\r\n$1\r\ns\r\n*1\r\n*2\r\n$3\r\n0-0\r\n*0\r\n",
+            "*1\r\n*2\r\nKEY*1\r\n*2\r\n$3\r\n0-0\r\n*0\r\n",
             "at or before one already read",
         ),
-        (b"+OK\r\n", "a scalar instead of"),
-        (b"HTTP/1.1 400 Bad Request\r\n", "unknown type byte"),
+        ("+OK\r\n", "a scalar instead of"),
+        ("HTTP/1.1 400 Bad Request\r\n", "unknown type byte"),
     ];
     let n = wrong.len();
     let server = server();
@@ -185,7 +185,7 @@ fn lane_recovers_from_malformed_replies() {
     let script_good = Arc::clone(&good);
     let stub = scripted_proxy(&server, move |args, _| {
         let corrupt = is_read(args) && !script_good.load(SeqCst);
-        corrupt.then(|| StubResponse::Bytes(wrong[partition(args)].0.to_vec()))
+        corrupt.then(|| with_key(wrong[partition(args)].0, args))
     });
     let streams = open(&stub.url(), "wrong", n as u32);
     let seen = Seen::default();
@@ -220,34 +220,6 @@ fn lane_recovers_from_malformed_replies() {
     assert_eq!(streams.health().status, Status::Healthy);
 }
 
-/// Encodes a reply with RESP3 maps and nulls.
-fn as_resp3(command: &str, reply: &Reply) -> Vec<u8> {
-    match (command, reply) {
-        (_, Reply::Nil) => b"_\r\n".to_vec(),
-        ("XREAD", Reply::Array(streams)) => {
-            let mut out = format!("%{}\r\n", streams.len()).into_bytes();
-            out.extend(
-                streams
-                    .iter()
-                    .flat_map(Reply::items)
-                    .flat_map(Reply::to_bytes),
-            );
-            out
-        }
-        ("XINFO" | "HGETALL" | "HELLO", Reply::Array(items)) => {
-            let mut out = format!("%{}\r\n", items.len() / 2).into_bytes();
-            out.extend(items.iter().flat_map(Reply::to_bytes));
-            out
-        }
-        (_, Reply::Array(items)) => {
-            let mut out = format!("*{}\r\n", items.len()).into_bytes();
-            out.extend(items.iter().flat_map(|i| as_resp3("", i)));
-            out
-        }
-        (_, other) => other.to_bytes(),
-    }
-}
-
 /// Publishes and consumes through the proxy twice, restarting the consumer in between.
 fn assert_round_trip(stub: &Stub) {
     let streams = open(&stub.url(), "orders", 2);
@@ -263,18 +235,6 @@ fn assert_round_trip(stub: &Stub) {
         let want: Vec<_> = published.clone().map(|n| n.to_string()).collect();
         assert_eq!(seen.all(), want, "round {round}");
     }
-}
-
-#[test]
-fn resp3_replies_are_parsed() {
-    let server = server();
-    let stub = scripted_proxy(&server, |args, forward| {
-        let name = String::from_utf8_lossy(&args[0]).into_owned();
-        Some(StubResponse::Bytes(as_resp3(&name, &forward())))
-    });
-    assert_round_trip(&stub);
-    let maps = stub.count("XREAD");
-    assert!(maps > 2, "{maps} reads");
 }
 
 #[test]

@@ -253,7 +253,7 @@ fn default_reply(args: &[Vec<u8>], connection: u64) -> Vec<u8> {
     let second = args.get(1);
     let id = connection.cast_signed();
     let reply = match name(args).as_str() {
-        "HELLO" => return hello(second, id),
+        "HELLO" => hello(id),
         "CLIENT" if second.is_some_and(|w| w.eq_ignore_ascii_case(b"ID")) => Reply::Int(id),
         "AUTH" | "SELECT" | "CLIENT" | "QUIT" => Reply::Status("OK".into()),
         "PING" if second.is_none() => Reply::Status("PONG".into()),
@@ -271,22 +271,16 @@ fn default_reply(args: &[Vec<u8>], connection: u64) -> Vec<u8> {
     reply.to_bytes()
 }
 
-fn hello(version: Option<&Vec<u8>>, id: i64) -> Vec<u8> {
-    let resp3 = version.is_some_and(|v| v == b"3");
+fn hello(id: i64) -> Reply {
     let fields = [
         ("server", Reply::bulk("redis")),
         ("version", Reply::bulk("7.0.15")),
-        ("proto", Reply::Int(if resp3 { 3 } else { 2 })),
+        ("proto", Reply::Int(2)),
         ("id", Reply::Int(id)),
         ("mode", Reply::bulk("standalone")),
         ("role", Reply::bulk("master")),
         ("modules", Reply::Array(vec![])),
     ];
-    let head = if resp3 { "%7\r\n" } else { "*14\r\n" };
-    let mut out = head.as_bytes().to_vec();
-    for (field, value) in fields {
-        out.extend(Reply::bulk(field).to_bytes());
-        out.extend(value.to_bytes());
-    }
-    out
+    let pairs = fields.map(|(field, value)| [Reply::bulk(field), value]);
+    Reply::Array(pairs.concat())
 }

@@ -16,7 +16,7 @@ const LONG: Duration = Duration::from_secs(20);
 fn default_response_supports_handshake() {
     let stub = Stub::start(|_, _| StubResponse::Default).unwrap();
     let mut c = Client::connect(stub.addr()).unwrap();
-    for hello in [&["HELLO"][..], &["hello", "3", "AUTH", "u", "p"]] {
+    for hello in [&["HELLO"][..], &["hello", "2", "AUTH", "u", "p"]] {
         let reply = c.command(hello).unwrap();
         assert_eq!(reply.items().len(), 14);
         assert_eq!(reply.items()[11].text(), "master");
