@@ -46,8 +46,6 @@ pub(crate) struct MessageContext {
     pub(crate) attempt: AtomicU32,
     /// The cancellation that the current call has seen. The fence may have been extended since.
     pub(crate) cancellation: SeenCancellation,
-    /// Whether messages are delivered in publish order.
-    pub(crate) in_order: bool,
     pub(crate) replay_id: Option<StreamId>,
     /// How many messages were already trimmed when the lane started at the beginning, until a projector reports them.
     pub(crate) missing_history: Arc<AtomicU64>,

@@ -219,7 +219,6 @@ impl TestBatch {
             fence: Arc::new(Fence::never_expiring()),
             attempt: first.attempt.into(),
             cancellation: SeenCancellation::default(),
-            in_order: true,
             replay_id: None,
             missing_history: Arc::default(),
             timeout: None,

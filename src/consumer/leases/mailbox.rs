@@ -212,10 +212,11 @@ impl Mailbox {
         (state.latest != previous).then(|| state.latest.clone())
     }
 
-    pub(super) fn set_state(&self, state: LeaseState, owned: Vec<u32>) {
+    /// Records a state in which this instance owns no partition.
+    pub(super) fn set_state(&self, state: LeaseState) {
         self.update_ownership(|ownership| {
             ownership.lease_state = state;
-            ownership.owned = owned;
+            ownership.owned.clear();
         });
     }
 

@@ -203,7 +203,7 @@ impl Renewer {
             partitions: remaining.clone(),
             error: error.cloned(),
         });
-        self.mailbox().set_state(LeaseState::Joining, Vec::new());
+        self.mailbox().set_state(LeaseState::Joining);
 
         if let Some(e) = error {
             self.log.leave_failed(e, &remaining);
@@ -350,7 +350,7 @@ impl Renewer {
     fn on_superseded(&mut self, successor: &LeaseHolder) -> Duration {
         let is_new = self.mailbox().lease_state() != LeaseState::Superseded;
         self.expire_all();
-        self.mailbox().set_state(LeaseState::Superseded, Vec::new());
+        self.mailbox().set_state(LeaseState::Superseded);
 
         if is_new {
             self.log.superseded(successor);
@@ -413,8 +413,7 @@ impl Renewer {
 
     fn expire_all(&mut self) {
         self.lease.fence().expire();
-        self.mailbox()
-            .set_state(LeaseState::LeaseExpired, Vec::new());
+        self.mailbox().set_state(LeaseState::LeaseExpired);
         self.takeover_delay = TakeoverDelay::default();
         self.mailbox().retain_releasable(|_| false);
         for p in self.rebalancer.clear() {

@@ -1,7 +1,7 @@
 -- Loads or sets the delivery count of an ordered consumer's replayed message, or removes the message.
 --
 -- KEYS: 1 retry stream, 2 ownership hash, 3 expiry set, 4 dead-letter stream, 5 dead-letter metadata.
--- ARGV: 1 lease token (or empty), 2 expiry mode, 3 partition, 4 `count`, `remove` or
+-- ARGV: 1 lease token, 2 expiry mode, 3 partition, 4 `count`, `remove` or
 --   `dead-letter`, 5 entry ID, 6 the new count, if any, or 6.. see consumer/lane/deliver/prelude/dead_letter.lua.
 -- Reply: `x` if the entry does not exist. Otherwise the number of deliveries without a result, an
 --   empty string after `remove`, or the result of `append_dead_letter`.

@@ -113,11 +113,6 @@ impl GroupContext {
         }
     }
 
-    /// Returns whether acknowledging an entry of a partition also deletes it.
-    pub(super) fn deletes_on_ack(&self) -> bool {
-        self.env.cleanup.deletes_on_ack()
-    }
-
     pub(super) fn checkpoint(&self, lane: LaneId) -> Option<GroupCheckpoint> {
         self.checkpoints.lock().get(&lane).copied()
     }
@@ -388,7 +383,7 @@ impl GroupContext {
 
     /// Returns whether acknowledged entries are deleted from the lane's stream.
     pub(super) fn deletes_from(&self, lane: LaneId) -> bool {
-        lane == LaneId::Retry || self.deletes_on_ack()
+        lane == LaneId::Retry || self.env.cleanup.deletes_on_ack()
     }
 
     /// Returns the trim counters if acknowledging deletes entries. The retry stream is not counted.

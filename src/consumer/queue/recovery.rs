@@ -3,7 +3,7 @@
 use std::{ops::Range, time::Duration};
 
 use super::{
-    checkpoint::{GroupCheckpoint, GroupStart, checkpoint_fields, missed_field},
+    checkpoint::{GroupCheckpoint, GroupStart, checkpoint_fields},
     context::{GroupContext, LaneStream},
     in_flight::InFlight,
     missing_group::MissingGroup,
@@ -141,34 +141,29 @@ fn read_checkpoint(group: &GroupContext, source: LaneStream<'_>) -> Request<Stor
     commands::hget(group.checkpoints_key(source.stream), field)
 }
 
-/// Returns the streams that may lack the group, with their checkpoints. Also clears this member's loss counters, which an
-/// earlier run of this consumer in this process has reported.
+/// Returns the streams that may lack the group, with their checkpoints.
 fn find_missing_groups<'a>(
     group: &GroupContext,
     connection: &mut Connection,
     sources: &[LaneStream<'a>],
 ) -> Result<Vec<(LaneStream<'a>, StoredCheckpoint)>> {
     let env = &group.env;
-    let clear = |source: &LaneStream<'_>| {
-        let field = missed_field(source.lane, &env.member);
-        commands::hdel(group.checkpoints_key(source.stream), field)
-    };
     let list_groups = |source: &LaneStream<'_>| commands::xinfo_groups(source.stream);
     let load = |source: &LaneStream<'_>| read_checkpoint(group, *source);
-    let requests: (Vec<_>, Vec<_>, Vec<_>) = (
-        sources.iter().map(clear).collect(),
+    let requests: (Vec<_>, Vec<_>) = (
         sources.iter().map(list_groups).collect(),
         sources.iter().map(load).collect(),
     );
-    let (cleared, groups, checkpoints) = requests.run(connection, env.timeout)?;
-    cleared.into_iter().collect::<Result<()>>()?;
+    let (groups, checkpoints) = requests.run(connection, env.timeout)?;
 
     let mut missing = Vec::new();
     for ((source, groups), stored) in sources.iter().zip(groups).zip(checkpoints) {
+        let stored = stored?;
+
         // After an error, the creation reports the cause.
         let exists = groups.is_ok_and(|all| all.iter().any(|g| *g.name == *env.name.as_bytes()));
         if !exists {
-            missing.push((*source, stored?));
+            missing.push((*source, stored));
         }
     }
     Ok(missing)

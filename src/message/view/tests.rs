@@ -28,7 +28,6 @@ fn context() -> MessageContext {
         partition: 3,
         interrupt: Arc::default(),
         fence: Arc::new(Fence::never_expiring()),
-        in_order: true,
         replay_id: None,
         attempt: AtomicU32::new(1),
         cancellation: SeenCancellation::default(),

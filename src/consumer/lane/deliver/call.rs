@@ -147,8 +147,6 @@ impl Caller {
                     .settings()
                     .handler_timeout
                     .map(|timeout| (timeout, Arc::clone(&spec.stats))),
-                in_order: control.env().group().is_none()
-                    && control.settings().concurrency.is_none(),
             },
         }
     }

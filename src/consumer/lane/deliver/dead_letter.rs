@@ -85,7 +85,7 @@ impl<'a> FailedMessage<'a> {
         let message = Message::new(batch.bytes(), &record, context);
 
         // A retry must keep all fields, whereas a dead letter can record that some were omitted.
-        let can_retry = !context.in_order && record.pairs as usize <= MAX_FIELDS;
+        let can_retry = record.pairs as usize <= MAX_FIELDS;
         let retry_after = retry_after.filter(|_| can_retry);
         let copy = |(name, value): (&[u8], &[u8])| (name.to_vec(), value.to_vec());
         let mut fields: Vec<_> = message.fields().take(MAX_FIELDS).map(copy).collect();

@@ -7,7 +7,7 @@
 --
 -- KEYS: 1 position hash, 2 metadata hash, 3 ownership hash, 4 expiry set, 5 dead-letter stream,
 --   6 dead-letter metadata, 7 the high-water mark, if the handler is transactional.
--- ARGV: 1 lease token (or empty), 2 expiry mode, 3 partition, 4 position value (empty to keep the
+-- ARGV: 1 lease token, 2 expiry mode, 3 partition, 4 position value (empty to keep the
 --   position), 5 ordinal (or empty), 6 name of the message's own record, 7 the mark's expected value,
 --   8 its new value, 9 message ID, 10.. see consumer/lane/deliver/prelude/dead_letter.lua.
 -- Reply: one character, as in commit_positions.lua. `d` is followed by the result of

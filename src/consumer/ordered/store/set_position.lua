@@ -2,7 +2,7 @@
 -- resets and recreated streams.
 --
 -- KEYS: 1 position hash, 2 ownership hash, 3 expiry set, 4 metadata hash.
--- ARGV: 1 lease token (or empty), 2 expiry mode, 3 partition, 4 position value, 5 expected reset
+-- ARGV: 1 lease token, 2 expiry mode, 3 partition, 4 position value, 5 expected reset
 --   marker (or empty).
 -- Reply: one character, as in commit_positions.lua.
 local positions_key = KEYS[1]
