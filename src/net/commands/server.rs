@@ -5,15 +5,16 @@ use std::{collections::HashMap, time::Duration};
 use super::request::{Request, eval, request};
 use crate::{
     error::Result,
-    net::{Connection, scripts::scripts},
+    net::{
+        Connection,
+        scripts::{NO_ARGS, scripts},
+    },
 };
 
 scripts! {
     SERVER_MEMORY = "server_memory", "no-writes", [memory];
     HAS_REPLICA = "has_replica", "no-writes", [];
 }
-
-const NO_ARGS: Option<&str> = None;
 
 pub(crate) fn ping() -> Request<()> {
     request("PING", NO_ARGS)

@@ -160,6 +160,7 @@ pub(in crate::net) struct CircuitBreaker {
     pub(in crate::net) uploads: UploadAllowance,
     endpoint: Box<str>,
     state: Mutex<BreakerState>,
+    #[cfg(test)]
     attempts: AtomicU64,
     /// Number of times the server was seen to become a replica.
     demotions: AtomicU64,
@@ -236,6 +237,7 @@ impl CircuitBreaker {
                 last_attempt: now,
                 last_failure: None,
             }),
+            #[cfg(test)]
             attempts: AtomicU64::new(0),
             demotions: AtomicU64::new(0),
             is_private: false,
@@ -411,6 +413,7 @@ impl CircuitBreaker {
             let next = match state.limiter.try_acquire(now, jittered(RETRY_INTERVAL)) {
                 Ok(()) => {
                     state.last_attempt = now;
+                    #[cfg(test)]
                     self.attempts.fetch_add(1, Ordering::Relaxed);
                     break Ok(DialPermit {
                         breaker: self,
