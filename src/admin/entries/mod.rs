@@ -191,6 +191,8 @@ fn next_cursor(last: StreamId, newest_first: bool) -> Option<StreamId> {
     if !newest_first {
         return (last < StreamId::MAX).then(|| last.next());
     }
+
+    // `StreamId::before` would skip the sequence numbers above `i64::MAX`.
     match (last.ms(), last.seq()) {
         (0, 0) => None,
         (ms, 0) => Some(StreamId::new(ms - 1, u64::MAX)),
