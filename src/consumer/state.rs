@@ -133,7 +133,6 @@ impl ConsumerState {
 
         let spec = &lane.spec;
         let stats = &spec.stats;
-        let epoch = self.lease.token().incarnation();
         let StateSnapshot {
             state,
             fault,
@@ -164,7 +163,6 @@ impl ConsumerState {
             filter_difference: self.env.filter_difference.lock().clone(),
             handler_elapsed: stats.in_call_ms().map(Duration::from_millis),
             attempt: stats.attempt(),
-            epoch: epoch.into(),
             thresholds: Thresholds::new(&self.env.settings),
             ..self.event_status(spec.id, &LaneEvents::default().plus(stats))
         };
@@ -210,10 +208,8 @@ impl ConsumerState {
             partition,
             skipped: events.skipped,
             dead_lettered: events.dead_lettered,
-            dead_letters_trimmed: events.dead_letters_evicted,
             gaps: events.gaps,
             lost: events.lost,
-            unknown_gaps: events.unknown_gaps,
             since_gap: events.since_gap(),
             since_payload_missing: events.since_payload_missing(),
             since_skip: events.since_skip(),

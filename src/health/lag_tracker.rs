@@ -319,7 +319,6 @@ impl LagState {
 
         if let Some(sample) = sample {
             status.sample_age = Some(since(sample.taken_ms));
-            status.stream_exists = Some(sample.reply.stream.is_some());
             status.stream_length = Some(sample.stream().length());
             status.tail = Some(sample.tail());
             status.lag_entries = sample.lag;

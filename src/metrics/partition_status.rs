@@ -137,20 +137,10 @@ pub struct PartitionStatus {
     pub thresholds: Thresholds,
 
     // Inputs of the health rules and the metrics, which the tests of this crate also read.
-    /// Identifies this start of the process in leases. See [`Member::epoch`](crate::consumer::Member::epoch).
-    #[doc(hidden)]
-    pub epoch: Arc<str>,
     /// The cause that a blocked or running lane has reported with the [`reason`](Self::reason), or else
     /// [`Healthy`](Cause::Healthy). [`diagnose`](crate::health::diagnose) gives the full diagnosis.
     #[doc(hidden)]
     pub reported_cause: Cause,
-    /// Whether the stream exists. Publishers and consumers create it, so `false` means it was
-    /// deleted.
-    #[doc(hidden)]
-    pub stream_exists: Option<bool>,
-    /// Old dead letters that were permanently deleted under `dead_letters_evict`.
-    #[doc(hidden)]
-    pub dead_letters_trimmed: u64,
     /// Queue modes: messages completed after another member claimed them, and therefore handled
     /// twice.
     #[doc(hidden)]
@@ -168,9 +158,6 @@ pub struct PartitionStatus {
     /// Connections opened since start. An idle lane also reconnects after a pause, or to do other work.
     #[doc(hidden)]
     pub connects: u64,
-    /// Possible gaps for which the number of lost messages is unknown. Not included in `lost`.
-    #[doc(hidden)]
-    pub unknown_gaps: u64,
     /// The time since the last gap was detected.
     #[doc(hidden)]
     pub since_gap: Option<Duration>,

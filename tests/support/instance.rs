@@ -110,17 +110,8 @@ impl Instance {
     }
 
     /// Sums a counter or gauge over all its labels.
-    #[allow(clippy::cast_sign_loss)]
     pub fn metric(&self, name: &str) -> u64 {
-        let mut sum = 0;
-        self.streams
-            .metrics()
-            .visit(&mut |sample| match sample.value {
-                Value::Counter(n) if sample.instrument.name == name => sum += n,
-                Value::Gauge(n) if sample.instrument.name == name => sum += n as u64,
-                _ => {}
-            });
-        sum
+        metric(&self.streams, name)
     }
 
     /// Sums a counter over all lanes.
@@ -178,4 +169,16 @@ pub fn histogram(streams: &Streams, name: &str) -> (u64, Duration) {
         }
     });
     (total_count, Duration::from_secs_f64(total_ms / 1e3))
+}
+
+/// Sums a counter or gauge over all its labels.
+#[allow(clippy::cast_sign_loss)]
+pub fn metric(streams: &Streams, name: &str) -> u64 {
+    let mut sum = 0;
+    streams.metrics().visit(&mut |sample| match sample.value {
+        Value::Counter(n) if sample.instrument.name == name => sum += n,
+        Value::Gauge(n) if sample.instrument.name == name => sum += n as u64,
+        _ => {}
+    });
+    sum
 }

@@ -113,7 +113,7 @@ fn sampled_fields_are_unknown_before_first_sample() {
         (None, None, None)
     );
     assert_eq!(status.sample_age, None);
-    assert_eq!((status.stream_exists, status.behind_for), (None, None));
+    assert_eq!(status.behind_for, None);
     assert!(!status.caught_up && !status.sample_is_fresh);
     assert_eq!(status.position_unchanged, seconds(7));
 
@@ -216,7 +216,6 @@ fn empty_or_missing_stream_has_no_lag() {
         .lock()
         .apply_sample(position, &reply, 40 * S, WALL);
     let status = fixture.status(41 * S);
-    assert_eq!(status.stream_exists, Some(false));
     assert_eq!(
         (status.lag_entries, status.stream_length),
         (Some(0), Some(0))

@@ -175,24 +175,24 @@ fn missing_stream_has_zero_lag() {
     for there in [true, false] {
         for p in 0..2 {
             let s = fresh_sample(&streams, "lag-none", p);
-            assert_eq!((s.stream_exists, s.stream_length), (Some(there), Some(0)));
+            assert_eq!(s.stream_length, Some(0));
             assert_eq!((s.lag_entries, s.tail), (Some(0), Some(StreamId::MIN)));
             assert_eq!(s.lag, Some(Duration::ZERO));
-            server
-                .command(&["DEL", &stream_key("lag-none", p)])
-                .unwrap();
+
+            let deleted = command_int(&server, &["DEL", &stream_key("lag-none", p)]);
+            assert_eq!(deleted == 1, there);
         }
     }
 
     assert_eq!(streams.health().status, Status::Healthy);
     let s = fresh_sample(&streams, "lag-there", 0);
-    assert_eq!((s.stream_exists, s.lag_entries), (Some(true), Some(3)));
+    assert_eq!((s.stream_length, s.lag_entries), (Some(3), Some(3)));
     assert_eq!(warned("lag-none"), Vec::<String>::new());
 
     // Sampling picks the stream up once it exists.
     publish(&streams, "lag-none", 0..1);
     wait_until("the stream to be seen", || {
-        (0..2).any(|p| fresh_sample(&streams, "lag-none", p).stream_exists == Some(true))
+        (0..2).any(|p| fresh_sample(&streams, "lag-none", p).stream_length == Some(1))
     });
     gate.open();
 }
@@ -351,9 +351,8 @@ fn lag_updates_while_handler_is_stuck_and_is_removed_with_partition() {
         shown(&streams).len() == 1 && shown(&peer).len() == 1
     });
     assert_ne!(shown(&streams), shown(&peer));
-    let ours = streams.partitions();
-    let peer = peer.partitions();
-    assert!(!ours[0].epoch.is_empty() && ours[0].epoch != peer[0].epoch);
+    let [ours, theirs] = [&consumer, &other].map(|c| c.ownership().me.unwrap().epoch);
+    assert!(!ours.is_empty() && ours != theirs);
 
     drop(other);
     drop(consumer);

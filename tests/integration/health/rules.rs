@@ -376,7 +376,8 @@ fn expired_stream_is_reported_as_gap_not_lag() {
     let expire = ["PEXPIRE", "re:s:{expired-stream}:0", "3000"];
     server.command(&expire).unwrap();
     wait_until("the stream to expire", || {
-        streams.partitions()[0].stream_exists == Some(false)
+        command_int(&server, &["EXISTS", expire[1]]) == 0
+            && streams.partitions()[0].stream_length == Some(0)
     });
     let s = streams.partitions()[0].clone();
     assert_eq!(
@@ -709,7 +710,8 @@ fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
     wait_until("the lost messages to be counted", || {
         (status().lost, status().missing) == (400, 0)
     });
-    assert_eq!((seen.len(), status().unknown_gaps), (100, 0));
+    assert_eq!(seen.len(), 100);
+    assert_eq!(instance::metric(&streams, "streams.gaps.unknown"), 0);
 }
 
 #[test]

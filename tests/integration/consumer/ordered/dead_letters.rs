@@ -330,7 +330,6 @@ fn dead_letters_are_trimmed_by_count_and_age() {
         wait_until("the dead letters", || {
             consumer.partitions()[0].dead_lettered == 300
         });
-        let _ = consumer.stop(); // The lane counts evictions after it counts the dead letter.
 
         // Approximate trimming removes whole nodes of 100 entries.
         let kept = read_dead_letters(&streams, topic);
@@ -342,8 +341,12 @@ fn dead_letters_are_trimmed_by_count_and_age() {
         );
 
         // The lane reports only trimming by count.
-        let displaced = consumer.partitions()[0].dead_letters_trimmed as usize;
-        assert_eq!(displaced, if max_len == 100 { 300 - kept.len() } else { 0 });
+        let displaced = if max_len == 100 { 300 - kept.len() } else { 0 };
+        wait_until("the evictions to be counted", || {
+            instance::metric(&streams, "streams.dead.displaced") == displaced as u64
+        });
+
+        let _ = consumer.stop();
         let lines = logged(&["ERROR", topic, "event=dead_letters_evicted", "max_len"]);
         assert_eq!(lines.is_empty(), displaced == 0, "{lines:?}");
     }

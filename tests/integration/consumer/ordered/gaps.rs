@@ -163,8 +163,9 @@ fn entries_removed_while_stopped_are_counted_exactly() {
         recorder.seen.wait_for(kept);
         wait_until("the gap in the partition status", || {
             let s = recorder.status();
-            (s.gaps, s.lost, s.unknown_gaps) == (1, lost, 0) && s.since_gap.is_some()
+            (s.gaps, s.lost) == (1, lost) && s.since_gap.is_some()
         });
+        assert_eq!(instance::metric(&streams, "streams.gaps.unknown"), 0);
         wait_until("the gap in the health report", || {
             streams.health().cause == Cause::Lost
         });
@@ -334,7 +335,7 @@ fn stream_recreated_while_running_is_read_from_start() {
         wait_until("the position to be committed", || {
             stored_position(&server, topic, "c", 0) == Some(StreamId::new(1, 3))
         });
-        assert_eq!(recorder.status().unknown_gaps, 1);
+        assert_eq!(instance::metric(&streams, "streams.gaps.unknown"), 1);
         let _ = recorder.consumer.stop();
     }
 }
@@ -608,7 +609,8 @@ fn gap_without_ordinal_is_not_a_warning() {
     let gap = recorder.expect_gap();
     assert_eq!((gap.cause, gap.lost), (GapCause::Uncounted, None));
     let status = recorder.status();
-    assert_eq!((status.gaps, status.lost, status.unknown_gaps), (0, 0, 1));
+    assert_eq!((status.gaps, status.lost), (0, 0));
+    assert_eq!(instance::metric(&streams, "streams.gaps.unknown"), 1);
     assert_eq!(streams.health().status, Status::Healthy);
     assert_eq!(
         logged(&[
