@@ -274,7 +274,7 @@ impl Payloads {
 
                 Err(e)
             }
-            _ => Err(invalid_reply("an aggregate")),
+            Head::Array(_) => Err(invalid_reply("an aggregate")),
         }
     }
 }
