@@ -204,7 +204,7 @@ fn index(bytes: &[u8], step: usize, filter: &Filter) -> (Vec<String>, String) {
     let mut index = Index::with_capacity(4);
     let mut until = 0;
     let end = loop {
-        let progress = index.advance(&bytes[..until], b"s", StreamId::MIN, filter);
+        let progress = index.advance(&bytes[..until], StreamId::MIN, filter);
         assert!(index.at() <= until);
         if let Ok(ParseProgress::Partial(need)) = progress {
             assert!(need > until);

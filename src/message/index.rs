@@ -383,7 +383,7 @@ impl Index {
         Some((id, c.at() as u32, u32::try_from(pairs).ok()?))
     }
 
-    /// Parses as much of `bytes` as possible, as the reply to a read of `key` after `cursor`.
+    /// Parses as much of `bytes` as possible, as the reply to a read of one stream after `cursor`.
     ///
     /// # Errors
     ///
@@ -393,11 +393,10 @@ impl Index {
     pub(crate) fn advance(
         &mut self,
         bytes: &[u8],
-        key: &[u8],
         cursor: StreamId,
         filter: &Filter,
     ) -> Result<ParseProgress, &'static str> {
-        match self.run(bytes, key, cursor, filter) {
+        match self.run(bytes, cursor, filter) {
             Ok(progress) => Ok(progress),
             Err(ParseError::Incomplete(need)) => Ok(ParseProgress::Partial(need)),
             Err(Invalid(reason)) => Err(reason),
@@ -420,7 +419,6 @@ impl Index {
     fn run(
         &mut self,
         bytes: &[u8],
-        key: &[u8],
         cursor: StreamId,
         filter: &Filter,
     ) -> ParseResult<ParseProgress> {
@@ -428,10 +426,10 @@ impl Index {
             let mut c = Cursor::new(bytes, self.at);
             self.state = match self.state {
                 ParseState::Top => match c.head()? {
-                    Head::Nil => ParseState::End,
+                    Head::Nil | Head::Array(0) => ParseState::End,
                     Head::Error(text) => return Ok(ParseProgress::ErrorReply(text)),
-                    Head::Array(1) => Self::stream(&mut c, bytes, key)?,
-                    Head::Array(_) => return Err(Invalid("a number of streams other than one")),
+                    Head::Array(1) => Self::stream(&mut c)?,
+                    Head::Array(_) => return Err(Invalid("more than one stream")),
                     Head::Text(_) | Head::Scalar(_) => {
                         return Err(Invalid("a scalar instead of a list of streams"));
                     }
@@ -457,17 +455,13 @@ impl Index {
         }
     }
 
-    /// Parses the stream `key` up to its first entry.
-    fn stream(c: &mut Cursor<'_>, bytes: &[u8], key: &[u8]) -> ParseResult<ParseState> {
+    /// Parses the stream up to its first entry.
+    fn stream(c: &mut Cursor<'_>) -> ParseResult<ParseState> {
         if c.head()? != Head::Array(2) {
             return Err(Invalid("a stream that is not a pair of key and entries"));
         }
 
-        let name = c.text()?.ok_or(Invalid("a stream without a key"))?;
-        if name.of(bytes) != key {
-            return Err(Invalid("a stream other than the requested one"));
-        }
-
+        c.text()?.ok_or(Invalid("a stream without a key"))?;
         match c.head()? {
             Head::Array(left) => Ok(ParseState::Entries { left }),
             Head::Nil => Ok(ParseState::End),

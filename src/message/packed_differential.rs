@@ -48,7 +48,7 @@ pub(crate) fn check(data: &[u8]) {
     arena.unfilled().copy_from_slice(&reply);
     arena.advance(reply.len());
     let filter = &Filter::default();
-    let parsed = index.advance(&reply, b"s", cursor, filter);
+    let parsed = index.advance(&reply, cursor, filter);
     assert_eq!(parsed, Ok(ParseProgress::Complete(reply.len())));
 
     let max_messages = u32::from(limit) + 1;

@@ -481,10 +481,8 @@ impl<'a> MemoryTracker<'a> {
         mut batch: Vec<TrackedMessage>,
         transactions: &'a mut MemoryTransactions,
     ) -> Self {
-        const KEY: &[u8] = b"test";
-
         let messages: Vec<_> = batch.iter().map(|m| &m.message).collect();
-        let records = lane.load(KEY, &encode_reply(KEY, &messages));
+        let records = lane.load(&encode_reply(b"", &messages));
         for (index, record) in records.iter().enumerate() {
             batch.swap(index, record.nth as usize - 1);
         }

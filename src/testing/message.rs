@@ -207,7 +207,7 @@ impl TestBatch {
         let reply = encode_reply(b"", &messages);
         let mut index = Index::default();
         index
-            .advance(&reply, b"", StreamId::MIN, &Filter::default())
+            .advance(&reply, StreamId::MIN, &Filter::default())
             .expect("the reply is valid");
 
         let context = MessageContext {

@@ -215,8 +215,7 @@ fn read_page(
 fn own_replays(batch: &FetchedBatch, from: StreamId, control: &Control) -> Vec<Replay> {
     // The instances that own other partitions may have other filters, so the partition is checked first.
     let mut page = Index::default();
-    let key = control.env().keys.retries.as_bytes();
-    let _ = page.advance(batch.bytes(), key, from, &Filter::default()); // Cannot fail: it was already parsed.
+    let _ = page.advance(batch.bytes(), from, &Filter::default()); // Cannot fail: it was already parsed.
 
     let own = page.records().iter().copied().filter_map(|mut stripped| {
         let origin = RetryMetadata::strip(batch.bytes(), &mut stripped)?;

@@ -20,7 +20,7 @@ fn parse_fragmented(
     let mut until = 0;
     loop {
         let before = index.at();
-        let progress = index.advance(&bytes[..until], KEY, AFTER, &Filter::default())?;
+        let progress = index.advance(&bytes[..until], AFTER, &Filter::default())?;
         assert!(before <= index.at() && index.at() <= until);
 
         match progress {
@@ -82,7 +82,7 @@ mod oracle {
         Some((id, fields, !values.len().is_multiple_of(2)))
     }
 
-    pub(super) fn read(reply: &[u8], key: &[u8]) -> Option<Vec<Entry>> {
+    pub(super) fn read(reply: &[u8]) -> Option<Vec<Entry>> {
         let streams = match redis::parse_redis_value(reply).unwrap() {
             Value::Nil => return Some(Vec::new()),
             Value::Array(streams) => streams,
@@ -94,9 +94,7 @@ mod oracle {
         let [name, entries] = &stream[..] else {
             return None;
         };
-        if text(name)?? != key {
-            return None;
-        }
+        text(name)??;
 
         let items = entries.as_sequence()?;
         let present = items.iter().filter(|item| **item != Value::Nil);
@@ -198,7 +196,7 @@ fn some_reply() -> impl Strategy<Value = Vec<u8>> {
 proptest! {
     #[test]
     fn index_matches_reference_parser(reply in some_reply()) {
-        let theirs = oracle::read(&reply, KEY).and_then(|entries| {
+        let theirs = oracle::read(&reply).and_then(|entries| {
             let mut last = AFTER;
             let entries = entries.into_iter().enumerate().map(|(i, (id, fields, odd))| {
                 let parsed = StreamId::parse(id.as_bytes()).filter(|id| *id > last)?;

@@ -33,7 +33,7 @@ fn nested(entries: &[Vec<u8>]) -> Vec<u8> {
 /// Parses a complete reply in one call.
 fn scan_with(bytes: &[u8], cursor: StreamId, filter: &Filter) -> Result<Index, &'static str> {
     let mut index = Index::with_capacity(4);
-    match index.advance(bytes, KEY, cursor, filter)? {
+    match index.advance(bytes, cursor, filter)? {
         ParseProgress::Complete(end) => assert_eq!(end, bytes.len()),
         other => panic!("{other:?} of {}", bytes.escape_ascii()),
     }
@@ -84,6 +84,7 @@ fn all_empty_reply_forms_yield_no_messages() {
         assert_parses(nil, &[]);
         assert_parses(&array(&[array(&[bulk(KEY), nil.to_vec()])]), &[]);
     }
+    assert_parses(b"*0\r\n", &[]);
     assert_parses(&nested(&[]), &[]);
 
     let index = scan(b"*-1\r\n").unwrap();
@@ -91,18 +92,14 @@ fn all_empty_reply_forms_yield_no_messages() {
 }
 
 #[test]
-fn resp3_and_unrequested_streams_are_errors() {
+fn resp3_and_several_streams_are_errors() {
     let entries = array(&[good("1-0")]);
     let stream = |key: &[u8]| array(&[bulk(key), entries.clone()]);
-    for (streams, expected) in [
-        (vec![], "number of streams"),
-        (vec![stream(KEY), stream(KEY)], "number of streams"),
-        (vec![stream(KEY), stream(b"other")], "number of streams"),
-        (vec![stream(b"other"), stream(KEY)], "number of streams"),
-        (vec![bulk(KEY), entries.clone()], "number of streams"),
-        (vec![stream(b"other")], "other than the requested"),
+    for streams in [
+        [stream(KEY), stream(b"other")],
+        [bulk(KEY), entries.clone()],
     ] {
-        assert_rejected(&array(&streams), expected);
+        assert_rejected(&array(&streams), "more than one stream");
     }
 
     // Insert each RESP3 type before each value of a valid reply.
@@ -379,7 +376,7 @@ fn filter_keeps_listed_types_and_counts_others() {
 #[test]
 fn error_replies_are_detected() {
     let rejection = b"-LOADING wait\r\n";
-    match Index::default().advance(rejection, KEY, AFTER, &Filter::default()) {
+    match Index::default().advance(rejection, AFTER, &Filter::default()) {
         Ok(ParseProgress::ErrorReply(text)) => assert_eq!(text.of(rejection), b"LOADING wait"),
         other => panic!("{other:?}"),
     }
@@ -391,7 +388,7 @@ fn cleared_index_restarts_at_given_offset() {
     reply.extend(nested(&[good("1-0")]));
     let mut index = scan(&nested(&[good("9-0"), entry("9-1", &[])])).unwrap();
     index.clear(4);
-    let progress = index.advance(&reply, KEY, AFTER, &Filter::default());
+    let progress = index.advance(&reply, AFTER, &Filter::default());
     assert_eq!(progress, Ok(ParseProgress::Complete(reply.len())));
     assert_eq!(describe(&reply, &index), ["1-0 #1 B,T,K"]);
 }
@@ -408,7 +405,7 @@ fn parsing_resumes_after_split_at_any_byte() {
         let whole = scan(&reply).unwrap();
         for cut in 0..reply.len() {
             let mut index = Index::with_capacity(4);
-            let mut go = |bytes| index.advance(bytes, KEY, AFTER, &Filter::default());
+            let mut go = |bytes| index.advance(bytes, AFTER, &Filter::default());
             match go(&reply[..cut]) {
                 Ok(ParseProgress::Partial(need)) => assert!(cut < need && need <= reply.len()),
                 other => panic!("cut at {cut}: {other:?}"),

@@ -45,7 +45,7 @@ fn with_batch<R>(
     let bytes = reply(entries);
     let mut index = Index::with_capacity(4);
     index
-        .advance(&bytes, b"s", StreamId::MIN, &Filter::default())
+        .advance(&bytes, StreamId::MIN, &Filter::default())
         .unwrap();
     f(&Batch::new(&bytes, index.records(), context, &|_| {}))
 }

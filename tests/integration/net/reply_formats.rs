@@ -87,6 +87,7 @@ fn filled(partitions: usize) -> Vec<String> {
 #[test]
 fn immediate_empty_replies_cause_backoff_not_errors() {
     let encodings = [
+        "*0\r\n",
         "*-1\r\n",
         "$-1\r\n",
         "*1\r\n*2\r\nKEY*0\r\n",
@@ -155,8 +156,7 @@ fn immediate_empty_replies_cause_backoff_not_errors() {
 fn lane_recovers_from_malformed_replies() {
     let wrong = [
         ("%1\r\nKEY*0\r\n", "unknown type byte"),
-        ("*0\r\n", "number of streams"),
-        ("*1\r\n*2\r\n+s\r\n*0\r\n", "other than the requested"),
+        ("*2\r\nKEY*0\r\n", "more than one stream"),
         (
             "*1\r\n*1\r\n*2\r\nKEY*0\r\n",
             "not a pair of key and entries",

@@ -45,14 +45,14 @@ impl OfflineLane {
         self.dispatcher.takes_batches()
     }
 
-    /// Loads the reply to a read of the stream `key`. Returns the messages that pass the filter.
-    pub(crate) fn load(&mut self, key: &[u8], reply: &[u8]) -> &[IndexEntry] {
+    /// Loads the reply to a read. Returns the messages that pass the filter.
+    pub(crate) fn load(&mut self, reply: &[u8]) -> &[IndexEntry] {
         let batch = &mut self.batch;
         let filter = &self.control.env().filter;
         batch.copy_reply(reply);
         batch
             .index
-            .advance(reply, key, StreamId::MIN, filter)
+            .advance(reply, StreamId::MIN, filter)
             .expect("the caller encodes a valid reply");
         batch.finish_reply();
         self.batch.records()

@@ -286,7 +286,7 @@ impl Fetcher {
         loop {
             let progress = batch
                 .index
-                .advance(batch.arena.received(), &self.key, after, &self.env.filter)
+                .advance(batch.arena.received(), after, &self.env.filter)
                 .map_err(|reason| self.protocol_error(reason))?;
             match progress {
                 ParseProgress::Complete(end) if end == batch.arena.received().len() => break,
