@@ -83,23 +83,6 @@ with_server() {
     fi
 }
 
-# unpack_crate DIRECTORY: packages the crate, and unpacks it without the dev-dependencies, which its users do not resolve.
-unpack_crate() {
-    rm -rf "$1" "$target"/package/streamlane-*.crate
-    mkdir -p "$1"
-    cargo package --quiet --locked --no-verify --allow-dirty
-
-    # Packaged files have a fixed modification time, so without -m cargo would reuse an earlier build.
-    tar -xzmf "$target"/package/streamlane-*.crate -C "$1" --strip-components 1
-    awk '/^\[/ { skip = /dev-dependencies/ } !skip' "$1/Cargo.toml" >"$1/Cargo.toml.new"
-    mv "$1/Cargo.toml.new" "$1/Cargo.toml"
-}
-
-# lock_lowest_versions DIRECTORY: locks each direct dependency of an unpacked crate to its lowest allowed version.
-lock_lowest_versions() {
-    RUSTC_BOOTSTRAP=1 cargo generate-lockfile --quiet -Z direct-minimal-versions --manifest-path "$1/Cargo.toml"
-}
-
 # check_links DIRECTORY: checks the pages that rustdoc has written there, and the Markdown files.
 check_links() {
     if has python3 || apt_install python3; then
