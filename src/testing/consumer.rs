@@ -482,7 +482,7 @@ impl<'a> MemoryTracker<'a> {
         transactions: &'a mut MemoryTransactions,
     ) -> Self {
         let messages: Vec<_> = batch.iter().map(|m| &m.message).collect();
-        let records = lane.load(&encode_reply(b"", &messages));
+        let records = lane.load(&encode_reply(&messages));
         for (index, record) in records.iter().enumerate() {
             batch.swap(index, record.nth as usize - 1);
         }

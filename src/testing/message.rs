@@ -204,7 +204,7 @@ impl TestBatch {
             "a batch needs one partition and increasing IDs"
         );
 
-        let reply = encode_reply(b"", &messages);
+        let reply = encode_reply(&messages);
         let mut index = Index::default();
         index
             .advance(&reply, StreamId::MIN, &Filter::default())
@@ -248,12 +248,12 @@ impl fmt::Debug for TestBatch {
     }
 }
 
-/// Encodes the reply to an `XREAD` of `key`.
-pub(super) fn encode_reply(key: &[u8], messages: &[&TestMessage]) -> Vec<u8> {
+/// Encodes the reply to an `XREAD`.
+pub(super) fn encode_reply(messages: &[&TestMessage]) -> Vec<u8> {
     let mut out = Vec::new();
     resp::command(&mut out, 1);
     resp::command(&mut out, 2);
-    resp::arg(&mut out, key);
+    resp::arg(&mut out, b"test");
     resp::command(&mut out, messages.len());
 
     for message in messages {
