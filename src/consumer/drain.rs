@@ -23,7 +23,7 @@ use crate::{
     metrics::{LaneCounter, LaneState},
     net::{
         Connection, Interrupt, PooledConnection, RedirectState, STOP,
-        commands::{self, has_reached, is_group_missing, last_id},
+        commands::{self, first_id, has_reached, is_group_missing, last_id},
         follow_redirects,
         signals::DRAINED,
     },
@@ -483,7 +483,6 @@ impl Drain<'_> {
         let stream = stream.as_bytes();
 
         self.query(|c, timeout| {
-            let tail = last_id(stream).run(c, timeout)?;
             let (read, pending) = if state.env.group().is_some() {
                 let name = state.env.name.as_bytes();
                 let groups = commands::xinfo_groups(stream).run(c, timeout)?;
@@ -496,7 +495,10 @@ impl Drain<'_> {
                 (positions.run(c, timeout)?.pop().flatten(), None)
             };
 
-            Ok((read < tail || pending.is_some()).then_some([read, pending]))
+            // Unlike a query for the last ID, this makes the server copy no entry if the owner is caught up.
+            let from = read.map_or(StreamId::MIN, StreamId::next);
+            let unread = first_id(stream, from, StreamId::MAX).run(c, timeout)?;
+            Ok((unread.is_some() || pending.is_some()).then_some([read, pending]))
         })
     }
 

@@ -155,10 +155,9 @@ impl Search<'_> {
             id = id.before();
             // A transaction can span several milliseconds on Redis 7.0.
             if id.is_time_boundary() {
-                let request = commands::xrevrange(stream, id, StreamId::MIN, 1);
+                let request = commands::last_id_up_to(stream, id);
                 let by = (self.reply_deadline)();
-                let entries = request.run(self.connection, by)?;
-                id = entries.first().map_or(id, |entry| entry.0);
+                id = request.run(self.connection, by)?.unwrap_or(id);
             }
             ids.push(id);
         }

@@ -470,6 +470,7 @@ mod short_run {
         drain_ends_although_later_jobs_keep_failing: work_queue, pool, leased_queue;
         drain_reads_the_later_job_that_a_retry_needs: pool, leased_queue;
         drain_survives_an_outage_until_a_stop: ordered, pool, leased_queue;
+        drain_does_not_download_processed_messages: ordered, packed, pool, leased_queue;
         members_of_earlier_runs_are_removed: pool, leased_queue;
         stop_deletes_expired_messages_that_all_have_processed: ordered, transactional, polling, pool, leased_queue;
         stop_deletes_acknowledged_jobs: pool, leased_queue;

@@ -48,7 +48,7 @@ fn begin_drain<'a>(
     if case.mode.is_queue() {
         wait_for_drain_command(case, "cmd=xpending");
     } else {
-        wait_for_drain_command(case, "cmd=xrevrange");
+        wait_for_drain_command(case, "cmd=eval ");
     }
     drain
 }
@@ -257,7 +257,37 @@ pub fn drain_survives_an_outage_until_a_stop(mode: Mode) {
     for_each([Outage::Silence, Outage::Refusal, Outage::Endless], test);
 }
 
-/// The query for the end of a partition also returns its last message.
+pub fn drain_does_not_download_processed_messages(mode: Mode) {
+    const BODY: usize = 400_000;
+
+    for_each(["alone", "shared", "full"], |situation| {
+        let case = Case::new(mode, 2);
+        let instance = case.start(|b| b.lease_renew(SECOND));
+        let start_other = || {
+            case.start_as("b", |b| b.lease_renew(SECOND), case.handler())
+                .unwrap()
+        };
+        let other = (situation == "shared").then(start_other);
+        if let Some(other) = &other {
+            wait_until("a share", || !other.with(Consumer::owned).is_empty());
+        }
+
+        for partition in 0..2 {
+            case.send(&Record::new("T", vec![b'a'; BODY]).partition(partition));
+        }
+        case.processed.wait_for(2);
+        if situation == "full" {
+            case.redis("CONFIG SET maxmemory 1");
+        }
+
+        case.redis("CONFIG RESETSTAT");
+        instance.finish();
+        let sent = server_stat(&case.server, "total_net_output_bytes");
+        assert!(sent < BODY as u64, "{sent} bytes");
+    });
+}
+
+/// Without `EVAL`, the query for the end of a partition also returns its last message.
 #[test]
 fn drain_allows_more_time_for_a_slow_transfer() {
     let mut case = Case::new(Mode::ORDERED, 1);
@@ -270,6 +300,7 @@ fn drain_allows_more_time_for_a_slow_transfer() {
     let instance = case.start(|b| b.read_timeout(SECOND));
     instance.wait_for_all(LaneState::Running);
 
+    case.redis("ACL SETUSER default -eval");
     relay.fault_new(Direction::Replies, Fault::Trickle(ms(1) / 10));
     instance.finish();
 }

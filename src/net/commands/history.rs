@@ -4,7 +4,11 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{request::request, stream::first_entry, stream_info::StreamInfo};
+use super::{
+    request::request,
+    stream::{first_entry, first_entry_without_body},
+    stream_info::StreamInfo,
+};
 use crate::{
     error::{ErrorKind, Result},
     net::{Connection, HistoryId, handshake::HISTORY_SECTIONS},
@@ -112,7 +116,11 @@ pub(crate) fn find_entry(
     server_changed: bool,
     timeout: Duration,
 ) -> Result<Presence> {
-    let found = if_available(first_entry(key, id, id).run(c, timeout))?;
+    let lookup = match expected_fingerprint {
+        Some(_) => first_entry(key, id, id),
+        None => first_entry_without_body(key, id, id),
+    };
+    let found = if_available(lookup.run(c, timeout))?;
     if let Some(Some((_, (_, fields)))) = &found {
         let mut encoded = Vec::new();
         for (name, value) in fields {

@@ -60,7 +60,8 @@ pub(crate) use self::{
     },
     sorted_set::{zadd, zadd_lower, zcard, zmscore, zrange_by_lex, zrange_by_rank, zrem, zscore},
     stream::{
-        StreamEntry, first_id, id_args, last_id, xdel, xlen, xrange, xrange_ids, xread, xrevrange,
+        StreamEntry, first_id, id_args, last_id, last_id_up_to, xdel, xlen, xrange, xrange_ids,
+        xread, xrevrange,
     },
     stream_info::{StreamInfo, has_reached},
     work::Work,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{
-    request::{Parsed, Request, eval, request},
+    request::{Parsed, Request, request, script},
     work::Work,
 };
 use crate::{
@@ -46,8 +46,8 @@ pub(crate) fn xrange_ids(
 ) -> Request<Vec<StreamEntry>> {
     let key = key.as_ref();
     let count = count.min(Work::SCRIPT_READ.per_round_trip());
-    let args = (RANGE_IDS.text, 1, key, bound(min), bound(max), count);
-    xrange(key, min, max, count).prefer(eval(args))
+    let args = ("XRANGE", bound(min), bound(max), count);
+    xrange(key, min, max, count).prefer(script(&RANGE_IDS, key, args))
 }
 
 pub(crate) fn xrevrange(
@@ -111,7 +111,14 @@ pub(super) fn first_packed_id(entry: &StreamEntry) -> Option<StreamId> {
 
 /// Returns the ID of the newest entry.
 pub(crate) fn last_id(key: impl AsRef<[u8]>) -> Request<Option<StreamId>> {
-    xrevrange(key, StreamId::MAX, StreamId::MIN, 1)
+    last_id_up_to(key.as_ref(), StreamId::MAX)
+}
+
+/// Returns the highest entry ID that is at most `max`. The reply omits the body unless scripts are denied.
+pub(crate) fn last_id_up_to(key: &[u8], max: StreamId) -> Request<Option<StreamId>> {
+    let args = ("XREVRANGE", bound(max), "-", 1);
+    xrevrange(key, max, StreamId::MIN, 1)
+        .prefer(script(&RANGE_IDS, key, args))
         .map(|entries| entries.first().map(|(id, _)| *id))
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::{
     request::{Request, request},
-    stream::{xdel, xrange},
+    stream::{xdel, xrange_ids},
     stream_info::StreamInfo,
 };
 use crate::{error::Result, net::Connection, wire::StreamId};
@@ -106,7 +106,7 @@ fn delete_oldest(
     timeout: Duration,
 ) -> Result<u64> {
     let entries =
-        xrange(stream, StreamId::MIN, id.before(), MAX_XDEL_IDS).run(connection, timeout)?;
+        xrange_ids(stream, StreamId::MIN, id.before(), MAX_XDEL_IDS).run(connection, timeout)?;
     let ids: Vec<_> = entries.iter().map(|(id, _)| *id).collect();
     if ids.is_empty() {
         return Ok(0);
