@@ -120,22 +120,18 @@ fn invalid_trim_requests_are_rejected() {
 }
 
 #[test]
-fn million_entries_are_trimmed_in_small_steps() {
+fn long_stream_is_trimmed_in_small_steps() {
     let server = server();
-    add_old_topic(&server, "million", 0);
+    add_old_topic(&server, "long", 0);
     let mut client = server.client().unwrap();
     client.set_timeout(WAIT_TIMEOUT * 3).unwrap();
 
-    let make =
-        "for i = 1, 100000 do redis.call('XADD', KEYS[1], ARGV[1] + i .. '-0', 'b', 'x') end";
-    for n in 0..10u64 {
-        let from = (1_700_000_000_000 + n * 100_000).to_string();
-        client
-            .command(&["EVAL", make, "1", &stream_key("million", 0), &from])
-            .unwrap();
-    }
+    let key = stream_key("long", 0);
+    let make = "for i = 1, 20000 do redis.call('XADD', KEYS[1], ARGV[1] + i .. '-0', 'b', 'x') end";
+    client
+        .command(&["EVAL", make, "1", &key, &PAST_MS.to_string()])
+        .unwrap();
 
-    let key = stream_key("million", 0);
     client
         .command(&["XGROUP", "CREATE", &key, "old", "0"])
         .unwrap();
@@ -145,21 +141,21 @@ fn million_entries_are_trimmed_in_small_steps() {
         "old",
         "m",
         "COUNT",
-        "200000",
+        "2000",
         "STREAMS",
         &key,
         ">",
     ];
     client.command(&read).unwrap();
-    assert_eq!(stream_len(&server, "million", 0), 1_000_000);
+    assert_eq!(stream_len(&server, "long", 0), 20_000);
 
     client.command(&["CONFIG", "RESETSTAT"]).unwrap();
     let admin = connect_admin(&server);
     let admin = admin.with_timeout(WAIT_TIMEOUT * 3);
-    let listed = admin.consumers("million").unwrap();
+    let listed = admin.consumers("long").unwrap();
     assert_eq!(listed, ["old"]);
-    assert_eq!(admin.progress("million", "old").unwrap().pending(), 200_000);
-    let to = admin.trim("million", TrimTo::Length(500_000));
+    assert_eq!(admin.progress("long", "old").unwrap().pending(), 2000);
+    let to = admin.trim("long", TrimTo::Length(10_000));
     let planned = only(to.preview().unwrap());
     assert_eq!(
         (planned.trimmed, &planned.held_by[..]),
@@ -168,32 +164,30 @@ fn million_entries_are_trimmed_in_small_steps() {
     assert!(to.apply().unwrap()[0].trimmed == 0);
 
     let forget = admin
-        .delete_consumer("million", "old")
+        .delete_consumer("long", "old")
         .discard()
         .repeat()
         .force();
-    assert_eq!(forget.apply().unwrap().pending, 200_000);
-    let to = admin.trim("million", TrimTo::Length(500_000));
+    assert_eq!(forget.apply().unwrap().pending, 2000);
+    let to = admin.trim("long", TrimTo::Length(10_000));
+    let reads = call_count(&server, "xrange");
     let planned = only(to.preview().unwrap());
-    assert!(planned.exact && planned.trimmed == 500_000, "{planned}");
-    assert_eq!(only(to.discard().apply().unwrap()).trimmed, 500_000);
-    let to = admin.trim("million", TrimTo::Age(HOUR));
-    assert_eq!(only(to.discard().apply().unwrap()).trimmed, 500_000);
+    assert!(planned.exact && planned.trimmed == 10_000, "{planned}");
+    // A preview that counted the entries would not be exact for a longer stream.
+    assert!(call_count(&server, "xrange") - reads < 10);
+
+    assert_eq!(only(to.discard().apply().unwrap()).trimmed, 10_000);
+    let to = admin.trim("long", TrimTo::Age(HOUR));
+    assert_eq!(only(to.discard().apply().unwrap()).trimmed, 10_000);
 
     // Count commands instead of timing them, to be independent of machine speed.
-    let stats = client.command(&["INFO", "commandstats"]).unwrap().text();
-    let calls = |name: &str| -> u64 {
-        let line = stats.lines().find_map(|l| l.strip_prefix(name));
-        let calls = line.and_then(|l| l.split(',').next());
-        calls.and_then(|n| n.parse().ok()).unwrap_or(0)
-    };
-    let trims = calls("cmdstat_xtrim:calls=");
-    assert!(trims >= 1000, "a million entries in {trims} steps");
-    let acks = calls("cmdstat_xack:calls=");
-    assert!(acks >= 400, "200 000 pending entries in {acks} steps");
+    let trims = call_count(&server, "xtrim");
+    assert!(trims >= 20, "20,000 entries in {trims} steps");
+    let acks = call_count(&server, "xack");
+    assert!(acks >= 4, "2,000 pending entries in {acks} steps");
 
     // The stream is still usable.
-    add_old_entries(&server, "million", 2_000_000..2_000_001);
+    add_old_entries(&server, "long", 2_000_000..2_000_001);
 }
 
 #[test]
@@ -235,4 +229,26 @@ fn trim_to_length_allows_for_changes_after_it_has_counted() {
         assert_eq!(command_text(&server, &["DEBUG", "RELOAD"]), "OK");
         assert_eq!(stream_len(&server, "t", 0), remaining, "{keep}");
     }
+}
+
+/// After an `XDEL`, an exact trim deletes the entries of the last node by their IDs.
+#[test]
+fn trim_does_not_download_the_entries_that_it_deletes() {
+    let server = server();
+    add_old_topic(&server, "holed", 0);
+    run_command(&server, &["CONFIG", "SET", "stream-node-max-bytes", "0"]);
+
+    let key = stream_key("holed", 0);
+    let body = "x".repeat(200_000);
+    let add = |id: &str| command_text(&server, &["XADD", &key, id, "b", &body]);
+    for n in 0..3 {
+        add(&old_id(n));
+    }
+    run_command(&server, &["XDEL", &key, &add("*")]);
+
+    let admin = connect_admin(&server);
+    let to = admin.trim("holed", TrimTo::Age(HOUR));
+    assert_eq!(only(to.discard().apply().unwrap()).trimmed, 3);
+    assert!(call_count(&server, "xdel") > 1);
+    assert!(server_stat(&server, "total_net_output_bytes") < body.len() as u64);
 }

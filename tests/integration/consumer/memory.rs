@@ -13,15 +13,15 @@ use streamlane::*;
 
 use crate::support::*;
 
-const PARTITIONS: u32 = 16;
-const MESSAGES_PER_PARTITION: usize = 4;
-const BODY: usize = 5_000_000;
+const PARTITIONS: u32 = 4;
+const MESSAGES_PER_PARTITION: usize = 3;
+const BODY: usize = 4_000_000;
 
 /// Default of `batch_bytes`.
 const BUDGET: usize = 256 * 1024;
 
-/// Allowance for thread stacks and allocator overhead. Far smaller than full batches.
-const SLACK: usize = 32 << 20;
+/// Allowance for thread stacks and allocator overhead. Too small for a second message in each lane.
+const SLACK: usize = 8 << 20;
 
 /// Environment variable with the server URL.
 const URL: &str = "STREAMLANE_BUDGET_URL";
@@ -29,9 +29,8 @@ const URL: &str = "STREAMLANE_BUDGET_URL";
 #[test]
 fn lane_buffers_one_large_message_at_a_time() {
     let server = server();
-    let publisher = open(&server.url(), "large", PARTITIONS)
-        .publisher("large")
-        .unwrap();
+    let settings = settings(&server.url(), "large", PARTITIONS).publish_timeout(TOO_LONG);
+    let publisher = Streams::open(settings).unwrap().publisher("large").unwrap();
     let body = vec![b'x'; BODY];
     for n in 0..PARTITIONS * MESSAGES_PER_PARTITION as u32 {
         let message = Record::new("T", &body).partition(n % PARTITIONS);

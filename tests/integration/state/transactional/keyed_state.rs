@@ -240,19 +240,24 @@ fn store_texts(server: &PrivateServer, keys: &[String], bytes: usize) {
 
 #[test]
 fn large_values_are_read_about_once() {
-    // Values of medium size are loaded ahead, and read again by the commit.
+    const LOAD_BYTES: u64 = 128 * 1024;
+
+    // Values of medium size are loaded ahead, and read again by the commit. Each commit can leave one load unused, and
+    // a busy machine commits more often. The writes exceed the size of one transaction.
     let mut excessive = Vec::new();
-    for (bytes, count, body, max_percent) in [
-        (200_000, 40, "write", 120),
-        (200_000, 40, "read", 120),
-        (200_000, 20, "slow", 120),
-        (20_000, 200, "write", 300),
+    for (bytes, count, body, max_percent, unused_per_commit) in [
+        (40_000, 16, "write", 120, 0),
+        (40_000, 16, "read", 120, 0),
+        (40_000, 16, "slow", 120, 0),
+        (20_000, 30, "write", 220, LOAD_BYTES),
+        (30_000, 16, "slow", 220, LOAD_BYTES),
     ] {
         let server = server();
         let bank = Bank::open(&server.url());
         let keys = numbers(0..count);
         store_texts(&server, &keys, bytes);
         send(&bank, keys.iter().map(|key| (&**key, body)));
+        run_command(&server, &["CONFIG", "RESETSTAT"]);
 
         let consumer = bank.start(|m, tx| {
             let text = tx.get(TEXTS, m.key())?.ok_or("no text")?;
@@ -267,7 +272,9 @@ fn large_values_are_read_about_once() {
         assert_eq!(receipts(&server).len(), keys.len());
 
         let total = (bytes * keys.len()) as u64;
-        let percent = 100 * server_stat(&server, "total_net_output_bytes") / total;
+        let sent = server_stat(&server, "total_net_output_bytes");
+        let unused = call_count(&server, "exec") * unused_per_commit;
+        let percent = 100 * sent.saturating_sub(unused) / total;
         if percent > max_percent {
             excessive.push(format!("{body} of {bytes} bytes: {percent} %"));
         }
