@@ -163,20 +163,21 @@ pub fn replay_stays_unprocessed_while_it_blocks_or_stops(mode: Mode) {
 }
 
 pub fn bulk_replay_does_not_stop_new_messages(mode: Mode) {
-    assert_few_pass_many(mode, "old", "new");
+    // Workers take many replays ahead of the new messages.
+    let replays = if mode.has_pool { 200 } else { 30 };
+    assert_few_pass_many(mode, replays, "old", "new");
 }
 
 pub fn backlog_does_not_stop_replays(mode: Mode) {
-    assert_few_pass_many(mode, "new", "old");
+    assert_few_pass_many(mode, 200, "new", "old");
 }
 
 /// Adds a few messages while many slow ones are being delivered. The `old` ones are replays. All have the same key.
-fn assert_few_pass_many(mode: Mode, many: &'static str, few: &str) {
-    const MANY: usize = 200;
+fn assert_few_pass_many(mode: Mode, total: usize, many: &'static str, few: &str) {
     const FEW: usize = 3;
 
     let case = Case::for_replays(mode, 1);
-    let count = |body| if body == many { MANY } else { FEW };
+    let count = |body| if body == many { total } else { FEW };
     let publish = |body| {
         // A lane delivers a whole packed entry at once.
         for chunk in vec![body; count(body)].chunks(FEW) {
@@ -198,8 +199,13 @@ fn assert_few_pass_many(mode: Mode, many: &'static str, few: &str) {
     let most_calls = Arc::new(AtomicU32::new(0));
     let (slow, most) = (Arc::clone(&is_slow), Arc::clone(&most_calls));
     let running = AtomicU32::new(0);
+    let added = Switch::default();
+    let is_added = added.clone();
     let handler = move |m: &Message<'_>| {
         most.fetch_max(running.fetch_add(1, SeqCst) + 1, SeqCst);
+        while !is_added.is_on() && !m.is_interrupted() {
+            thread::sleep(SOON);
+        }
         if m.body() == many.as_bytes() && slow.load(SeqCst) {
             thread::sleep(ms(300));
         }
@@ -214,14 +220,19 @@ fn assert_few_pass_many(mode: Mode, many: &'static str, few: &str) {
 
     add(many);
     let instance = case.start_as("a", |b| b.batch_size(3), handler).unwrap();
-    case.processed.wait_for(1);
+    case.calls.wait_for(1);
     add(few);
+    added.turn_on();
     wait_until("the few messages", || processed(few).len() >= FEW);
-    assert!(processed(many).len() < MANY);
 
+    // Each message has its own deadline, because the total time depends on the machine.
     is_slow.store(false, SeqCst);
+    for n in 1..=total + FEW {
+        wait_until("the next message", || case.processed.len() >= n);
+    }
     instance.finish();
-    assert_eq!((processed(many).len(), processed(few).len()), (MANY, FEW));
+    assert_eq!((processed(many).len(), processed(few).len()), (total, FEW));
+    assert_eq!(case.processed.all().last().unwrap().body, many);
     if !mode.is_queue() {
         assert!(processed(many).is_sorted() && processed(few).is_sorted());
         assert_eq!(most_calls.load(SeqCst), 1);

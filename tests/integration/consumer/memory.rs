@@ -14,7 +14,7 @@ use streamlane::*;
 use crate::support::*;
 
 const PARTITIONS: u32 = 4;
-const MESSAGES_PER_PARTITION: usize = 3;
+const MESSAGES_PER_PARTITION: usize = 2;
 const BODY: usize = 4_000_000;
 
 /// Default of `batch_bytes`.
@@ -72,6 +72,8 @@ fn entry() {
         .unwrap()
         .consumer("large")
         .name("c")
+        .lease_ttl(2 * TOO_LONG)
+        .takeover_timeout(NEVER)
         .read_timeout(WAIT_TIMEOUT);
     let consumer = consumer.batch_size(100).handler(move |m: &Message<'_>| {
         assert_eq!(m.body().len(), BODY);

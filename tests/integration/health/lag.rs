@@ -1,11 +1,14 @@
 //! Consumer lag, sampled from the server independently of the handlers.
 
-use std::{thread, time::Duration};
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
 
 use streamlane::{
     config::Delivery,
     consumer::{ConsumerBuilder, LaneState},
-    health::{Cause, Status},
+    health::{Cause, PartitionStatus, Status},
     *,
 };
 
@@ -392,10 +395,12 @@ fn stopped_partition_is_still_sampled() {
 
 #[test]
 fn sampling_works_with_large_messages() {
+    const BODY: usize = 200_000;
+
     let server = server();
     let streams = open_with_fast_sampling(&server, "large-lag", 4);
     let publisher = streams.publisher("large-lag").unwrap();
-    let body = vec![b'x'; 8 << 20];
+    let body = vec![b'x'; BODY];
     for p in 0..4 {
         let draft = Record::new("T", &body).partition(p);
         publisher.send(&draft).unwrap();
@@ -415,8 +420,24 @@ fn sampling_works_with_large_messages() {
     }
     assert!(streams.health().cause != Cause::Unreachable);
 
+    let sent = server_stat(&server, "total_net_output_bytes");
     gate.open();
     drop(consumer);
+    assert_eq!(sent / BODY as u64, 4, "only the lanes download messages");
+}
+
+/// Like [`fresh_sample`], but allows for slow replies, after which samples are up to 20 s apart.
+fn fresh_sample_through_proxy(consumer: &Consumer) -> PartitionStatus {
+    let status = || consumer.partitions().remove(0);
+    for _ in 0..2 {
+        let start = Instant::now();
+        wait_up_to(TOO_LONG, "a sample", || {
+            // The age comes from a coarse clock.
+            let waited = start.elapsed().saturating_sub(SHORT);
+            status().sample_age.is_some_and(|age| age < waited)
+        });
+    }
+    status()
 }
 
 /// `XINFO STREAM` copies two messages, and every member of a work queue samples every partition.
@@ -430,6 +451,7 @@ fn idle_queue_is_sampled_without_reading_messages_until_its_lane_is_wedged() {
         is_dropped.then(|| harness::StubResponse::Delay(SHORT, b"*-1\r\n".to_vec()))
     });
     let settings = settings(&proxy.url(), "idle", 1).sample_interval(SAMPLE_INTERVAL);
+    let settings = settings.connect_timeout(TOO_LONG).publish_timeout(TOO_LONG);
     let streams = Streams::open(settings).unwrap();
     let consumer = queue(&streams, "idle").handler(|_| Ok(())).start().unwrap();
     let tail = publish_to(&streams, "idle", 0, &["0", "1", "2"])[2];
@@ -438,9 +460,9 @@ fn idle_queue_is_sampled_without_reading_messages_until_its_lane_is_wedged() {
     run_command(&server, &["XTRIM", &key, "MAXLEN", "2"]);
 
     // A lane that gets no CPU time for a while is not caught up.
-    wait_until("samples without XINFO STREAM", || {
+    wait_up_to(2 * TOO_LONG, "samples without XINFO STREAM", || {
         let monitor = Monitor::of(&server);
-        let s = fresh_sample(&streams, "idle", 0);
+        let s = fresh_sample_through_proxy(&consumer);
         assert_eq!((s.stream_length, s.tail), (Some(2), Some(tail)), "{s:?}");
         assert_eq!((s.unread, s.behind_for), (Some(0), None), "{s:?}");
         let requests = monitor.commands(&server, &["XINFO", "STREAM"]);
@@ -449,7 +471,7 @@ fn idle_queue_is_sampled_without_reading_messages_until_its_lane_is_wedged() {
 
     wedged.turn_on();
     let tail = publish_to(&streams, "idle", 0, &["3", "4"])[1];
-    wait_until("the backlog to be found", || {
+    wait_up_to(TOO_LONG, "the backlog to be found", || {
         let s = partition_status(&streams, "idle", 0).unwrap();
         s.tail == Some(tail) && s.behind_for.is_some()
     });
@@ -457,7 +479,7 @@ fn idle_queue_is_sampled_without_reading_messages_until_its_lane_is_wedged() {
     // Counting within a trimmed stream depends on the earlier samples.
     consumer.pause();
     wait_for_state(&consumer, 0, LaneState::Paused);
-    assert_eq!(fresh_sample(&streams, "idle", 0).unread, Some(2));
+    assert_eq!(fresh_sample_through_proxy(&consumer).unread, Some(2));
 }
 
 /// Both checks space out slow requests. A single stall of the server must not have that effect.

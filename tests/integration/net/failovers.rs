@@ -3,6 +3,7 @@
 use std::{
     sync::atomic::{AtomicBool, Ordering::SeqCst},
     thread,
+    time::Instant,
 };
 
 use streamlane::{
@@ -105,7 +106,7 @@ fn cluster_failover_logs_no_error() {
     });
 }
 
-/// Every other read is rejected. With a second's delay for each, the test would exceed its time limit fivefold.
+/// Every other read is rejected. Other errors delay each retry by a second, so one prompt retry per error is proof.
 fn read_is_retried_promptly_after_the_errors_of_a_failover(mode: Mode) {
     const ERRORS: [&str; 4] = [
         "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)",
@@ -113,25 +114,42 @@ fn read_is_retried_promptly_after_the_errors_of_a_failover(mode: Mode) {
         "CLUSTERDOWN The cluster is down",
         "TRYAGAIN Multiple keys request during rehashing of slot",
     ];
+    /// After this many errors, a backoff that is never reset also takes a second.
+    const WARM_UP: usize = 17;
 
     let mut case = Case::new(mode, 1);
-    case.publish(0, &numbers(0..100));
+    case.publish(0, &numbers(0..24));
     let stream = stream_key(&case.topic, 0);
-    let mut errors = ERRORS.iter().cycle();
-    let mut has_failed = false;
+    let mut errors = ERRORS.into_iter().cycle().enumerate();
+    let mut rejection: Option<(usize, &str, Instant)> = None;
+    let promptly_retried = Seen::default();
+    let sink = promptly_retried.clone();
     let front = intercepting_proxy(&case.server, move |args, _| {
         // A queue rereads its pending entries after an error.
         let is_pending_read = is_command(args, "XREADGROUP") && !has_arg(args, ">");
         if !args[0].starts_with(b"XREAD") || !has_arg(args, &stream) || is_pending_read {
             return None;
         }
-        has_failed = !has_failed;
-        has_failed.then(|| StubResponse::Reply(Reply::Error((*errors.next().unwrap()).into())))
+
+        if let Some((n, error, at)) = rejection.take() {
+            if n >= WARM_UP && at.elapsed() < ms(900) {
+                sink.push(error);
+            }
+            return None;
+        }
+
+        let (n, error) = errors.next().unwrap();
+        rejection = Some((n, error, Instant::now()));
+        Some(StubResponse::Reply(Reply::Error(error.into())))
     });
 
     case.settings = case.settings.clone().url(front.url());
     let _instance = case.start(|b| b.batch_size(1).read_timeout(WAIT_TIMEOUT));
-    case.processed.wait_for(100);
+    wait_up_to(TOO_LONG, "a prompt retry after each error", || {
+        let retried = promptly_retried.all();
+        ERRORS.iter().all(|error| retried.contains(error))
+    });
+    case.processed.wait_for(24);
     assert_eq!(case.logged(&["ERROR"]), [""; 0]);
 }
 in_modes!(read_is_retried_promptly_after_the_errors_of_a_failover: ordered, pool);

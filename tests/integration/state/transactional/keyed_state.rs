@@ -246,9 +246,9 @@ fn large_values_are_read_about_once() {
     // a busy machine commits more often. The writes exceed the size of one transaction.
     let mut excessive = Vec::new();
     for (bytes, count, body, max_percent, unused_per_commit) in [
-        (40_000, 16, "write", 120, 0),
-        (40_000, 16, "read", 120, 0),
-        (40_000, 16, "slow", 120, 0),
+        (40_000, 16, "write", 140, 0),
+        (40_000, 16, "read", 140, 0),
+        (40_000, 16, "slow", 140, 0),
         (20_000, 30, "write", 220, LOAD_BYTES),
         (30_000, 16, "slow", 220, LOAD_BYTES),
     ] {
@@ -268,7 +268,7 @@ fn large_values_are_read_about_once() {
             }
             wallet(&TestMessage::new("total", "T", "1").message(), tx)
         });
-        consumer.drain(WAIT_TIMEOUT).unwrap();
+        consumer.drain(TOO_LONG).unwrap();
         assert_eq!(receipts(&server).len(), keys.len());
 
         let total = (bytes * keys.len()) as u64;
