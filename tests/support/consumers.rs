@@ -10,7 +10,9 @@ use streamlane::{
     *,
 };
 
-use super::{SHORT, Seen, command_text, open, recording, settings, wait_until};
+use super::{
+    SHORT, Seen, TOO_LONG, command_text, open, recording, settings, wait_until, wait_up_to,
+};
 
 /// Returns a builder for a work queue member of group `c`.
 pub fn worker(streams: &Streams, topic: &str) -> ConsumerBuilder {
@@ -127,7 +129,9 @@ pub fn fresh_sample(streams: &Streams, topic: &str, p: u32) -> PartitionStatus {
     let mut before = None;
     let mut new = 0;
     let mut shown = None;
-    wait_until("a sample", || {
+
+    // After slow replies, samples are up to 20 s apart.
+    wait_up_to(TOO_LONG, "a sample", || {
         let status = partition_status(streams, topic, p);
         let age = status.as_ref().and_then(|s| s.sample_age);
         if age.is_some() && before.is_none_or(|before| age < Some(before)) {

@@ -1,14 +1,11 @@
 //! Consumer lag, sampled from the server independently of the handlers.
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::{thread, time::Duration};
 
 use streamlane::{
     config::Delivery,
     consumer::{ConsumerBuilder, LaneState},
-    health::{Cause, PartitionStatus, Status},
+    health::{Cause, Status},
     *,
 };
 
@@ -426,20 +423,6 @@ fn sampling_works_with_large_messages() {
     assert_eq!(sent / BODY as u64, 4, "only the lanes download messages");
 }
 
-/// Like [`fresh_sample`], but allows for slow replies, after which samples are up to 20 s apart.
-fn fresh_sample_through_proxy(consumer: &Consumer) -> PartitionStatus {
-    let status = || consumer.partitions().remove(0);
-    for _ in 0..2 {
-        let start = Instant::now();
-        wait_up_to(TOO_LONG, "a sample", || {
-            // The age comes from a coarse clock.
-            let waited = start.elapsed().saturating_sub(SHORT);
-            status().sample_age.is_some_and(|age| age < waited)
-        });
-    }
-    status()
-}
-
 /// `XINFO STREAM` copies two messages, and every member of a work queue samples every partition.
 #[test]
 fn idle_queue_is_sampled_without_reading_messages_until_its_lane_is_wedged() {
@@ -462,7 +445,7 @@ fn idle_queue_is_sampled_without_reading_messages_until_its_lane_is_wedged() {
     // A lane that gets no CPU time for a while is not caught up.
     wait_up_to(2 * TOO_LONG, "samples without XINFO STREAM", || {
         let monitor = Monitor::of(&server);
-        let s = fresh_sample_through_proxy(&consumer);
+        let s = fresh_sample(&streams, "idle", 0);
         assert_eq!((s.stream_length, s.tail), (Some(2), Some(tail)), "{s:?}");
         assert_eq!((s.unread, s.behind_for), (Some(0), None), "{s:?}");
         let requests = monitor.commands(&server, &["XINFO", "STREAM"]);
@@ -479,7 +462,7 @@ fn idle_queue_is_sampled_without_reading_messages_until_its_lane_is_wedged() {
     // Counting within a trimmed stream depends on the earlier samples.
     consumer.pause();
     wait_for_state(&consumer, 0, LaneState::Paused);
-    assert_eq!(fresh_sample_through_proxy(&consumer).unread, Some(2));
+    assert_eq!(fresh_sample(&streams, "idle", 0).unread, Some(2));
 }
 
 /// Both checks space out slow requests. A single stall of the server must not have that effect.
