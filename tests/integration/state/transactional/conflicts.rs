@@ -6,7 +6,6 @@ use std::{
         atomic::{AtomicU32, Ordering::Relaxed},
     },
     thread,
-    time::Duration,
 };
 
 use super::*;
@@ -215,7 +214,8 @@ fn holder_of_the_priority_lock_keeps_its_turn_under_max_in_flight() {
 }
 
 /// Drains a backlog of transfers between random accounts on 16 partitions. Returns the handler calls per transfer.
-fn calls_per_transfer(transfers: u32, accounts: u32, work: Duration) -> f64 {
+#[cfg(feature = "slow-tests")]
+fn calls_per_transfer(transfers: u32, accounts: u32, work_ms: u64) -> f64 {
     let server = server();
     let orders = TopicSettings::default().partitions(16);
     let bank = Bank::with(Bank::settings(&server.url()).with_topic("orders", orders));
@@ -237,7 +237,7 @@ fn calls_per_transfer(transfers: u32, accounts: u32, work: Duration) -> f64 {
             let balance = tx.get(BALANCES, account)?.unwrap_or(0);
             tx.set(BALANCES, account, &(balance + amount))?;
         }
-        thread::sleep(work);
+        thread::sleep(ms(work_ms));
         Ok(())
     });
     builder.start().unwrap().drain(4 * WAIT_TIMEOUT).unwrap();
@@ -248,9 +248,10 @@ fn calls_per_transfer(transfers: u32, accounts: u32, work: Duration) -> f64 {
 /// A backlog fills each transaction, and full transactions nearly always share an account. With two accounts, all
 /// transactions do, so smaller ones must not be the only remedy.
 #[test]
+#[cfg(feature = "slow-tests")]
 fn backlog_of_transfers_is_not_repeated_by_conflicts() {
-    for (accounts, work) in [(1000, ms(5)), (500, ms(2)), (2, ms(0))] {
-        let calls = calls_per_transfer(1200, accounts, work);
+    for (accounts, work_ms) in [(1000, 5), (500, 2), (2, 0)] {
+        let calls = calls_per_transfer(2400, accounts, work_ms);
         assert!(
             calls < 3.0,
             "{accounts} accounts: {calls} calls per transfer"
