@@ -50,16 +50,17 @@ impl Link {
     }
 
     /// Starts an instance behind the relay and one with a direct link, and waits until they share the partitions.
-    fn share_partitions(&self) -> [Consumer; 2] {
+    /// A lane may fail for three times `renew`.
+    fn share_partitions(&self, renew: Duration) -> [Consumer; 2] {
         let urls = [
             ("relayed", self.relay.url()),
             ("direct", self.server.tcp_url()),
         ];
         let consumers = urls.map(|(name, url)| {
             let settings = self.settings().url(url).instance_name(name);
-            let streams = Streams::open(settings.connect_timeout(2 * SECOND)).unwrap();
+            let streams = Streams::open(settings.connect_timeout(2 * renew)).unwrap();
             let builder = streams.consumer(&*self.topic).name("c");
-            let builder = builder.lease_ttl(9 * SECOND).lease_renew(SECOND);
+            let builder = builder.lease_ttl(9 * renew).lease_renew(renew);
             // On a busy machine, an outage and the slow handshakes after it can outlast the default.
             let builder = builder.takeover_timeout(NEVER);
             let builder = builder.shutdown_timeout(SECOND);
@@ -194,7 +195,7 @@ fn lanes_wait_for_longer_than_the_connect_timeout_without_failing() {
 #[test]
 fn lanes_that_wait_for_their_turn_keep_their_leases() {
     let link = Link::new();
-    let [relayed, _direct] = link.share_partitions();
+    let [relayed, _direct] = link.share_partitions(3 * SECOND);
     let owned = relayed.owned();
 
     link.relay.refuse_new(true).unwrap();
@@ -205,7 +206,7 @@ fn lanes_that_wait_for_their_turn_keep_their_leases() {
     });
 
     // The last lane waits for about twice as long as a lane may fail.
-    link.delay_new_connections(ms(200));
+    link.delay_new_connections(ms(600));
     link.relay.refuse_new(false).unwrap();
     wait_up_to(TOO_LONG, "the recovery", || {
         assert_eq!(relayed.owned(), owned);
@@ -219,7 +220,7 @@ fn lanes_that_wait_for_their_turn_keep_their_leases() {
 /// Checks that all partitions move, although most of their lanes are waiting for a turn at any time.
 fn check_release_of_leases(fault: Fault) {
     let link = Link::new();
-    let [relayed, direct] = link.share_partitions();
+    let [relayed, direct] = link.share_partitions(SECOND);
 
     link.relay.fault_new(Direction::Replies, fault);
     link.kill_lanes();
