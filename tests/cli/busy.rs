@@ -1,7 +1,8 @@
 //! Reads a topic that changes between any two requests of a command, through a relay that delays replies.
 
 use std::{
-    io::{BufRead, BufReader},
+    io::{self, BufRead, BufReader, Read, Write},
+    net::{Shutdown, SocketAddr, TcpListener, TcpStream},
     process::{Command, Stdio},
     sync::mpsc::{self, RecvTimeoutError},
     thread::{self, JoinHandle},
@@ -13,7 +14,7 @@ use streamlane::{
     Record,
     config::{Delivery, OnError},
     publisher::DeliveryTime,
-    testing::{Direction, Fault, PrivateServer, Relay, eventually},
+    testing::{Client, Direction, Fault, PrivateServer, Relay},
 };
 
 use crate::{support::*, time::ms};
@@ -25,9 +26,13 @@ struct DistantServer {
 
 impl DistantServer {
     fn start() -> Self {
+        Self::start_with(Relay::to)
+    }
+
+    fn start_with(relay: fn(&PrivateServer) -> io::Result<Relay>) -> Self {
         let builder = PrivateServer::builder().tcp().config("save 3600 1");
         let server = builder.start().unwrap();
-        let relay = Relay::to(&server).unwrap();
+        let relay = relay(&server).unwrap();
         relay.fault(Direction::Replies, Fault::Delay(ms(10)));
         Self { server, relay }
     }
@@ -41,6 +46,42 @@ impl DistantServer {
     fn run(&self, line: &str) -> CliOutput {
         CliOutput::of(&self.program(line).output().unwrap())
     }
+}
+
+/// Starts a relay that adds a message to the topic `t` before each request, so the traffic does not depend on time.
+fn publishing_relay(server: &PrivateServer) -> io::Result<Relay> {
+    let target = SocketAddr::from(([127, 0, 0, 1], server.port()));
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let address = listener.local_addr()?;
+    thread::spawn(move || {
+        for tool in listener.incoming().map_while(Result::ok) {
+            thread::spawn(move || publish_and_forward(&tool, target));
+        }
+    });
+    Relay::to_addr(address)
+}
+
+fn publish_and_forward(mut tool: &TcpStream, target: SocketAddr) -> io::Result<()> {
+    // A command that chases the end of the topic fails instead of running forever.
+    const MAX_REQUESTS: u32 = 1000;
+
+    let mut publisher = Client::connect(target)?;
+    let mut server = TcpStream::connect(target)?;
+    let mut replies = server.try_clone()?;
+    let mut to_tool = tool.try_clone()?;
+    thread::spawn(move || io::copy(&mut replies, &mut to_tool));
+
+    let mut request = vec![0; 64 << 10];
+    for n in 0..MAX_REQUESTS {
+        let Ok(len @ 1..) = tool.read(&mut request) else {
+            break;
+        };
+
+        let stream = format!("re:s:{{t}}:{}", n % 2);
+        publisher.command(&["XADD", &stream, "*", "b", "x", "t", "T"])?;
+        server.write_all(&request[..len])?;
+    }
+    server.shutdown(Shutdown::Both)
 }
 
 /// Calls a function with consecutive numbers, up to 500 times a second, until it is dropped.
@@ -207,9 +248,8 @@ fn delayed_messages_are_listed_while_they_fall_due() {
 
 #[test]
 fn every_reading_command_ends_with_a_result() {
-    let distant = DistantServer::start();
+    let distant = DistantServer::start_with(publishing_relay);
     let streams = seed_topic(&distant.server, "t", 2, 20);
-    let publisher = streams.publisher("t").unwrap();
     let consumer = |name: &str| streams.consumer("t").name(name);
     let queue = |name| consumer(name).delivery(Delivery::WorkQueue);
     let _consumers = [
@@ -224,9 +264,6 @@ fn every_reading_command_ends_with_a_result() {
             .handler(|_| Err("no".into())),
     ]
     .map(|builder| builder.start().unwrap());
-    let _traffic = Traffic::start(move |n| {
-        publisher.publish("", "T", n.to_string()).unwrap();
-    });
     for count in ["XLEN re:d:{t}:dead", "ZCARD re:r:{t}:retrying"] {
         assert!(eventually(TIMEOUT, || number(&distant.server, count) >= 20));
     }

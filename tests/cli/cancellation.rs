@@ -2,8 +2,6 @@
 
 use std::{os::unix::process::ExitStatusExt, process::Stdio, time::Duration};
 
-use streamlane::testing::eventually;
-
 use crate::support::*;
 
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -7,12 +7,12 @@ use streamlane::{
     config::{Delivery, OnError},
     consumer::LaneState,
     health::Cause,
-    testing::{PrivateServer, Reply, eventually},
+    testing::{PrivateServer, Reply},
 };
 
 use crate::{
     harness::PrivateCluster,
-    support::{CliOutput, program},
+    support::{CliOutput, eventually, program},
     ui::Dashboard,
 };
 

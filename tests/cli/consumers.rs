@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use streamlane::{
-    Consumer, HandlerResult, Message, Streams, config::Delivery, testing::eventually,
-};
+use streamlane::{Consumer, HandlerResult, Message, Streams, config::Delivery};
 
 use crate::support::*;
 

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use streamlane::testing::{PrivateServer, eventually};
+use streamlane::testing::PrivateServer;
 
 use crate::{
     harness::{Stub, StubResponse},

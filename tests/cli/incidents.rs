@@ -22,7 +22,7 @@ use streamlane::{
     health::{Cause, Problem, Status},
     metrics::Value,
     state::{self, HandlerTransaction},
-    testing::{PrivateServer, Relay, eventually},
+    testing::{PrivateServer, Relay},
 };
 
 use crate::{logs, support::*, ui::Dashboard};
@@ -561,10 +561,13 @@ impl Scene {
 
     /// Adds messages that are ten minutes old.
     fn add(&mut self, count: u32) {
-        let ms = UNIX_EPOCH.elapsed().unwrap().as_millis() - 600_000;
-        for n in (self.total + 1..).take(count as usize) {
-            self.redis(&format!("XADD {STREAM} {ms}-{n} b {n} t T k {n}"));
-        }
+        const ADD: &str = "
+            for n = ARGV[2], ARGV[3] do redis.call('XADD', KEYS[1], ARGV[1] .. '-' .. n, 'b', n, 't', 'T', 'k', n) end";
+
+        let ms = (UNIX_EPOCH.elapsed().unwrap().as_millis() - 600_000).to_string();
+        let [first, last] = [1, count].map(|n| (self.total + n).to_string());
+        let add = ["EVAL", ADD, "1", STREAM, &ms, &first, &last];
+        self.server.command(&add).unwrap();
         self.total += count;
     }
 
@@ -668,7 +671,8 @@ impl Scene {
 
     #[track_caller]
     fn wait(&mut self, what: &str, mut condition: impl FnMut(&Self) -> bool) {
-        let is_met = eventually(PATIENCE, || {
+        // The interval is fixed, because it sets the rate of the traffic.
+        let is_met = streamlane::testing::eventually(PATIENCE, || {
             if condition(self) {
                 return true;
             }
@@ -785,6 +789,13 @@ fn check(incident: Incident) {
         text.starts_with(incident.first) && incident.words.iter().all(|w| text.contains(w))
     };
 
+    // Most causes take seconds to appear, and the process is far cheaper to poll than the tool.
+    let cause = incident.first.split(": ").nth(2).unwrap();
+    if incident.process != ProcessView::Unaware {
+        let health = |scene: &Scene| scene.streams.as_ref().unwrap().health();
+        scene.wait("the cause", |scene| health(scene).cause.name() == cause);
+    }
+
     let mut text = String::new();
     scene.wait("the diagnosis", |scene| {
         let output = scene.status();
@@ -804,7 +815,6 @@ fn check(incident: Incident) {
     assert_eq!(text.contains(" skip "), blames_message, "{text}");
 
     if incident.process != ProcessView::Unaware {
-        let cause = incident.first.split(": ").nth(2).unwrap();
         scene.wait("health and metrics", |scene| scene.process_names(cause));
     }
 
@@ -853,10 +863,21 @@ fn check(incident: Incident) {
 
 #[test]
 fn each_incident_is_diagnosed_and_its_suggestions_lose_and_repeat_nothing() {
+    // The incidents mostly wait, but all at once they would starve each other and the other tests.
+    const AT_ONCE: usize = 8;
+
+    let remaining = Mutex::new(INCIDENTS.iter());
+    let next = || remaining.lock().next();
     thread::scope(|scope| {
-        for incident in INCIDENTS {
-            let thread = thread::Builder::new().name(incident.name.into());
-            thread.spawn_scoped(scope, || check(*incident)).unwrap();
+        for _ in 0..AT_ONCE {
+            scope.spawn(|| {
+                while let Some(&incident) = next() {
+                    // A panic shows the name of its thread.
+                    let thread = thread::Builder::new().name(incident.name.into());
+                    let running = thread.spawn(move || check(incident)).unwrap();
+                    assert!(running.join().is_ok(), "{}", incident.name);
+                }
+            });
         }
     });
 }

@@ -2,8 +2,6 @@
 
 use std::{io::Write, process::Stdio};
 
-use streamlane::testing::eventually;
-
 use crate::support::*;
 
 const STREAM: &str = "re:s:{output}:0";

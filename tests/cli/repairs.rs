@@ -5,7 +5,7 @@ use std::{env, path::Path, process::Command as Process, time::Duration};
 use streamlane::{
     Consumer, Record, Streams,
     state::Command,
-    testing::{Direction, Fault, PrivateServer, Relay, eventually},
+    testing::{Direction, Fault, PrivateServer, Relay},
 };
 
 use crate::support::*;

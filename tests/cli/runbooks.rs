@@ -8,7 +8,7 @@ use streamlane::{
     admin::consumers::ConsumerProgress,
     config::{Delivery, OnError},
     health::Cause,
-    testing::{PrivateServer, Reply, eventually},
+    testing::{PrivateServer, Reply},
 };
 
 use crate::{

@@ -521,7 +521,7 @@ fn status_suggests_skip_for_an_oversized_message() {
     let _consumer = builder.handler(|_| Ok(())).start().unwrap();
 
     let mut status = String::new();
-    assert!(streamlane::testing::eventually(TIMEOUT, || {
+    assert!(eventually(TIMEOUT, || {
         status = cli(&server, "status t").out;
         status.contains("max_message_bytes")
     }));

@@ -6,7 +6,6 @@ use streamlane::{
     Message, Record, Settings, Streams,
     config::{Delivery, OnError, TopicSettings},
     publisher::DeliveryTime,
-    testing::eventually,
 };
 
 use crate::support::*;

@@ -4,13 +4,8 @@ use std::{fs, time::Duration};
 
 use serde_json::{Value, json};
 use streamlane::{
-    Settings, Streams,
-    admin::state::StateEntry,
-    config::AclRole,
-    consumer::LaneState,
-    health::Cause,
-    state::KeyedState,
-    testing::{PrivateServer, eventually},
+    Settings, Streams, admin::state::StateEntry, config::AclRole, consumer::LaneState,
+    health::Cause, state::KeyedState, testing::PrivateServer,
 };
 
 use crate::{harness::PrivateCluster, support::*};
@@ -33,7 +28,8 @@ fn table_is_listed_read_exported_and_deleted_only_on_request() {
         cli("publish orders --create --type T x").stdout(0);
         let builder = streams.consumer("orders").name("payments");
         let builder = builder.transactional_handler(|_, tx| {
-            for n in 0..2500 {
+            // More than one page of `SCAN`, and enough for a thousands separator.
+            for n in 0..1001 {
                 tx.set(BALANCES, n.to_string(), &n)?;
             }
             Ok(tx.set(KeyedState::new("bal*"), b"\xff}:", &true)?)
@@ -47,9 +43,9 @@ fn table_is_listed_read_exported_and_deleted_only_on_request() {
             .iter()
             .map(|t| json!([t["table"], t["values"]]))
             .collect();
-        assert_eq!(sizes, [json!(["bal*", 1]), json!(["balances", 2500])]);
-        assert!(tables[1]["memory_bytes"].as_u64().unwrap() > 25_000);
-        assert!(cli("state list").stdout(0).contains("2,500"));
+        assert_eq!(sizes, [json!(["bal*", 1]), json!(["balances", 1001])]);
+        assert!(tables[1]["memory_bytes"].as_u64().unwrap() > 10_010);
+        assert!(cli("state list").stdout(0).contains("1,001"));
 
         assert_eq!(cli("state get balances 7").stdout(0), "7\n");
         assert_eq!(cli("state get balances 7 --json").object(0)["value"], 7);
@@ -57,7 +53,7 @@ fn table_is_listed_read_exported_and_deleted_only_on_request() {
         let lines = cli("state export balances").objects(0);
         let mut values: Vec<_> = lines.iter().map(|l| l["value"].as_u64().unwrap()).collect();
         values.sort_unstable();
-        assert!(values.into_iter().eq(0..2500));
+        assert!(values.into_iter().eq(0..1001));
 
         for (line, status, text) in [
             ("get balances nobody", 1, "no value"),
@@ -68,7 +64,7 @@ fn table_is_listed_read_exported_and_deleted_only_on_request() {
             (
                 "delete balances --all -y --force",
                 2,
-                "2500 values (needs --discard)",
+                "1001 values (needs --discard)",
             ),
             (
                 "delete balances --all -y --discard",
@@ -102,12 +98,12 @@ fn table_is_listed_read_exported_and_deleted_only_on_request() {
         fs::write(&file, cli("state export balances").stdout(0)).unwrap();
         let import = format!("state import copy {} -y --json", file.display());
         assert!(cli(&import).stderr(2).contains("payments of topic orders"));
-        assert_eq!(cli(&format!("{import} --force")).object(0)["added"], 2500);
+        assert_eq!(cli(&format!("{import} --force")).object(0)["added"], 1001);
         cli("state set copy 7 -1 -y --discard --force").stdout(0);
         assert_eq!(cli("state get copy 7").stdout(0), "-1\n");
         cli("state delete copy 8 -y --discard --force").stdout(0);
         let deleted = cli("state delete copy --all -y --discard --force --json");
-        assert_eq!(deleted.object(0)["values"], 2499);
+        assert_eq!(deleted.object(0)["values"], 1000);
 
         let _ = consumer.stop();
         let cancelled = streams.admin().on_progress(|deleted| deleted == 0);
@@ -116,9 +112,9 @@ fn table_is_listed_read_exported_and_deleted_only_on_request() {
             .discard()
             .apply()
             .unwrap();
-        assert!((1..1000).contains(&first));
+        assert!((1..400).contains(&first));
         let rest = cli("state delete balances --all -y --discard --json").object(0);
-        assert_eq!(rest["values"], 2500 - first);
+        assert_eq!(rest["values"], 1001 - first);
         assert!(cli("state list --json").objects(0).is_empty());
     }
 

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use streamlane::{
     HandlerResult, Message, OrAction, Record, Settings, Streams,
     config::{Delivery, TopicSettings},
-    testing::{PrivateServer, eventually},
+    testing::PrivateServer,
 };
 
 use crate::support::*;

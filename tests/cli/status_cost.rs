@@ -127,9 +127,6 @@ fn lag_is_counted_with_and_without_scripts() {
             line["lag"] == 3 && line["oldest"] == "3-0"
         };
         // Counting has a time limit.
-        assert!(
-            streamlane::testing::eventually(TIMEOUT, is_counted),
-            "{rule}"
-        );
+        assert!(eventually(TIMEOUT, is_counted), "{rule}");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use streamlane::{HandlerResult, Message, OrAction, config::Delivery, testing::eventually};
+use streamlane::{HandlerResult, Message, OrAction, config::Delivery};
 
 use crate::support::*;
 

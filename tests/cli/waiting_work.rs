@@ -12,7 +12,7 @@ use streamlane::{
     consumer::LaneState,
     health::{Cause, PartitionStatus, Status},
     publisher::DeliveryTime,
-    testing::{PrivateServer, eventually},
+    testing::PrivateServer,
 };
 
 use crate::{prometheus, support::*};
@@ -62,14 +62,14 @@ const PARTITIONS: &[Place] = &[
 const RETRIES: &[Place] = &[
     Place {
         name: "always deferred",
-        handle: |_, _| defer(BRIEF),
+        handle: |_, _| defer(DEGRADED_LAG / 4),
         ..QUEUES
     },
     Place {
         name: "retried, then always deferred",
         handle: |calls, _| match calls {
             0 => Err("connection refused".into()),
-            _ => defer(BRIEF),
+            _ => defer(DEGRADED_LAG / 4),
         },
         ..QUEUES
     },
@@ -181,7 +181,7 @@ struct Scene {
 impl Scene {
     fn start(place: &Place, delivery: Delivery) -> Self {
         let server = server();
-        drop(seed_topic(&server, "orders", 1, place.messages));
+        drop(fill_topic(&server, "orders", place.messages));
         let settings = Settings::default().url(server.url());
         let streams = Streams::open(settings.sample_interval(Duration::from_secs(1))).unwrap();
 
@@ -239,9 +239,13 @@ impl Scene {
         assert!(eventually(TIMEOUT, exists), "{key}");
     }
 
+    fn is_lagging(&self) -> bool {
+        let health = self.streams.health();
+        health.problems.iter().any(|p| p.cause == Cause::Lagging)
+    }
+
     /// Returns whether these show late work: health, the metric of the age, a problem in `status`, and its age.
     fn is_late(&self) -> [bool; 4] {
-        let health = self.streams.health();
         let metrics = prometheus::parse(&self.streams.metrics().to_prometheus()).unwrap();
         let lags = metrics.get("streams_lag_seconds");
         let mut ages = lags.iter().flat_map(|family| &family.series);
@@ -249,7 +253,7 @@ impl Scene {
         let line = status_line(&self.server);
         let problems = line["problems"].as_array().unwrap();
         [
-            health.problems.iter().any(|p| p.cause == Cause::Lagging),
+            self.is_lagging(),
             ages.any(|(_, (_, age))| *age > DEGRADED_LAG.as_secs_f64()),
             problems.iter().any(|p| p["cause"] == "lagging"),
             line["oldest_age_ms"].as_u64() > Some(DEGRADED_LAG.as_millis() as u64),
@@ -277,8 +281,9 @@ fn for_each_scene(places: &[Place], check: impl Fn(&Scene, &str) + Sync) {
 
 fn wait_until_shown(scene: &Scene, name: &str, is_late: bool) {
     let is_shown = eventually(TIMEOUT, || {
+        // Health is far cheaper to poll than the tool.
         thread::sleep(DEGRADED_LAG / 4);
-        scene.is_late() == [is_late; 4]
+        scene.is_lagging() == is_late && scene.is_late() == [is_late; 4]
     });
     assert!(is_shown, "{name}: {:?}", scene.is_late());
 }

@@ -5,7 +5,8 @@ use std::{
     io::{Read, Write},
     os::unix::fs::OpenOptionsExt,
     process::{Child, Command, Output, Stdio},
-    time::Duration,
+    thread,
+    time::{Duration, Instant},
 };
 
 use rustix::{
@@ -18,11 +19,22 @@ use serde_json::Value;
 use streamlane::{
     Message, Streams,
     config::OnError,
-    testing::{PrivateServer, Reply, eventually},
+    testing::{PrivateServer, Reply},
 };
 
 pub(crate) const DEAD_LETTERS: &str = "re:d:{lost}:billing";
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Polls a condition until it holds or the timeout elapses. Returns whether it held.
+///
+/// Unlike the library's function, it backs off, because many conditions here run the tool or fetch a page.
+pub(crate) fn eventually(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
+    let start = Instant::now();
+    streamlane::testing::eventually(timeout, || {
+        thread::sleep((start.elapsed() / 2).min(Duration::from_millis(250)));
+        condition()
+    })
+}
 
 /// Builds a `streamlane` command with empty stdin.
 pub(crate) fn program(args: &[&str]) -> Command {
@@ -134,7 +146,9 @@ pub(crate) fn program_for(server: &PrivateServer, args: &[&str]) -> Command {
 /// Runs a space-separated Redis command.
 pub(crate) fn query(server: &PrivateServer, command: &str) -> Reply {
     let words: Vec<_> = command.split(' ').collect();
-    server.command(&words).unwrap()
+    let mut client = server.client().unwrap();
+    client.set_timeout(2 * TIMEOUT).unwrap();
+    client.command(&words).unwrap()
 }
 
 pub(crate) fn number(server: &PrivateServer, command: &str) -> i64 {

@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::mpsc::{self, RecvTimeoutError},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use streamlane::{Publisher, Record, Streams, testing::eventually};
@@ -97,10 +97,15 @@ impl Ledger {
         self.entries.push(entry);
     }
 
-    /// Publishes a message for each account. Its credit stays near zero, so that alerts are frequent.
+    /// Publishes a message for each account.
     pub(super) fn add_usage(&mut self) {
+        self.add_usage_of(&ACCOUNTS);
+    }
+
+    /// Keeps the credit near zero, so that alerts are frequent.
+    fn add_usage_of(&mut self, accounts: &[&'static str]) {
         let balances = self.expected().balances;
-        for account in ACCOUNTS {
+        for &account in accounts {
             let message_type = match balances.get(account) {
                 Some(balance) if balance.credit > 0 => "RequestServed",
                 _ => "CreditAdded",
@@ -121,9 +126,12 @@ impl Ledger {
         thread::scope(|scope| {
             let (_running, ended) = mpsc::channel::<()>();
             scope.spawn(move || {
-                let interval = Duration::from_millis(50);
-                while ended.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
-                    self.add_usage();
+                // The rate falls, so that a slow machine does not get much more work.
+                let start = Instant::now();
+                let interval = || Duration::from_millis(20) + start.elapsed() / 20;
+                while ended.recv_timeout(interval()) == Err(RecvTimeoutError::Timeout) {
+                    let account = ACCOUNTS[self.entries.len() % ACCOUNTS.len()];
+                    self.add_usage_of(&[account]);
                 }
                 self.add_usage();
             });

@@ -10,10 +10,7 @@ mod service;
 
 use std::{fs, ops::Range};
 
-use streamlane::{
-    Record, Streams,
-    testing::{PrivateServer, eventually},
-};
+use streamlane::{Record, Streams, testing::PrivateServer};
 
 use self::{
     ledger::{ACCOUNTS, Effects, Ledger},

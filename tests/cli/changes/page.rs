@@ -8,9 +8,9 @@ use std::{
     thread,
 };
 
-use streamlane::testing::{PrivateServer, eventually};
+use streamlane::testing::PrivateServer;
 
-use crate::support::{CliOutput, TIMEOUT};
+use crate::support::{CliOutput, TIMEOUT, eventually};
 
 const PAGE: &str = include_str!("../../../src/docs/changes.md");
 const SECURITY: &str = include_str!("../../../src/docs/security.md");

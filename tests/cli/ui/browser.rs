@@ -1,19 +1,16 @@
 //! Controls headless Chromium through the `DevTools` protocol on a pipe.
 
 use std::{
-    env, fs,
+    env,
     io::{BufRead, BufReader, Write},
-    path::Path,
     process::{Child, Command, Stdio},
     thread,
 };
 
-use base64::{Engine, prelude::BASE64_STANDARD};
 use crossbeam_channel::{Receiver, unbounded};
 use serde_json::{Value, json};
-use streamlane::testing::eventually;
 
-use crate::support::TIMEOUT;
+use crate::support::{TIMEOUT, eventually};
 
 pub(super) struct Browser {
     child: Child,
@@ -39,8 +36,13 @@ impl Browser {
         let profile = tempfile::tempdir().unwrap();
 
         // Chromium reads commands from descriptor 3 and replies on 4. Its sandbox cannot run as root.
+        // The disabled features would render its own interface, and set up a new frame for each page.
         let script = "exec chromium --headless --no-sandbox --disable-gpu --disable-dev-shm-usage \
                       --no-proxy-server --remote-debugging-pipe --user-data-dir=\"$0\" \
+                      --no-startup-window --disable-extensions --disable-background-networking \
+                      --disable-component-update --disable-software-rasterizer \
+                      --disable-features=BackForwardCache,RenderDocument,SpareRendererForSitePerProcess,\
+                      PreloadTopChromeWebUI,WebUIOmniboxPopup,WebUIOmniboxAimPopup,InitialWebUI \
                       3<&0 4>&1 >/dev/null 2>&1";
         let mut command = Command::new("sh");
         command.args(["-c", script]).arg(profile.path());
@@ -124,19 +126,6 @@ impl Browser {
         self.call("Emulation.setDeviceMetricsOverride", &size);
         let media = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
         self.call("Emulation.setEmulatedMedia", &media);
-    }
-
-    /// Saves a screenshot in `target/tmp`.
-    pub(super) fn screenshot(&mut self, name: &str) {
-        let reply = self.call(
-            "Page.captureScreenshot",
-            &json!({ "optimizeForSpeed": true }),
-        );
-        let image = BASE64_STANDARD
-            .decode(reply["data"].as_str().unwrap())
-            .unwrap();
-        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("ui-{name}.png"));
-        fs::write(path, image).unwrap();
     }
 }
 

@@ -16,7 +16,7 @@ use streamlane::{
     Consumer, OrAction, Record, Settings, Streams,
     config::{Delivery, TopicSettings},
     publisher::DeliveryTime,
-    testing::{PrivateServer, eventually},
+    testing::PrivateServer,
 };
 
 use self::browser::Browser;
@@ -620,15 +620,10 @@ fn pages_work_in_a_browser() {
                 browser.eval("getComputedStyle(document.body).backgroundColor"),
                 color
             );
-
-            if ["empty", "demo", "outage"].contains(&name) {
-                browser.screenshot(&format!("{name}-{width}"));
-            }
         }
     };
     let shows = |text: &str| format!("document.body.innerText.includes({text:?})");
 
-    let demo = Dashboard::spawn(&mut program(&["demo", "--ui", "127.0.0.1:0"]));
     let server = server();
     let ui = Dashboard::start(&server);
     ui.wait_for("", "No topics yet");
@@ -672,12 +667,15 @@ fn pages_work_in_a_browser() {
     );
     server.kill();
 
+    // The demo publishes for as long as it runs.
+    let demo = Dashboard::spawn(&mut program(&["demo", "--ui", "127.0.0.1:0"]));
     demo.wait_for("", "warehouse API: connection refused");
     browser.open(&demo.url(""));
     browser.wait_for("document.querySelectorAll('.charts polygon').length == 4");
 
     check_layout(&mut browser, "demo");
     browser.open(&ui.url(""));
+    drop(demo);
     browser.wait_for(&shows("Cannot read from Redis"));
 
     check_layout(&mut browser, "outage");
