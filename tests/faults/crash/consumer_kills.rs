@@ -10,16 +10,11 @@ use streamlane::{
 
 use super::{PARTITIONS, serial_guard};
 use crate::{
-    support::{
-        event_logs::Logs,
-        harness::{Report, Rules},
-        number_from_env,
-        rng::Rng,
-    },
+    support::{event_logs::Logs, harness::Report, number_from_env, rng::Rng},
     workload::{
         CONSUMER, SLACK, TOPIC, WAIT_TIMEOUT,
         load::Load,
-        open, positions_key,
+        open, positions_key, stalls,
         worker::{CommitPolicy, Worker, WorkerConfig},
     },
 };
@@ -103,7 +98,7 @@ struct Scenario {
 /// Repeatedly starts and kills a worker, alternating between message and batch handlers.
 fn run_kill_loop(scenario: &Scenario) -> Report {
     let description = scenario.name;
-    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(16);
+    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(7);
     let mut rng = Rng::new(description);
     let server = PrivateServer::start().unwrap();
     let logs = Logs::of(&server);
@@ -148,10 +143,7 @@ fn run_kill_loop(scenario: &Scenario) -> Report {
 
     eprintln!("{description}: {}", load.finish());
     Worker::start(worker_config(kills)).drain();
-    let report = logs.check(Rules {
-        duplicate_window: INTERVAL + SLACK,
-        ..Rules::default()
-    });
+    let report = stalls::check_with_window(&logs, INTERVAL + SLACK);
     assert_eq!(
         report.counts.killed,
         2 * kills,

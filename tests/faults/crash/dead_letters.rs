@@ -9,11 +9,11 @@ use streamlane::{
 
 use super::{PARTITIONS, serial_guard};
 use crate::{
-    support::{event_logs::Logs, harness::Rules, number_from_env, rng::Rng},
+    support::{event_logs::Logs, number_from_env, rng::Rng},
     workload::{
         CONSUMER, SLACK, TOPIC,
         load::Load,
-        open, positions_key,
+        open, positions_key, stalls,
         worker::{CommitPolicy, Worker, WorkerConfig, fails},
     },
 };
@@ -81,10 +81,7 @@ fn dead_letter_and_commit_are_atomic_under_kills() {
     let failing: usize = (0..PARTITIONS).map(|p| failing(&server, p).len()).sum();
     assert_eq!(letters, failing, "one dead letter per failed message");
 
-    logs.check(Rules {
-        duplicate_window: INTERVAL + SLACK,
-        ..Rules::default()
-    });
+    stalls::check_with_window(&logs, INTERVAL + SLACK);
 }
 
 /// Asserts that exactly the committed failing messages have dead letters. Returns their count.

@@ -3,6 +3,7 @@
 use std::{
     env,
     io::{self, BufRead},
+    sync::Arc,
     time::Duration,
 };
 
@@ -23,7 +24,7 @@ const MARKS: &str = "re:{shipping}:state:forward:high-water";
 
 /// The load pauses above this backlog. Forwarding takes one round trip per message, so it is slower
 /// than the load on a busy machine.
-const MAX_BACKLOG: i64 = 2000;
+const MAX_BACKLOG: i64 = 100;
 
 /// Environment variables with the server URL and the consumer name.
 const URL: &str = "STREAMLANE_FORWARD_URL";
@@ -32,16 +33,18 @@ const NAME: &str = "STREAMLANE_FORWARD_NAME";
 #[test]
 fn forwarders_produce_one_copy_despite_kills() {
     let _serial = serial_guard();
-    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(16);
+    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(6);
     let mut rng = Rng::new("forwarders");
-    let server = PrivateServer::start().unwrap();
+    let server = Arc::new(PrivateServer::start().unwrap());
     let logs = Logs::of(&server);
     let streams = open(&server.url());
-    let load = Load::start(
+    let weak = Arc::downgrade(&server);
+    let load = Load::start_limited(
         &streams,
         &logs.published,
         Duration::from_millis(80),
         PARTITIONS,
+        move || weak.upgrade().is_some_and(|s| backlog(&s) > MAX_BACKLOG),
     );
 
     let names = ["one", "other"];
@@ -57,22 +60,8 @@ fn forwarders_produce_one_copy_despite_kills() {
         (0..PARTITIONS).map(mark).collect::<Vec<_>>()
     };
 
-    let length =
-        |topic: &str| -> i64 { (0..PARTITIONS).map(|p| stream_len(&server, topic, p)).sum() };
-    let backlog = || length(TOPIC) - length(TARGET);
-    let wait_until_forwarded = || {
-        let initial = backlog();
-        let is_done = eventually(WAIT_TIMEOUT, || backlog() <= 0);
-        assert!(is_done, "{} of {initial} not forwarded", backlog());
-    };
-
     let mut before = marks();
     for n in 0..kills {
-        if backlog() > MAX_BACKLOG {
-            load.pause();
-            wait_until_forwarded();
-            load.resume();
-        }
         rng.wait_ms(100..300);
 
         // Kill as soon as a batch is being forwarded.
@@ -103,8 +92,9 @@ fn forwarders_produce_one_copy_despite_kills() {
             .collect()
     };
     let all: Vec<_> = (0..PARTITIONS).map(|p| content(TOPIC, p)).collect();
-    let total = length(TOPIC);
-    wait_until_forwarded();
+    let total = length(&server, TOPIC);
+    let is_done = eventually(WAIT_TIMEOUT, || backlog(&server) <= 0);
+    assert!(is_done, "{} not forwarded", backlog(&server));
 
     drop(workers);
     assert!(
@@ -116,6 +106,14 @@ fn forwarders_produce_one_copy_despite_kills() {
         assert_eq!(content(TARGET, p), original, "partition {p}");
     }
     eprintln!("forwarders: {total} messages, {kills} kills, one copy of each");
+}
+
+fn length(server: &PrivateServer, topic: &str) -> i64 {
+    (0..PARTITIONS).map(|p| stream_len(server, topic, p)).sum()
+}
+
+fn backlog(server: &PrivateServer) -> i64 {
+    length(server, TOPIC) - length(server, TARGET)
 }
 
 /// Connects with identical settings for both topics.

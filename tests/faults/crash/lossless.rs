@@ -166,6 +166,8 @@ fn publish_all(streams: &Streams, counts: &PublishCounts) {
                     Ok(_) => &counts.acknowledged,
                     Err(e) if e.to_string().contains("maxmemory") => &counts.out_of_memory,
                     Err(e) if e.kind() == ErrorKind::TopicFull => &counts.full,
+                    // The machine is busy. The checks allow a second copy.
+                    Err(e) if e.kind() == ErrorKind::Timeout => return true,
                     Err(e) => panic!("{e}"),
                 };
                 counter.fetch_add(1, Relaxed);

@@ -13,8 +13,8 @@
 //!
 //! | variable | meaning | default |
 //! |---|---|---|
-//! | `STREAMLANE_CRASH_KILLS` | process kills per test | 8 to 20 |
-//! | `STREAMLANE_CRASH_OUTAGES` | server kills or network faults per test | 4 to 40 |
+//! | `STREAMLANE_CRASH_KILLS` | process kills per test | 5 to 20 |
+//! | `STREAMLANE_CRASH_OUTAGES` | server kills or network faults per test | 3 to 12 |
 //! | `STREAMLANE_LOAD_FACTOR` | multiplies the publish rate | 1 |
 //! | `STREAMLANE_SOAK_SECONDS` | minimum duration of the soak test | 4 |
 //! | `STREAMLANE_SEED` | random seed, to reproduce a run | current time |

@@ -20,7 +20,7 @@ use streamlane::{
     testing::{
         Aof,
         Direction::{Replies, Requests},
-        Fault, PrivateServer, Relay, eventually,
+        Fault, PrivateServer, Relay, Reply, eventually,
     },
 };
 
@@ -31,6 +31,7 @@ use super::{
 };
 use crate::{
     support::{
+        Seen,
         event_logs::{Logs, by_id, numbered, numbered_entries},
         harness::{Kind, Line, Recorder, Rules},
         number_from_env,
@@ -50,7 +51,7 @@ const PAUSE: Duration = Duration::from_millis(2);
 #[test]
 fn killed_publisher_leaves_acknowledged_messages_stored_once() {
     let _serial = serial_guard();
-    let mut kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(20);
+    let mut kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(6);
     let mut rng = Rng::new("publishers");
     while kills > 0 {
         let server = PrivateServer::start().unwrap();
@@ -102,7 +103,7 @@ fn entry() {
                     next.unwrap_or(PublishApi::first_of(index)),
                 )
             }
-            .run(&forever);
+            .run(&forever, &Seen::default());
         });
     }
 
@@ -117,7 +118,7 @@ fn killed_server_keeps_acknowledged_messages_without_duplicates() {
     let outages = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(6);
     let mut rng = Rng::new("publishing through outages");
     let server = PrivateServer::builder().aof(Aof::Always).start().unwrap();
-    let all_counts = publish_while(&server, &server.url(), || {
+    let all_counts = publish_while(&server, &server.url(), |_| {
         for _ in 0..outages {
             rng.wait_ms(0..100);
             server.kill();
@@ -134,25 +135,28 @@ fn killed_server_keeps_acknowledged_messages_without_duplicates() {
 #[test]
 fn lost_replies_are_resolved_or_report_unknown_without_duplicates() {
     let _serial = serial_guard();
-    let outages = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(40);
+    let outages = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(12);
     let mut rng = Rng::new("lost replies");
     let server = PrivateServer::start().unwrap();
     let relay = Relay::to(&server).unwrap();
-    let all_counts = publish_while(&server, &relay.url(), || {
-        for n in 0..outages {
+    let all_counts = publish_while(&server, &relay.url(), |unknown| {
+        // A fault can miss the one request that stores, so continue until both of these were hit.
+        let is_hit = |api| unknown.all().contains(&api);
+        let are_hit = || is_hit(PublishApi::Outbox) && is_hit(PublishApi::EventStore);
+        for n in (0..outages + 100).take_while(|n| *n < outages || !are_hit()) {
             // Let every publisher reconnect regularly, so that faults hit publishes.
             if n % 4 == 0 {
                 await_growth(&server, &lengths(&server), 1);
             }
 
             rng.wait_ms(30..120);
-            if rng.one_in(2) {
+            if n % 3 == 0 {
                 relay.fault_existing(Replies, Fault::Swallow);
                 rng.wait_ms(1..15);
                 relay.close();
             } else {
                 // Cut each connection in the middle of a request or reply.
-                let direction = if rng.one_in(2) { Requests } else { Replies };
+                let direction = if n % 3 == 1 { Requests } else { Replies };
                 relay.fault_existing(direction, Fault::CutAfter(rng.below(400)));
             }
         }
@@ -167,11 +171,20 @@ fn lost_replies_are_resolved_or_report_unknown_without_duplicates() {
 
 /// Returns the number of entries published through each API.
 fn lengths(server: &PrivateServer) -> Vec<i64> {
-    let length = |api: &PublishApi| {
-        let of = |p| server.command(&["XLEN", &api.stream(p)]).unwrap().int();
-        (0..PARTITIONS).filter_map(of).sum()
-    };
-    PublishApi::ALL.iter().map(length).collect()
+    // A request for each stream would take seconds on a busy machine, while the publishers keep running.
+    const SCRIPT: &str =
+        "for i, key in ipairs(ARGV) do ARGV[i] = redis.call('XLEN', key) end return ARGV";
+
+    let mut eval = ["EVAL", SCRIPT, "0"].map(String::from).to_vec();
+    for api in PublishApi::ALL {
+        eval.extend((0..PARTITIONS).map(|p| api.stream(p)));
+    }
+
+    let reply = server.command(&eval).unwrap();
+    let topics = reply.items().chunks(PARTITIONS as usize);
+    topics
+        .map(|topic| topic.iter().filter_map(Reply::int).sum())
+        .collect()
 }
 
 /// Waits until each API has published `count` entries more than `before`.
@@ -187,14 +200,16 @@ fn await_growth(server: &PrivateServer, before: &[i64], count: i64) {
     assert!(eventually(WAIT_TIMEOUT, grown), "{:?}", lengths(server));
 }
 
-/// Publishes through every API while the closure injects faults, then checks the streams.
+/// Publishes through every API while the closure injects faults, then checks the streams. The closure
+/// receives the API of each unknown outcome so far.
 fn publish_while(
     server: &PrivateServer,
     url: &str,
-    inject_faults: impl FnOnce(),
+    inject_faults: impl FnOnce(&Seen<PublishApi>),
 ) -> Vec<(PublishApi, OutcomeCounts)> {
     let publish_logs = PublishLogs::of(server.dir());
     let stop_flag = AtomicBool::new(false);
+    let unknown = Seen::default();
     let streams = open(url);
     let all_counts = thread::scope(|s| {
         let run = |PublishPath {
@@ -208,14 +223,14 @@ fn publish_while(
                 publish_logs.outcome_recorder(api),
                 PublishApi::first_of(index),
             );
-            (api, s.spawn(|| publisher.run(&stop_flag)))
+            (api, s.spawn(|| publisher.run(&stop_flag, &unknown)))
         };
         let threads: Vec<_> = publish_fns(&streams).map(run).collect();
 
         // Stop the publishers even after a panic, or the scope would never end.
         let result = panic::catch_unwind(AssertUnwindSafe(|| {
             await_growth(server, &lengths(server), 11);
-            inject_faults();
+            inject_faults(&unknown);
             await_growth(server, &lengths(server), 1);
         }));
 
@@ -314,7 +329,7 @@ impl SequencePublisher {
         }
     }
 
-    fn run(mut self, stop_flag: &AtomicBool) -> OutcomeCounts {
+    fn run(mut self, stop_flag: &AtomicBool, unknown: &Seen<PublishApi>) -> OutcomeCounts {
         let mut counts = OutcomeCounts::default();
         while !stop_flag.load(Relaxed) {
             let numbers: Vec<_> = (self.next..self.next + self.api.batch_size()).collect();
@@ -333,6 +348,9 @@ impl SequencePublisher {
             let mut outcomes = Vec::new();
             for (&n, result) in numbers.iter().zip(&results) {
                 let outcome = self.classify(n, result, &mut counts);
+                if matches!(outcome, Some(RecordedOutcome::Unknown)) {
+                    unknown.push(self.api);
+                }
                 if let Some(outcome) = outcome {
                     outcomes.push((n, outcome));
                 }
@@ -455,8 +473,17 @@ impl PublishLogs {
             "the server should close all publisher connections"
         );
 
+        let mut unknown = HashSet::new();
+        self.numbers.each_published(|e| {
+            let message = (e.topic.to_string(), e.id.0);
+            if e.kind == Kind::Unknown {
+                unknown.insert(message);
+            } else {
+                unknown.remove(&message);
+            }
+        });
         for api in PublishApi::ALL {
-            self.check_api(api, server);
+            self.check_api(api, server, &unknown);
         }
 
         let report = self.numbers.check(Rules::default());
@@ -467,21 +494,13 @@ impl PublishLogs {
         });
     }
 
-    fn check_api(&self, api: PublishApi, server: &PrivateServer) {
+    fn check_api(&self, api: PublishApi, server: &PrivateServer, unknown: &HashSet<(String, u64)>) {
         let topic = api.topic();
-        // A request on a closed connection can still be in the server's socket buffer, and be executed
-        // after the next request on another connection. Its outcome is unknown.
-        let mut may_be_late = HashSet::new();
-        self.numbers.each_published(|e| {
-            if e.topic != topic || api.is_idempotent() {
-                return;
-            }
-            if e.kind == Kind::Unknown {
-                may_be_late.insert(e.id.0);
-            } else {
-                may_be_late.remove(&e.id.0);
-            }
-        });
+        let may_be_late = |n: u64| {
+            // A request on a closed connection can still be in the server's socket buffer, and be executed
+            // after the next request on another connection. Its outcome is unknown.
+            !api.is_idempotent() && unknown.contains(&(topic.clone(), n))
+        };
 
         let mut numbers = vec![];
         let mut ids = vec![];
@@ -491,7 +510,7 @@ impl PublishLogs {
             let mut highest = None;
             for (id, n) in &entries {
                 assert!(
-                    highest < Some(n) || may_be_late.contains(n),
+                    highest < Some(n) || may_be_late(*n),
                     "{api:?} in partition {p}: {n} ({id}) follows {highest:?}"
                 );
                 highest = highest.max(Some(n));

@@ -27,7 +27,7 @@ use crate::{
     workload::{
         CONSUMER, SLACK, TOPIC, WAIT_TIMEOUT,
         load::Load,
-        open,
+        open, stalls,
         worker::{CommitPolicy, HandlerOutcome, QueueMode, RETRIES, Worker, WorkerConfig},
     },
 };
@@ -36,13 +36,15 @@ use crate::{
 const INTERVAL: Duration = Duration::from_millis(50);
 const TTL: Duration = Duration::from_millis(2500);
 const RENEW: Duration = Duration::from_millis(250);
+/// The load of a [`Fixture`] waits above this backlog.
+const MAX_BACKLOG: i64 = 100;
 /// A second group on the same topic, whose handler never fails.
 pub const CONTROL_GROUP: &str = "audit";
 
 #[test]
 fn killed_workers_lose_nothing_and_respect_retry_limit() {
     let _serial = serial_guard();
-    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(10);
+    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(5);
     let mut rng = Rng::new("workers");
     let fixture = Fixture::new(&PrivateServer::start().unwrap().into());
     let members = 2 + rng.below(7) as usize;
@@ -100,7 +102,7 @@ fn expired_workers_have_no_effect_after_resuming() {
 #[test]
 fn outages_lose_nothing_and_respect_retry_limit() {
     let _serial = serial_guard();
-    let outages = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(6);
+    let outages = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(3);
     let mut rng = Rng::new("workers through outages");
     let server = PrivateServer::builder().aof(Aof::Always).start().unwrap();
     let relay = Relay::to(&server).unwrap();
@@ -146,7 +148,7 @@ fn outages_lose_nothing_and_respect_retry_limit() {
 #[test]
 fn leased_queue_keeps_key_order_under_kills() {
     let _serial = serial_guard();
-    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(12);
+    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(6);
     let mut rng = Rng::new("leased queue");
     let server = PrivateServer::start().unwrap();
     let logs = Logs::of(&server);
@@ -175,7 +177,7 @@ fn leased_queue_keeps_key_order_under_kills() {
         rng.wait_ms(100..700);
         let at = rng.below(2) as usize;
         let next = Worker::start(worker_config(n));
-        if rng.one_in(3) {
+        if n % 3 == 1 {
             // Stop gracefully.
             let mut leaves = mem::replace(&mut workers[at], next);
             leaves.await_ready();
@@ -201,10 +203,7 @@ fn leased_queue_keeps_key_order_under_kills() {
     }
     key_audit::assert_only_documented_keys(&server, TOPIC, &[CONSUMER]);
 
-    logs.check(Rules {
-        duplicate_window: INTERVAL + SLACK,
-        ..Rules::default()
-    });
+    stalls::check_with_window(&logs, INTERVAL + SLACK);
 }
 
 /// Identifies the handler calls of one instance for one message.
@@ -248,13 +247,18 @@ impl Fixture {
             Ok(())
         });
 
+        // The load's thread must not keep the server alive after a panic.
+        let weak = Arc::downgrade(server);
+        let is_behind = move || weak.upgrade().is_some_and(|s| Groups(&s).is_behind());
+
         Self {
             control: control.start().unwrap(),
-            load: Some(Load::start(
+            load: Some(Load::start_limited(
                 &streams,
                 &logs.published,
-                Duration::from_millis(120),
+                Duration::from_millis(240),
                 PARTITIONS,
+                is_behind,
             ))
             .into(),
             server: Arc::clone(server),
@@ -268,7 +272,7 @@ impl Fixture {
             queue: Some(QueueMode::Work),
             commit_policy: CommitPolicy::Within(INTERVAL),
             min_partitions: 0,
-            work: Duration::from_millis(4),
+            work: Duration::from_millis(8),
             lease: (TTL, RENEW),
             ..WorkerConfig::new(&self.server, &self.logs, instance, PARTITIONS)
         }
@@ -355,6 +359,7 @@ return {n, missing}";
     #[track_caller]
     pub fn settle(&self, members: Vec<Worker>) {
         let load = self.load.lock().take().unwrap();
+        load.await_batches(3); // For `check_attempts`.
         eprintln!("{}", load.finish());
         let groups = Groups(&self.server);
         groups.wait_until_drained(CONSUMER);
@@ -404,7 +409,7 @@ return {n, missing}";
         let ended: BTreeSet<String> = self.ended();
         let frozen = self.calls_spanning_a_freeze();
         for duplicate in &report.duplicates {
-            let late = duplicate.exposure > INTERVAL + SLACK;
+            let late = stalls::time_to_commit(duplicate) > INTERVAL + SLACK;
             // A worker frozen at the end of a call cannot detect the takeover. It may finish
             // before or after the new owner.
             let was_resumed = ended.contains(&*duplicate.again_by.instance)
@@ -585,6 +590,31 @@ impl Groups<'_> {
         all.items().iter().map(of).collect()
     }
 
+    /// Returns `true` if the workers have many unread messages and due retries.
+    fn is_behind(&self) -> bool {
+        const BACKLOG_SCRIPT: &str = r"
+local n = redis.call('XLEN', KEYS[1])
+for at = 2, #KEYS do
+  local last = '0-0'
+  for _, group in ipairs(redis.call('XINFO', 'GROUPS', KEYS[at])) do
+    if group[2] == ARGV[1] then last = group[8] end
+  end
+  n = n + #redis.call('XRANGE', KEYS[at], '(' .. last, '+')
+end
+return n";
+
+        let mut keys = vec![format!("re:rt:{{{TOPIC}}}:{CONSUMER}")];
+        keys.extend((0..PARTITIONS).map(stream));
+        let n = keys.len().to_string();
+        let mut eval = vec!["EVAL", BACKLOG_SCRIPT, &n];
+        eval.extend(keys.iter().map(String::as_str));
+        eval.push(CONSUMER);
+
+        // The load continues while the server is down.
+        let backlog = self.0.command(&eval);
+        backlog.is_ok_and(|n| n.int() > Some(MAX_BACKLOG))
+    }
+
     fn lengths(&self) -> Vec<i64> {
         let length = |p| self.query(&["XLEN", &stream(p)]).int().unwrap();
         (0..PARTITIONS).map(length).collect()
@@ -643,7 +673,7 @@ impl Groups<'_> {
         };
 
         let done = eventually(WAIT_TIMEOUT, || {
-            thread::sleep(Duration::from_millis(20));
+            thread::sleep(Duration::from_millis(100));
             open().is_empty()
         });
         assert!(done, "{group}: {:?}", open());

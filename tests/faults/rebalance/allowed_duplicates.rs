@@ -6,9 +6,12 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use crate::support::{
-    event_logs::Logs,
-    harness::{Duplicate, Kind, Overlap, Owner, Report, Rules},
+use crate::{
+    support::{
+        event_logs::Logs,
+        harness::{Duplicate, Kind, Overlap, Owner, Report, Rules},
+    },
+    workload::stalls,
 };
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -127,7 +130,7 @@ impl AllowedDuplicates {
                 ends.iter()
                     .any(|at| (duplicate.first_ns..=duplicate.again_ns).contains(at))
             });
-        (ended && duplicate.exposure <= window)
+        (ended && stalls::time_to_commit(duplicate) <= window)
             || in_flight(&duplicate.first_by)
             || in_flight(&duplicate.again_by)
     }

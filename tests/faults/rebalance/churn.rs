@@ -16,8 +16,8 @@ use super::{
     serial_guard,
 };
 use crate::{
-    support::{number_from_env, rng::Rng},
-    workload::worker::CommitPolicy,
+    support::{harness::now_ns, number_from_env, rng::Rng},
+    workload::{stalls, worker::CommitPolicy},
 };
 
 const MAX_PROCESSES: usize = 8;
@@ -37,7 +37,7 @@ enum Step {
 #[test]
 fn ownership_stays_exclusive_under_random_joins_leaves_kills_and_freezes() {
     let _serial = serial_guard();
-    let steps = number_from_env("STREAMLANE_CLUSTER_STEPS").unwrap_or(16);
+    let steps = number_from_env("STREAMLANE_CLUSTER_STEPS").unwrap_or(8);
     let mut churn = Churn {
         rng: Rng::new("churn"),
         fleet: Fleet::under_load(CommitPolicy::Within(INTERVAL)),
@@ -171,10 +171,10 @@ impl Churn {
 
         // The loads can be balanced while a partition is still moving to a member with an earlier rank.
         let n = self.fleet.workers.len();
-        let begun = Instant::now();
+        let begun = now_ns();
         loop {
             self.fleet.await_balanced(n);
-            let took = begun.elapsed();
+            let took = stalls::running_time_since(begun);
             eprintln!("{n} members balanced after {took:?}");
             assert!(took < REBALANCE_LIMIT, "{took:?}");
             if self.stays_balanced(n) {

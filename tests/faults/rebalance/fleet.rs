@@ -23,6 +23,8 @@ use crate::{
 };
 
 pub const TTL: Duration = Duration::from_millis(2500);
+/// For tests in which no lease may expire, even on a busy machine.
+pub const LONG_TTL: Duration = Duration::from_secs(30);
 pub const RENEW: Duration = Duration::from_millis(400);
 /// Position commit interval.
 pub const INTERVAL: Duration = Duration::from_millis(200);
@@ -39,6 +41,7 @@ pub struct Fleet {
     /// Processing time per message for workers started from now on.
     pub work: Duration,
     pub shutdown_timeout: Duration,
+    pub lease_ttl: Duration,
     load: Option<Load>,
     /// Total number of processes started.
     started: usize,
@@ -74,6 +77,7 @@ impl Fleet {
             commit_mode,
             work: Duration::from_millis(1),
             shutdown_timeout: Duration::from_secs(10),
+            lease_ttl: TTL,
             load: None,
             workers: BTreeMap::new(),
             started: 0,
@@ -96,7 +100,7 @@ impl Fleet {
         let worker = Worker::start(WorkerConfig {
             pod: pod.into(),
             min_partitions: 0,
-            lease: (TTL, RENEW),
+            lease: (self.lease_ttl, RENEW),
             static_slot,
             commit_policy: self.commit_mode,
             batches: self.started.is_multiple_of(2),

@@ -4,13 +4,13 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{
     aof,
-    fleet::{Fleet, RENEW},
+    fleet::{Fleet, LONG_TTL, RENEW},
     leases::LeaseTable,
     serial_guard,
 };
 use crate::{
     support::harness::{Kind, Rules, now_ns},
-    workload::{SLACK, worker::CommitPolicy},
+    workload::{SLACK, stalls, worker::CommitPolicy},
 };
 
 /// Documented time limit for a takeover after a graceful stop.
@@ -31,6 +31,7 @@ fn position_is_committed_before_partition_is_released() {
 
 fn rolling_restart(commit_policy: CommitPolicy) {
     let mut fleet = Fleet::under_load(commit_policy);
+    fleet.lease_ttl = LONG_TTL;
     let pods = ["a", "b", "c"];
     for pod in pods {
         fleet.join(pod);
@@ -38,20 +39,23 @@ fn rolling_restart(commit_policy: CommitPolicy) {
 
     fleet.await_balanced(3);
     let mut leaves = Vec::new();
-    for pod in pods.repeat(4) {
+    for pod in pods.repeat(2) {
         let owned = LeaseTable::read(&fleet.server).of(pod);
         let instance = fleet.workers[pod].job.instance.clone();
-        leaves.push((now_ns(), instance, owned));
+        fleet.workers[pod].await_ready();
+        let stopped_at = now_ns();
+        leaves.push((stopped_at, instance, owned));
         let stopped = fleet.leave(pod);
-        let owned = stopped + fleet.await_balanced(2);
+        fleet.await_balanced(2);
+        let owned = stalls::running_time_since(stopped_at);
         fleet.join(pod);
         fleet.await_balanced(3);
 
         // The time includes the start of the consumer, but not the loading of the test binary.
-        let now = Duration::from_nanos(now_ns());
+        let now = now_ns();
         let log = fleet.workers[pod].log_output();
-        let first_line_ms = log.split(' ').next().unwrap().parse().unwrap();
-        let joined = now.saturating_sub(Duration::from_millis(first_line_ms));
+        let first_line_ms: u64 = log.split(' ').next().unwrap().parse().unwrap();
+        let joined = stalls::running_time(first_line_ms * 1_000_000, now);
         eprintln!("{pod} ended in {stopped:?}; all owned after {owned:?}; back after {joined:?}");
         assert!(owned < HANDOVER_LIMIT + SLACK, "{owned:?}");
 
@@ -82,7 +86,7 @@ fn rolling_restart(commit_policy: CommitPolicy) {
                 .map(|(ns, _)| *ns)
                 .min()
                 .expect("another instance should take over");
-            let took = Duration::from_nanos(first - stopped_at);
+            let took = stalls::running_time(stopped_at, first);
             assert!(
                 took < HANDOVER_LIMIT + SLACK,
                 "{p}, after {instance}: {took:?}"

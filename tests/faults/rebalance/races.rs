@@ -11,7 +11,7 @@ use super::{
     PARTITIONS,
     allowed_duplicates::AllowedDuplicates,
     aof, exclusive_ownership,
-    fleet::{Fleet, INTERVAL, TTL, WINDOW},
+    fleet::{Fleet, INTERVAL, LONG_TTL, TTL, WINDOW},
     serial_guard,
 };
 use crate::{
@@ -23,6 +23,7 @@ use crate::{
 fn twenty_processes_start_concurrently_without_warnings() {
     let _serial = serial_guard();
     let mut fleet = Fleet::new(CommitPolicy::Within(INTERVAL));
+    fleet.lease_ttl = LONG_TTL;
     for n in 0..20 {
         fleet.join(&format!("pod-{n}"));
     }

@@ -1,7 +1,7 @@
 //! All connections of a client use one primary, found through Sentinel or a list of servers.
 #![allow(clippy::print_stdout)]
 
-use std::{thread, time::Instant};
+use std::thread;
 
 use streamlane::{
     health::{Cause, Status},
@@ -10,7 +10,10 @@ use streamlane::{
 };
 
 use super::serial_guard;
-use crate::support::{replication::*, *};
+use crate::{
+    support::{harness::now_ns, replication::*, *},
+    workload::stalls,
+};
 
 /// A client with every kind of publisher, and a consumer of each mode in a blocking read.
 struct Application {
@@ -54,12 +57,13 @@ impl Application {
     /// Asserts that all connections leave `old` within a second, although it accepts writes.
     #[track_caller]
     fn assert_leaves(&self, old: &PrivateServer) {
-        let start = Instant::now();
+        let start = now_ns();
         wait_until("all connections to close", || {
             data_connections(old).is_empty()
         });
-        println!("left the old primary after {:?}", start.elapsed());
-        assert!(start.elapsed() < SECOND + SCHEDULING_SLACK);
+        let took = stalls::running_time_since(start);
+        println!("left the old primary after {took:?}");
+        assert!(took < SECOND + SCHEDULING_SLACK);
         let stored = stream_len(old, "t", 0);
         self.round_trip("switched");
         assert_eq!(stream_len(old, "t", 0), stored);
@@ -76,10 +80,11 @@ impl Application {
 
     #[track_caller]
     fn assert_reports_conflict(&self) {
-        let start = Instant::now();
+        let start = now_ns();
         wait_until("the conflict", || self.reports_unreachable("primaries"));
-        println!("reported two primaries after {:?}", start.elapsed());
-        assert!(start.elapsed() < 2 * SECOND + SCHEDULING_SLACK);
+        let took = stalls::running_time_since(start);
+        println!("reported two primaries after {took:?}");
+        assert!(took < 2 * SECOND + SCHEDULING_SLACK);
         assert_eq!(self.streams.health().status, Status::Unhealthy);
     }
 }

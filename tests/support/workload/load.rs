@@ -90,6 +90,17 @@ struct Shared {
 impl Load {
     /// Publishes a batch of two messages per key every `pause`. Each key has a fixed partition.
     pub fn start(streams: &Streams, log: &PathBuf, pause: Duration, partitions: u32) -> Self {
+        Self::start_limited(streams, log, pause, partitions, || false)
+    }
+
+    /// Like [`Self::start`], but skips batches while `is_behind` holds, so that a busy machine can catch up.
+    pub fn start_limited(
+        streams: &Streams,
+        log: &PathBuf,
+        pause: Duration,
+        partitions: u32,
+        is_behind: impl Fn() -> bool + Send + 'static,
+    ) -> Self {
         let pause = pause / number_from_env("STREAMLANE_LOAD_FACTOR").unwrap_or(1) as u32;
         let (stop, stopped) = mpsc::channel();
         let shared = Arc::new(Shared::default());
@@ -101,7 +112,7 @@ impl Load {
             let begun = Instant::now();
             let mut stats = LoadStats::default();
             while stopped.recv_timeout(pause) == Err(mpsc::RecvTimeoutError::Timeout) {
-                if state.paused.load(Relaxed) {
+                if state.paused.load(Relaxed) || is_behind() {
                     continue;
                 }
                 let is_stored = stats.publish_batch(&publisher, &log, partitions);
@@ -131,8 +142,14 @@ impl Load {
     pub fn resume(&self) {
         let before = self.shared.successful_batches.load(Relaxed);
         self.shared.paused.store(false, Relaxed);
-        let through = || self.shared.successful_batches.load(Relaxed) > before;
-        assert!(eventually(WAIT_TIMEOUT, through), "publishing works again");
+        self.await_batches(before + 1);
+    }
+
+    /// Waits until `count` batches in all have been fully successful.
+    #[track_caller]
+    pub fn await_batches(&self, count: u64) {
+        let through = || self.shared.successful_batches.load(Relaxed) >= count;
+        assert!(eventually(WAIT_TIMEOUT, through), "publishing should work");
     }
 
     /// Stops the thread and returns its statistics.

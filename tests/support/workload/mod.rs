@@ -1,10 +1,12 @@
 //! Fixtures shared by the multi-process tests.
 //!
 //! `load` publishes, `worker` consumes in a child process, and `slots` limits the number of parallel tests.
+//! `stalls` adapts time limits to a busy machine.
 #![allow(dead_code)]
 
 pub mod load;
 pub mod slots;
+pub mod stalls;
 pub mod worker;
 
 use std::time::Duration;

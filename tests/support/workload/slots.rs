@@ -12,6 +12,8 @@ pub struct Slot(());
 impl Slot {
     /// Blocks until no other suite is running, and `suite` runs fewer than `max_parallel_tests` tests.
     pub fn acquire(suite: &'static str, max_parallel_tests: usize) -> Self {
+        super::stalls::watch();
+
         let mut running = RUNNING.lock();
         while running.len() >= max_parallel_tests || running.iter().any(|other| *other != suite) {
             RELEASED.wait(&mut running);

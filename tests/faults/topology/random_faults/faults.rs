@@ -178,6 +178,11 @@ impl PlannedFault {
         self.second.is_some()
     }
 
+    /// Moves the fault to the first of a cluster's three shards.
+    pub(super) fn aim_at_first_shard(&mut self) {
+        self.target -= self.target % 3;
+    }
+
     pub(super) fn fills_server(&self) -> bool {
         self.kind == FaultKind::OutOfMemory
     }

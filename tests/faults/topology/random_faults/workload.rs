@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
@@ -24,6 +27,8 @@ use crate::support::{
 
 /// The time between two rounds of a publisher. A round has one message for each partition.
 const ROUND_INTERVAL: Duration = ms(400);
+/// Messages keep coming while a fault stalls the consumers.
+const MAX_SKIPPED_ROUNDS: u32 = 8;
 /// Recovery times are reported but not asserted, because they depend on the load of the machine.
 const PROGRESS_TIMEOUT: Duration = Duration::from_mins(2);
 /// One timeout does not explain a longer recovery, so the test prints its log.
@@ -137,6 +142,16 @@ impl Attempt {
     }
 }
 
+/// Controls the publishers.
+#[derive(Clone, Default)]
+struct Pace {
+    /// Whether they save CPU time. A run that measures recovery times needs a steady load.
+    adapts: bool,
+    /// Set while the test waits for something that needs no messages.
+    is_idle: Arc<AtomicBool>,
+    stop: Switch,
+}
+
 /// A topic and all messages that were sent to it.
 struct TopicRecord {
     topic: String,
@@ -150,6 +165,21 @@ struct TopicRecord {
 impl TopicRecord {
     fn len(&self) -> usize {
         self.attempts.lock().unwrap().len()
+    }
+
+    fn publish(&self, api: Api, streams: &Streams, pace: &Pace) {
+        let mut send = api.open(streams, &self.topic).unwrap();
+        while !pace.stop.is_on() {
+            let earlier = self.len();
+            self.publish_round(api, &mut send);
+            thread::sleep(ROUND_INTERVAL);
+
+            // Let a busy machine catch up.
+            let can_skip = || pace.is_idle.load(Relaxed) || self.find_unhandled(earlier).is_some();
+            for _ in (0..MAX_SKIPPED_ROUNDS).take_while(|_| pace.adapts && can_skip()) {
+                thread::sleep(ROUND_INTERVAL);
+            }
+        }
     }
 
     fn publish_round(&self, api: Api, send: &mut SendRound) {
@@ -380,7 +410,7 @@ pub(super) struct Workload {
     _consumers: Vec<Consumer>,
     instances: [Streams; 2],
     publishers: Vec<JoinHandle<()>>,
-    stop: Switch,
+    pace: Pace,
 }
 
 impl Workload {
@@ -417,7 +447,10 @@ impl Workload {
             ["a", "b"].map(|pod| retry(|| Streams::open(settings.clone().instance_name(pod))));
         let mut consumers = Vec::new();
         let mut publishers = Vec::new();
-        let stop = Switch::default();
+        let pace = Pace {
+            adapts: timeouts == Timeouts::Short,
+            ..Pace::default()
+        };
         consumers.extend(
             ALL_MODES
                 .iter()
@@ -471,14 +504,9 @@ impl Workload {
             for &api in topic_record.apis {
                 let topic_record = Arc::clone(topic_record);
                 let streams = instances[0].clone();
-                let stop = stop.clone();
-                publishers.push(thread::spawn(move || {
-                    let mut send = api.open(&streams, &topic_record.topic).unwrap();
-                    while !stop.is_on() {
-                        topic_record.publish_round(api, &mut send);
-                        thread::sleep(ROUND_INTERVAL);
-                    }
-                }));
+                let pace = pace.clone();
+                let publish = move || topic_record.publish(api, &streams, &pace);
+                publishers.push(thread::spawn(publish));
             }
         }
 
@@ -490,7 +518,7 @@ impl Workload {
             _consumers: consumers,
             instances,
             publishers,
-            stop,
+            pace,
         }
     }
 
@@ -582,12 +610,14 @@ impl Workload {
             deployment.command(&key, &["EVAL", ADD_AND_TRIM, "1", &key]);
         }
 
+        self.pace.is_idle.store(true, Relaxed);
         self.wait_or_fail(|| {
             let reported = self.gaps.all().split_off(earlier);
             let mut lanes = (0..GAP_PARTITIONS).flat_map(|p| GAP_MODES.map(|mode| (mode, p)));
             let silent = lanes.find(|lane| !reported.contains(lane))?;
             Some(format!("{topic} {silent:?} has not reported its gap"))
         });
+        self.pace.is_idle.store(false, Relaxed);
     }
 
     /// Notes the stored messages before a full server has the processed ones deleted. Returns the time.
@@ -662,7 +692,7 @@ impl Workload {
     }
 
     pub(super) fn finish(mut self) -> Totals {
-        self.stop.turn_on();
+        self.pace.stop.turn_on();
         for publisher in self.publishers.drain(..) {
             publisher.join().unwrap();
         }
@@ -709,7 +739,7 @@ impl Workload {
 
 impl Drop for Workload {
     fn drop(&mut self) {
-        self.stop.turn_on();
+        self.pace.stop.turn_on();
     }
 }
 
@@ -745,7 +775,9 @@ pub(super) fn wait_for_none(find_problem: impl Fn() -> Option<String>) -> Result
             eprintln!("waiting for {next_report:?}: {problem}");
             next_report += RECOVERY_LIMIT;
         }
-        thread::sleep(ms(100));
+
+        // Some conditions read whole streams, which must not starve what they wait for.
+        thread::sleep((start.elapsed() / 10).clamp(SHORT, SECOND));
     }
 
     Ok(start.elapsed())

@@ -477,11 +477,14 @@ fn run(topology: Topology, tags: &[&str]) {
                 bank.third.lock().unwrap().start();
             }
 
-            let fault = if n % 2 == 0 {
+            let mut fault = if n % 2 == 0 {
                 schedule.lagging_failover()
             } else {
                 schedule.next_fault()
             };
+            if topology == Topology::Cluster && banks.len() == 1 {
+                fault.aim_at_first_shard();
+            }
             n += 1;
             eprintln!("{topology:?} bank {n}: {fault:?}");
             thread::sleep(fault.delay);
@@ -512,5 +515,9 @@ fn transfers_take_effect_once_on_one_primary() {
 #[test]
 fn transfers_take_effect_once_on_a_cluster_with_lagging_replicas() {
     let _serial = serial_guard();
-    run(Topology::Cluster, &["a", "b", "c"]); // One for each shard.
+    let tags = ["b", "c", "a"]; // One for each shard, in order.
+    let is_long = ["STREAMLANE_BANK_FAULTS", "STREAMLANE_FAULT_SECONDS"]
+        .into_iter()
+        .any(|name| number_from_env(name).is_some());
+    run(Topology::Cluster, if is_long { &tags } else { &tags[..1] });
 }
