@@ -671,7 +671,7 @@ impl Scene {
 
     #[track_caller]
     fn wait(&mut self, what: &str, mut condition: impl FnMut(&Self) -> bool) {
-        // The interval is fixed, because it sets the rate of the traffic.
+        // This backs off less than the usual function, because the interval sets the rate of the traffic.
         let is_met = streamlane::testing::eventually(PATIENCE, || {
             if condition(self) {
                 return true;

@@ -27,7 +27,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Polls a condition until it holds or the timeout elapses. Returns whether it held.
 ///
-/// Unlike the library's function, it backs off, because many conditions here run the tool or fetch a page.
+/// It backs off more than the library's function, because many conditions here run the tool or fetch a page.
 pub(crate) fn eventually(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let start = Instant::now();
     streamlane::testing::eventually(timeout, || {
