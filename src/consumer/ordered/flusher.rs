@@ -231,8 +231,12 @@ impl Flusher {
                 PositionCommit::Stale => {
                     // The stored position already covers these messages.
                     self.table.mark_committed(*p, written.version);
-                    if self.resets.lane_commit(*p) > written.id {
-                        continue; // Our own lane committed it, for example with a dead letter.
+
+                    // Our own lane can overtake this commit with a dead letter, or at any time in a sync mode.
+                    // In that mode, the lane reports other writers itself.
+                    let is_sync = self.env.settings.commit.is_sync();
+                    if is_sync || self.resets.lane_commit(*p) > written.id {
+                        continue;
                     }
 
                     log::warn_throttled!(
