@@ -19,7 +19,10 @@ pub struct CommittedPosition {
 /// partition. The server must be stopped and must not have rewritten its AOF.
 #[track_caller]
 pub fn positions_only_rise(server: &PrivateServer) -> Vec<CommittedPosition> {
-    positions_in_order(server, |before, stored| before.id < stored.id)
+    // Before the first message, each owner can store the initial position.
+    positions_in_order(server, |before, stored| {
+        before.id < stored.id || before.id == StreamId::MIN
+    })
 }
 
 /// Like [`positions_only_rise`], with a custom rule for consecutive positions of a partition.
