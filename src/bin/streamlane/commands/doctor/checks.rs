@@ -236,7 +236,7 @@ fn torn_aof_remedy(replay: AofReplay) -> String {
     let condition = match replay {
         AofReplay::Safe => "",
         AofReplay::LosesData | AofReplay::Unknown => {
-            "first resolve the finding about the default user; then "
+            "first resolve the finding about the default user, as 'The default user' in the security guide says; then "
         }
     };
     let setting = set_and_store("aof-load-truncated no");
