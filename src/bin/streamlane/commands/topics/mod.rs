@@ -307,6 +307,7 @@ impl Create {
 
         // `Admin::create` cannot distinguish this request from the default, which adopts the streams.
         if self.co_locate_partitions == Some(true)
+            && settings.stream_keys.is_empty()
             && let Some(found) = admin.describe(&self.topic)?
             && !found.has_metadata
             && !found.co_located
