@@ -16,11 +16,11 @@ pub enum Reply {
     Nil,
     /// An integer.
     Int(i64),
-    /// A simple string such as `OK`. Also used for RESP3 doubles and booleans.
+    /// A simple string such as `OK`.
     Status(String),
     /// A bulk string.
     Bulk(Vec<u8>),
-    /// An array. RESP3 maps and sets are flattened into arrays.
+    /// An array.
     Array(Vec<Reply>),
     /// An error reply, starting with its code.
     Error(String),
@@ -89,20 +89,18 @@ impl Reply {
                 .map_err(|_| io::Error::other(format!("not a reply: {line:?}")))
         };
         Ok(match mark {
-            "+" | "," | "#" | "(" => Self::Status(text.to_owned()),
+            "+" => Self::Status(text.to_owned()),
             "-" => Self::Error(text.to_owned()),
             ":" => Self::Int(number()?),
-            "_" => Self::Nil,
-            "$" | "=" | "*" | "~" | ">" | "%" if number()? < 0 => Self::Nil,
-            "$" | "=" => {
+            "$" | "*" if number()? < 0 => Self::Nil,
+            "$" => {
                 let mut bytes = vec![0; number()?.unsigned_abs() as usize];
                 from.read_exact(&mut bytes)?;
                 from.read_exact(&mut [0; 2])?;
                 Self::Bulk(bytes)
             }
-            "*" | "~" | ">" | "%" => {
-                let n = number()? * if mark == "%" { 2 } else { 1 };
-                let items = (0..n).map(|_| Self::read(from));
+            "*" => {
+                let items = (0..number()?).map(|_| Self::read(from));
                 Self::Array(items.collect::<io::Result<_>>()?)
             }
             _ => return Err(io::Error::other(format!("not a reply: {line:?}"))),
@@ -236,19 +234,10 @@ mod tests {
     }
 
     #[test]
-    fn parses_resp3_types() {
-        for (bytes, want) in [
-            ("_\r\n", Reply::Nil),
-            ("*-1\r\n", Reply::Nil),
-            ("#t\r\n", Reply::Status("t".into())),
-            (
-                "%1\r\n+a\r\n:1\r\n",
-                Reply::Array(vec![Reply::Status("a".into()), Reply::Int(1)]),
-            ),
-        ] {
-            assert_eq!(read(bytes.as_bytes()).unwrap(), want);
-        }
+    fn parses_only_resp2() {
+        assert_eq!(read(b"*-1\r\n").unwrap(), Reply::Nil);
 
+        assert!(read(b"_\r\n").is_err());
         assert!(read(b"hello\r\n").is_err());
         assert!(read(b"\r\n").is_err());
         assert!(read(b":x\r\n").is_err());
