@@ -98,7 +98,7 @@ struct Scenario {
 /// Repeatedly starts and kills a worker, alternating between message and batch handlers.
 fn run_kill_loop(scenario: &Scenario) -> Report {
     let description = scenario.name;
-    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(7);
+    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(10);
     let mut rng = Rng::new(description);
     let server = PrivateServer::start().unwrap();
     let logs = Logs::of(&server);
@@ -118,12 +118,12 @@ fn run_kill_loop(scenario: &Scenario) -> Report {
     for n in 0..kills {
         let worker = Worker::start(worker_config(n));
         // Kill some workers during startup.
-        if n == 0 || !rng.one_in(6) {
+        if n < 2 || !rng.one_in(6) {
             worker.await_ready();
             load.resume();
 
-            // Let some workers run long enough to expose a missing commit.
-            rng.wait_ms(if n % 7 == 0 { 1200..1500 } else { 50..300 });
+            // Let some workers of each kind run long enough to expose a missing commit.
+            rng.wait_ms(if n % 10 < 2 { 1200..1500 } else { 50..300 });
             let log_size = || logs.handled.metadata().unwrap().len();
             let before = log_size();
             let busy = || log_size() > before;

@@ -105,8 +105,9 @@ impl Churn {
                 let free: Vec<_> = free.filter(|pod| !all.contains(pod)).collect();
                 self.pick(&free)
             }
-            Step::Kill => self.pick(&all),
-            Step::Leave | Step::Freeze => self.pick(&awake),
+            // The process that the opening freezes must resume.
+            Step::Kill if n > 5 => self.pick(&all),
+            Step::Kill | Step::Leave | Step::Freeze => self.pick(&awake),
         };
 
         let last_awake = awake == [pod.clone()];

@@ -652,7 +652,7 @@ fn released_partition_has_no_series() {
     assert_eq!(batches(&first.0), 2.0);
 }
 
-/// Adds 1000 fake members to the ownership hash and to the consumer group.
+/// Adds 10 fake members to the ownership hash and to the consumer group.
 const MEMBERS: &str = "
 for n = 1, 10 do
   local id = string.format('00000000-0000-0000-0000-%012d', n)
