@@ -265,13 +265,17 @@ impl Deployment {
         });
     }
 
-    /// Waits until all replicas are synchronized, and all servers agree on the roles.
+    /// Waits until all replicas are synchronized, and all servers agree on the roles. Repoints chained replicas.
     pub(super) fn wait_until_stable(&self) {
         for n in 0..self.shards() {
             wait_for("replication", || {
                 let members = self.members(n);
                 let primary = members[0];
-                let offset = members[0].offset();
+                if self.topology == Topology::Cluster {
+                    repoint_chained_replicas(primary, &members[1..]);
+                }
+
+                let offset = primary.offset();
                 members[1..].iter().enumerate().all(|(i, replica)| {
                     replica.info("master_link_status") == "up"
                         && primary.info(&format!("slave{i}")).contains("state=online")
@@ -328,6 +332,26 @@ impl Drop for Deployment {
                 eprintln!("server {}: {line}", server.port());
             }
         }
+    }
+}
+
+/// Makes each replica of a replica follow the shard's primary, as an operator would.
+///
+/// In Redis 7.2 to 8.8, a replica that learns of a failover from the demoted primary keeps following that node. `WAIT`
+/// then does not count it. See <https://github.com/redis/redis/issues/15472>.
+fn repoint_chained_replicas(primary: Node<'_>, replicas: &[Node<'_>]) {
+    for replica in replicas {
+        let port = replica.info("master_port");
+        let source = replicas.iter().find(|n| n.port().to_string() == port);
+
+        // A shard briefly has two primaries after a failover, so the new one can be among `replicas`.
+        if source.is_none_or(|source| source.is_primary()) {
+            continue;
+        }
+
+        // The command fails until the replica knows of the promotion. The caller tries again.
+        let id = query(primary.server, &["CLUSTER", "MYID"]);
+        let _ = replica.server.command(&["CLUSTER", "REPLICATE", &id]);
     }
 }
 
