@@ -596,6 +596,12 @@ fn create_adopts_spread_streams_unless_co_location_is_requested() {
     for (topic, status) in [("spread", 1), ("tagged", 0), ("new", 0)] {
         assert_eq!(co_located(topic).status, status, "{topic}");
     }
+
+    // Existing streams have no hash tag either, but they are not those of a spread topic.
+    query(&server, "XADD cdc * b x t T");
+    let file = server.dir().join("settings.toml");
+    std::fs::write(&file, r#"topics.named.stream_keys = ["cdc"]"#).unwrap();
+    co_located(&format!("named --settings {}", file.display())).stdout(0);
 }
 
 #[test]

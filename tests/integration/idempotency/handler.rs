@@ -213,17 +213,30 @@ fn target_that_is_not_redis_blocks_the_message() {
     let settings = Settings::default().url(gateway.url());
     let streams = Streams::open(settings.publish_timeout(Duration::from_millis(300))).unwrap();
     let forwarder = streams.forwarder("shipping").unwrap();
-    let deliver = || consumer_of(forwarder.clone()).deliver(&message(0, 1, "a"));
+    let publisher = streams.publisher("shipping").unwrap();
+    let send = move |_: &Message<'_>| {
+        publisher.send(&Record::new("Ship", "b").partition(0))?;
+        Ok(())
+    };
 
-    IS_DOWN.store(true, Relaxed);
-    let report = deliver();
-    assert_eq!(report.disposition, Disposition::Blocked, "{report:?}");
+    let forwarding = || consumer_of(forwarder.clone());
+    let plain = || TestConsumer::new("orders", |c| c.handler(send.clone())).unwrap();
+    for consumer in [&forwarding as &dyn Fn() -> TestConsumer, &plain] {
+        let deliver = || consumer().deliver(&message(0, 1, "a"));
 
-    IS_DOWN.store(false, Relaxed);
-    wait_until("the output", || {
-        deliver().disposition == Disposition::Processed
-    });
-    assert_eq!(shipped(&server), ["a"]);
+        // The first attempt loses the open connection. The second starts with a handshake.
+        IS_DOWN.store(true, Relaxed);
+        for report in [deliver(), deliver()] {
+            assert_eq!(report.disposition, Disposition::Blocked, "{report:?}");
+        }
+
+        IS_DOWN.store(false, Relaxed);
+        wait_until("the output", || {
+            deliver().disposition == Disposition::Processed
+        });
+    }
+
+    assert_eq!(shipped(&server), ["a", "b"]);
 }
 
 #[test]
