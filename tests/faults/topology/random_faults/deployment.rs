@@ -337,7 +337,7 @@ impl Drop for Deployment {
 
 /// Makes each replica of a replica follow the shard's primary, as an operator would.
 ///
-/// In Redis 7.2 to 8.8, a replica that learns of a failover from the demoted primary keeps following that node. `WAIT`
+/// In Redis 8.8, a replica that learns of a failover from the demoted primary keeps following that node. `WAIT`
 /// then does not count it. See <https://github.com/redis/redis/issues/15472>.
 fn repoint_chained_replicas(primary: Node<'_>, replicas: &[Node<'_>]) {
     for replica in replicas {
