@@ -91,15 +91,32 @@ fn begin_drain<'a>(
 }
 
 fn drain_waits_for_its_backlog_and_leaves_later_jobs(mode: Mode) {
+    assert_drain_leaves_later_jobs(&Case::new(mode, 1), || ());
+}
+in_modes!(drain_waits_for_its_backlog_and_leaves_later_jobs: work_queue, pool, pool_timed, batch_queue, leased_queue);
+
+/// Without `INFO`, each new connection can have reached another server.
+fn drain_leaves_later_jobs_after_a_suspected_restart(mode: Mode) {
     let case = Case::new(mode, 1);
+    case.redis("ACL SETUSER default -info");
+    assert_drain_leaves_later_jobs(&case, || {
+        for id in connections(&case.server, "streams-admin") {
+            case.redis(&format!("CLIENT KILL ID {id}"));
+        }
+    });
+}
+in_modes!(drain_leaves_later_jobs_after_a_suspected_restart: pool, leased_queue);
+
+fn assert_drain_leaves_later_jobs(case: &Case, fault: impl FnOnce()) {
     let instance = case.start(|b| b);
     instance.wait_for_all(LaneState::Running);
     let backlog = case.publish(0, &["hold"]);
     case.gate.wait_for(0);
 
     let later = thread::scope(|scope| {
-        let drain = begin_drain(scope, &case, &instance);
+        let drain = begin_drain(scope, case, &instance);
         let later = case.publish(0, &["hold"; 10]);
+        fault();
         thread::sleep(3 * SHORT);
         assert!(!drain.is_finished());
 
@@ -112,7 +129,50 @@ fn drain_waits_for_its_backlog_and_leaves_later_jobs(mode: Mode) {
     assert_eq!(ids(case.processed.all()), backlog);
     assert_eq!(ids(case.restart()), later);
 }
-in_modes!(drain_waits_for_its_backlog_and_leaves_later_jobs: work_queue, pool, pool_timed, batch_queue, leased_queue);
+
+/// The snapshot has five unread jobs. It lacks their retries, the end of the backlog, and a later job whose failure has
+/// ended the reads.
+fn drain_repeats_its_backlog_after_a_restart_from_a_snapshot(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let is_restored = Switch::default();
+    let succeeds = is_restored.clone();
+    let handler = move |_: &Message<'_>| {
+        if !succeeds.is_on() {
+            return Err(LedgerDown).or_retry_after(HOUR);
+        }
+        thread::sleep(2 * SHORT);
+        Ok(())
+    };
+    let instance = case.start_as("a", |b| b, handler).unwrap();
+    instance.wait_for_all(LaneState::Running);
+
+    let key = stream_key(&case.topic, 0);
+    instance.with(Consumer::pause);
+    instance.wait_for_all(LaneState::Paused);
+    add_many(&case.server, &key, 0..5);
+    case.redis("SAVE");
+    add_many(&case.server, &key, 5..6);
+    instance.with(Consumer::resume);
+
+    let count_retries = format!("ZCARD re:r:{{{}}}:c", case.topic);
+    wait_until("the retries", || {
+        case.redis(&count_retries).int() == Some(6)
+    });
+
+    thread::scope(|scope| {
+        scope.spawn(|| instance.finish());
+        thread::sleep(5 * SHORT);
+        add_many(&case.server, &key, 6..7);
+        wait_until("the retry", || case.redis(&count_retries).int() == Some(7));
+        thread::sleep(3 * SHORT);
+
+        case.server.kill();
+        is_restored.turn_on();
+        case.server.restart().unwrap();
+    });
+    assert_eq!(case.processed.len(), 5);
+}
+in_modes!(drain_repeats_its_backlog_after_a_restart_from_a_snapshot: work_queue, pool, leased_queue);
 
 #[test]
 fn drain_does_not_wait_for_a_later_job_of_another_member() {
