@@ -1,11 +1,14 @@
-//! The connection on which a lane finds that a failover has lost entries.
+//! Lanes and drains that find another history on the server.
+
+use std::thread;
 
 use streamlane::{
     consumer::LaneState,
     testing::{PrivateServer, Relay},
+    *,
 };
 
-use crate::support::{instance::Instance, replication::*, *};
+use crate::support::{case::Case, instance::Instance, replication::*, *};
 
 /// The transactional mode writes a key with this hash tag.
 const TOPIC: &str = "effects";
@@ -171,4 +174,78 @@ fn lane_stores_no_crash_count_on_the_new_server_before_its_rewind() {
     assert_eq!(seen.all(), ["shared", "lost", "rewind"]);
     assert_eq!(stored(), replicated);
     released.push("rewind".into());
+}
+
+/// Such a primary replaces its replication ID, while the connection that commits stays open.
+fn lane_keeps_its_connection_to_a_primary_without_replicas(mode: Mode) {
+    let pair = Replicated::start();
+    pair.promote();
+    let server = &pair.replica;
+
+    let streams = open(&server.url(), TOPIC, 1);
+    let builder = mode.builder(&streams, TOPIC).block_timeout(10 * SECOND);
+    let handler = |_: &Message<'_>| {
+        thread::sleep(SHORT); // Workers then finish during a read, so their lane does not acknowledge.
+        Ok(())
+    };
+    let instance = Instance::start(mode, streams, builder, handler).unwrap();
+    let dials_after_commits = || {
+        for _ in 0..3 {
+            let id = publish_to(&instance.streams, TOPIC, 0, &["a"])[0];
+            wait_until("the commit", || {
+                is_committed(server, mode.delivery, TOPIC, 0, id)
+            });
+        }
+        instance.with(|c| c.partitions()[0].connects)
+    };
+    dials_after_commits();
+
+    run_command(server, &["CONFIG", "SET", "repl-backlog-ttl", "1"]);
+    wait_until("the backlog to expire", || {
+        command_text(server, &["INFO", "replication"]).contains("repl_backlog_active:0")
+    });
+    for id in connections(server, "streams-rd") {
+        run_command(server, &["CLIENT", "KILL", "ID", &id.to_string()]);
+    }
+
+    let dials = dials_after_commits();
+    assert_eq!(dials_after_commits(), dials);
+}
+in_modes!(lane_keeps_its_connection_to_a_primary_without_replicas: ordered, keyed, pool);
+
+/// Partition 0 is drained when the restart loses its effects.
+#[test]
+fn drain_waits_for_the_effects_that_a_restart_has_lost() {
+    let case = Case::new(Mode::TRANSACTIONAL, 2);
+    let is_restored = Switch::default();
+    let switch = is_restored.clone();
+    let handler = move |m: &Message<'_>| {
+        match (m.partition(), switch.is_on()) {
+            (1, false) => return Err(LedgerDown).or_retry_after(SHORT),
+            (0, true) => thread::sleep(5 * SHORT),
+            _ => {}
+        }
+        Ok(())
+    };
+    let instance = case.start_as("a", |b| b, handler).unwrap();
+    instance.wait_for_all(LaneState::Running);
+
+    instance.with(Consumer::pause);
+    instance.wait_for_all(LaneState::Paused);
+    case.publish(0, &["a"; 5]);
+    case.publish(1, &["b"]);
+    case.redis("SAVE");
+    instance.with(Consumer::resume);
+
+    let effects = || case.redis("HLEN re:{effects}:state:counts").int();
+    wait_until("the effects", || effects() == Some(5));
+
+    thread::scope(|scope| {
+        scope.spawn(|| instance.finish());
+        thread::sleep(3 * SHORT);
+        case.server.kill();
+        is_restored.turn_on();
+        case.server.restart().unwrap();
+    });
+    assert_eq!(effects(), Some(6));
 }
