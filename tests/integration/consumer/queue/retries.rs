@@ -536,3 +536,55 @@ fn server_restart_does_not_redeliver_processed_retries(Mode { delivery, .. }: Mo
     assert_eq!(bodies(&seen.all()), ["0", "1", "2", "0", "1", "2"]);
 }
 in_modes!(server_restart_does_not_redeliver_processed_retries: work_queue, leased_queue);
+
+/// A job that is retried with a bad one uses up its attempts, so a brief outage can then dead-letter it.
+#[test]
+fn most_jobs_of_a_batch_are_retried_without_its_bad_job() {
+    let server = server();
+    let topic = "retries-apart";
+    let streams = open(&server.url(), topic, 1);
+    publish_batch(&streams, topic, 0..1008); // The last batch has 512.
+
+    let builder = retrying(&streams, topic).batch_size(1000);
+    let builder = builder
+        .retry_backoff(5 * SHORT)
+        .retry_backoff_max(5 * SHORT);
+    let builder = builder.batch_handler(|batch| {
+        mark_together(batch, |m| {
+            let is_outage = m.attempt() > 2;
+            if m.body() == b"700" || is_outage {
+                return Err(LedgerDown.into());
+            }
+            Ok(())
+        })
+    });
+    builder.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+
+    let letters = read_dead_letters(&streams, topic).len();
+    assert!((1..=64).contains(&letters), "{letters} dead letters");
+}
+
+/// The guide advises these settings for a batch handler.
+#[test]
+fn retries_in_place_keep_the_size_of_a_batch() {
+    let server = server();
+    let topic = "retries-in-place";
+    let streams = open(&server.url(), topic, 4);
+    for partition in 0..4 {
+        add_many(&server, &stream_key(topic, partition), 0..112);
+    }
+
+    let sizes = Seen::default();
+    let stored = sizes.clone();
+    let builder = retrying(&streams, topic).on_error(OnError::DeadLetter);
+    let builder = builder.batch_handler(move |batch| {
+        if batch.iter().any(|m| m.attempt() <= 2) {
+            return Err(LedgerDown.into());
+        }
+        stored.push(batch.len());
+        mark_all(batch)
+    });
+    builder.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+
+    assert_eq!(sorted(sizes.all()), [[16; 4], [32; 4], [64; 4]].concat());
+}
