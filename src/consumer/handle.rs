@@ -118,6 +118,8 @@ impl Consumer {
     /// failed commits and releases, until the shutdown timeout (default 10 s). A last release can add 0.5 s. While
     /// Redis is down, it therefore takes the whole timeout. A permanent rejection is not retried.
     ///
+    /// The destructors of the handlers add to that time. A call that a pool has abandoned after `handler_timeout` is not awaited.
+    ///
     /// It may be called repeatedly and from several threads; the timeout counts from the first call. Inside a handler
     /// it returns immediately, and the consumer stops when the handler returns.
     ///
@@ -165,6 +167,9 @@ impl Consumer {
     ///
     /// A backlog is left to another instance only after that instance makes progress or renews its lease, which
     /// takes up to 2 s by default, or 10 s in a work queue.
+    ///
+    /// After a restart or failover of Redis, the backlog is checked again. `Ok` does not cover messages that Redis has lost, or
+    /// timers that it must publish again. In a spread topic, only a failover of the node with the leases is detected.
     ///
     /// Only [`owned`](Self::owned) partitions are drained, and a log line reports if there are
     /// others. The partitions of a crashed instance may not be reassigned until `takeover_timeout` has elapsed.

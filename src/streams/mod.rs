@@ -289,6 +289,7 @@ impl Streams {
     /// Consumers that were dropped before the call are not covered.
     ///
     /// A call from a handler cannot wait for its own consumer. Use the result of [`wait`](Self::wait) in that case.
+    /// If handlers of two consumers call it, they wait for each other until `shutdown_timeout`.
     pub fn stop(&self) -> Result<()> {
         self.context.target.process().check()?;
         self.publishers.shutdown.begin();
