@@ -83,7 +83,9 @@ fn expired_workers_have_no_effect_after_resuming() {
         .collect();
     workers.iter().for_each(Worker::await_ready);
 
-    for n in 0..freezes {
+    // A freeze can hit an idle member, so continue until one has caused a redelivery.
+    for n in (0..).take_while(|n| *n < freezes || !fixture.has_repeated_call()) {
+        assert!(n < freezes + 100, "the freezes should interrupt busy lanes");
         rng.wait_ms(100..400);
         let zombie = &workers[n as usize % 3];
         zombie.freeze();

@@ -34,10 +34,22 @@ enum Step {
     Freeze,
 }
 
+/// Precedes the random steps, so that even a short run covers every kind of step.
+const OPENING: [Step; 7] = [
+    Step::Join,
+    Step::Join,
+    Step::Join,
+    Step::Join,
+    Step::Freeze,
+    Step::Kill,
+    Step::Leave,
+];
+
 #[test]
 fn ownership_stays_exclusive_under_random_joins_leaves_kills_and_freezes() {
     let _serial = serial_guard();
-    let steps = number_from_env("STREAMLANE_CLUSTER_STEPS").unwrap_or(8);
+    let random_steps = number_from_env("STREAMLANE_CLUSTER_STEPS").unwrap_or(8);
+    let steps = OPENING.len() as u64 + random_steps;
     let mut churn = Churn {
         rng: Rng::new("churn"),
         fleet: Fleet::under_load(CommitPolicy::Within(INTERVAL)),
@@ -90,14 +102,8 @@ impl Churn {
             steps.extend([Step::Leave, Step::Kill, Step::Freeze]);
         }
 
-        // A fixed opening makes even a short run cover every kind of step.
-        let step = match n {
-            0..4 => Step::Join,
-            4 => Step::Freeze,
-            5 => Step::Kill,
-            6 => Step::Leave,
-            _ => self.pick(&steps),
-        };
+        let fixed = OPENING.get(n as usize).copied();
+        let step = fixed.unwrap_or_else(|| self.pick(&steps));
 
         let pod = match step {
             Step::Join => {
@@ -106,7 +112,7 @@ impl Churn {
                 self.pick(&free)
             }
             // The process that the opening freezes must resume.
-            Step::Kill if n > 5 => self.pick(&all),
+            Step::Kill if fixed.is_none() => self.pick(&all),
             Step::Kill | Step::Leave | Step::Freeze => self.pick(&awake),
         };
 

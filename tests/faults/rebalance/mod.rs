@@ -11,7 +11,7 @@
 //!
 //! | variable | meaning | default |
 //! |---|---|---|
-//! | `STREAMLANE_CLUSTER_STEPS` | number of random membership changes | 8 |
+//! | `STREAMLANE_CLUSTER_STEPS` | number of random membership changes, after seven fixed ones | 8 |
 //! | `STREAMLANE_LOAD_FACTOR` | multiplies the publish rate | 1 |
 //! | `STREAMLANE_SEED` | random seed, to reproduce a run | current time |
 

@@ -14,6 +14,8 @@ use crate::support::{
 const INTERVAL_NS: u64 = 10_000_000;
 /// Timers are this late even on an idle machine.
 const TOLERANCE_NS: u64 = 1_000_000;
+/// The most that one measurement excludes. Otherwise, any delay would pass on a starved machine.
+const MAX_EXCLUDED_NS: u64 = 3_000_000_000;
 
 /// The start and end of each stall.
 static STALLS: Mutex<Vec<(u64, u64)>> = Mutex::new(Vec::new());
@@ -37,11 +39,11 @@ pub fn watch() {
     });
 }
 
-/// Returns the time between two readings of [`now_ns`], without the stalls.
+/// Returns the time between two readings of [`now_ns`], without up to 3 s of stalls.
 pub fn running_time(from: u64, to: u64) -> Duration {
     let overlap = |&(start, end): &(u64, u64)| end.min(to).saturating_sub(start.max(from));
     let stalled: u64 = STALLS.lock().iter().map(overlap).sum();
-    Duration::from_nanos(to.saturating_sub(from + stalled))
+    Duration::from_nanos(to.saturating_sub(from + stalled.min(MAX_EXCLUDED_NS)))
 }
 
 pub fn running_time_since(from: u64) -> Duration {

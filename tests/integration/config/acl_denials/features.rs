@@ -1,4 +1,4 @@
-//! A short scenario for each feature that writes.
+//! Short scenarios for the main features that write.
 
 use streamlane::{
     HandlerResult, Message, OrAction, Outcome, Record, Settings, Streams,

@@ -16,13 +16,13 @@ use super::acl::assert_nothing_denied;
 use crate::support::*;
 
 /// Runs `test` for each case, a few at a time, and reports all cases that fail.
-fn check_all(cases: &[(&str, Denial)], test: fn(&str, Denial)) {
+fn check_all(cases: &[(&str, Denial)], test: impl Fn(&str, Denial) + Sync) {
     let remaining = Mutex::new(cases.iter());
     let next = || remaining.lock().unwrap().next();
     let failed = Seen::default();
     let work = || {
         while let Some(&(feature, denial)) = next() {
-            if panic::catch_unwind(|| test(feature, denial)).is_err() {
+            if panic::catch_unwind(panic::AssertUnwindSafe(|| test(feature, denial))).is_err() {
                 failed.push(format!("{feature}: {denial:?}"));
             }
         }
@@ -112,8 +112,18 @@ fn every_feature_survives_the_denial_of_each_command() {
 
     cases.retain(|(_, denial)| is_selected("STREAMLANE_COMMANDS", "set,xadd", denial.command));
     assert!(!cases.is_empty());
-    eprintln!("{} cases", cases.len());
+
+    // A scenario may use its command only after the grant, or only as the unrestricted user.
+    let denied = Seen::default();
     check_all(&cases, |feature, denial| {
-        Trial::run(feature, Some(denial));
+        if Trial::run(feature, Some(denial)).was_denied() {
+            denied.push(feature.to_owned());
+        }
     });
+
+    let denied = denied.all();
+    eprintln!("{} of {} cases had a denial", denied.len(), cases.len());
+    for (feature, _) in cases {
+        assert!(denied.iter().any(|f| f == feature), "{feature}: no denial");
+    }
 }
