@@ -16,13 +16,18 @@ phase() {
     echo "=== $name: $((SECONDS - start)) s"
 }
 
-# skip REASON: reports a check that cannot run here. In CI, that is a failure.
+# Makes every run check the same random inputs, so that a change fails only for its own faults. .ci/extended tries new ones.
+use_fixed_seeds() { export STREAMLANE_SEED=${STREAMLANE_SEED:-1} PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}; }
+
+# skip REASON: reports a check that cannot run here, and adds it to $skipped. In CI, that is a failure.
+skipped=
 skip() {
     if [ "${CI:-}" = true ]; then
         echo "error: $1" >&2
         exit 1
     fi
     echo "skipped: $1" >&2
+    skipped=${skipped:+$skipped; }$1
 }
 
 # apt_install PACKAGE...: installs Debian packages without starting their services. Requires root.

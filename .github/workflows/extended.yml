@@ -26,6 +26,8 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - if: matrix.check == 'features'
+        run: rustup component add clippy
       - run: bash .ci/extended ${{ matrix.check }}
       - if: failure() && matrix.check == 'fuzz'
         uses: actions/upload-artifact@v4
