@@ -73,6 +73,9 @@
 //! | `tracing` | [Spans](guide::tracing) for the `tracing` crate |
 //! | `testing` | The `testing` module: [unit tests without Redis](guide::testing), temporary servers and fault injection |
 //! | `cli` | The [`streamlane` command-line tool](guide::tool) |
+//!
+//! If your application also uses simd-json 0.17 or 0.18, enable the `128bit` feature of that version, or it will not compile.
+//! streamlane enables that feature of simd-json 0.19, and the versions share a dependency that it changes.
 
 // On docs.rs, each item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
