@@ -260,7 +260,8 @@ impl ChangeState {
     /// # Errors
     ///
     /// Same as [`preview`](Self::preview) and [`check`](Self::check). If Redis fails, some values may already be written.
-    /// Safe to retry with `discard`.
+    /// Retry with `discard` only if no handler has written these keys since, because a retry overwrites its changes. A blocked
+    /// partition resumes by itself once its value is repaired.
     pub fn apply(&self) -> Result<u64> {
         let mut changed = 0;
         let result = self.run(|client| {

@@ -184,8 +184,10 @@ pub(super) fn fail_over_with_sentinel(
         replication_offset(&page.shell(&info).out) >= paused_at
     });
 
+    let new_port = new.port().to_string();
+    assert!(!page.run().contains(&new_port));
     page.run_until("OK");
-    page.run_until(&new.port().to_string());
+    page.run_until(&new_port);
 
     assert!(page.run().starts_with("OK"));
     assert_eq!(page.run(), "OK\n");
