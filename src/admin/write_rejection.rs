@@ -40,7 +40,9 @@ impl WriteRejection {
     /// Describes the remedy.
     pub fn remedy(self) -> &'static str {
         match self {
-            Self::Disk => "check the server log, free disk space and directory permissions",
+            Self::Disk => {
+                "check the server log, free disk space and directory permissions; after a failed snapshot, then run `BGSAVE`"
+            }
             Self::Replicas => "restore the replicas",
         }
     }

@@ -54,7 +54,7 @@ pub(crate) fn check_shared_group(
             return Err(Error::config(format!(
                 "Filter would discard messages of another application, which has the member \
                  {member:?} in the consumer group {group:?} on {key}; use another consumer name, or \
-                 remove unused members that have no pending entries with XGROUP DELCONSUMER"
+                 remove unused members that have no pending entries with XGROUP DELCONSUMER in the URL's database"
             )));
         }
 

@@ -177,7 +177,10 @@ fn with_url(settings: Settings, url: &str, known: &[ConnectionString]) -> Result
     }
 
     let password = env::var("STREAMLANE_PASSWORD").map_err(|_| {
-        CliError::usage("the URL has *** for its password; set STREAMLANE_PASSWORD, or STREAMLANE_URL to the full URL")
+        CliError::usage(
+            "the URL has *** for its password; set STREAMLANE_URL to the full URL, or set STREAMLANE_PASSWORD if \
+             the URL has no sentinelPassword",
+        )
     })?;
     Ok(settings
         .url(url.replace("//***@", "//:***@"))
