@@ -142,7 +142,7 @@ pub mod __private {
     #[cfg(feature = "admin")]
     pub use crate::{
         admin::{
-            session::{Session, check_aof_replay, try_commit},
+            session::{Session, check_aof_replay, current_endpoint, primary_conflict, try_commit},
             status::{StatusReader, TopicReader},
             write_rejection::WriteRejection,
         },
@@ -154,7 +154,11 @@ pub mod __private {
             escape::{Escaped, escape_json},
             remedy::ENABLE_AOF,
         },
-        config::{acl::acl_table, display::settings_table, suggestion::command_builder},
+        config::{
+            acl::acl_table,
+            display::settings_table,
+            suggestion::{command_builder, database_of},
+        },
         net::KnownServerBug,
         services::AofReplay,
         wire::{

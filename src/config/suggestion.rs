@@ -36,3 +36,8 @@ pub fn command_builder(settings: &Settings, file: Option<&Path>) -> CommandBuild
         ("key-prefix", prefix),
     ])
 }
+
+/// Returns the number of the database that `settings` select, or 0 if they are invalid.
+pub fn database_of(settings: &Settings) -> u32 {
+    settings.connect_options().map_or(0, |options| options.db)
+}

@@ -4,7 +4,7 @@ use serde_json::Value;
 use streamlane::config::AclRole;
 use streamlane::testing::{Aof, PrivateServer};
 
-use crate::{proxy::RefusingProxy, support::*};
+use crate::{changes::servers::start_pair, proxy::RefusingProxy, support::*, time::wait_until};
 
 /// Returns the findings of one check, errors first.
 fn findings_for<'a>(findings: &'a [Value], check: &str) -> Vec<&'a Value> {
@@ -446,4 +446,44 @@ fn doctor_passes_a_live_reader_but_no_incomplete_consumer() {
             "{text}"
         );
     }
+}
+
+#[test]
+fn doctor_uses_the_database_of_the_url() {
+    let server = PrivateServer::builder().config("hz 500").start().unwrap();
+    query(&server, "ACL SETUSER svc on >pw ~* +@all");
+
+    for (database, rule, is_denied) in [
+        (3, "-select", true),
+        (0, "-select", false),
+        (5, "+select", false),
+    ] {
+        query(&server, &format!("ACL SETUSER svc {rule}"));
+        topic(&server, "t", 1);
+        query(&server, "EXPIRE re:m:{t} 3600");
+        query(&server, &format!("SWAPDB 0 {database}"));
+
+        let url = format!("{}?db={database}", server.url());
+        let output = program(&["doctor", "t", "--user", "svc", "--url", &url]).output();
+        let text = CliOutput::of(&output.unwrap()).stdout(1);
+        assert_eq!(text.contains("svc +select "), is_denied, "{text}");
+        assert!(
+            text.contains(&format!("`redis-cli -n {database}`")),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn doctor_reports_a_second_primary() {
+    let (_primary, replica, url) = start_pair();
+    let has_role_error = || {
+        let output = program(&["doctor", "--url", &url]).output();
+        let output = CliOutput::of(&output.unwrap());
+        output.status == 1 && output.out.contains("error   role")
+    };
+    assert!(!has_role_error());
+
+    query(&replica, "REPLICAOF NO ONE");
+    wait_until("the finding", has_role_error);
 }

@@ -38,8 +38,8 @@ fn fill(server: &PrivateServer, partitions: u32, messages: u32) {
 }
 
 /// Adds each message's number to the score of `player`: on the board `odd` or `even`, and on the board `all`.
-fn start_leaderboard(server: &PrivateServer, player: &'static [u8]) -> Consumer {
-    let streams = Streams::connect(server.url()).unwrap();
+fn start_leaderboard(url: &str, player: &'static [u8]) -> Consumer {
+    let streams = Streams::connect(url).unwrap();
     let builder = streams.consumer("t").name("c");
     let builder = builder.transactional_handler(move |m, tx| {
         let points = m.id().ms();
@@ -87,7 +87,7 @@ fn printed_commands_repair_the_rejected_effects_of_a_transaction() {
         for board in broken {
             query(&server, &format!("SET {board} text"));
         }
-        let consumer = start_leaderboard(&server, player);
+        let consumer = start_leaderboard(&server.url(), player);
         status_when_stopped(&server);
 
         // Neither of these helps, and the list outlasts them.
@@ -95,7 +95,7 @@ fn printed_commands_repair_the_rejected_effects_of_a_transaction() {
         assert!(refusal.status != 0, "{refusal:?}");
         assert!(refusal.err.contains(" status t c"), "{refusal:?}");
         drop(consumer);
-        let consumer = start_leaderboard(&server, player);
+        let consumer = start_leaderboard(&server.url(), player);
         let status = status_when_stopped(&server);
 
         let suggested = status.lines().filter_map(|line| line.strip_prefix("  $ "));
@@ -123,7 +123,7 @@ fn printed_commands_repair_the_rejected_effects_of_a_transaction() {
             paste(&reset.replace("--dry-run", "--yes")).stdout(0);
         }
 
-        let consumer = start_leaderboard(&server, player);
+        let consumer = start_leaderboard(&server.url(), player);
         for p in 0..partitions {
             query(&server, &format!("XADD re:s:{{t}}:{p} 33-0 b 33 t T"));
         }
@@ -135,11 +135,31 @@ fn printed_commands_repair_the_rejected_effects_of_a_transaction() {
 }
 
 #[test]
+fn repair_names_the_database_of_the_url() {
+    let server = PrivateServer::builder().tcp().start().unwrap();
+    fill(&server, 1, 1);
+    query(&server, "SET odd text");
+    query(&server, "SWAPDB 0 3");
+
+    let host = format!("127.0.0.1:{}", server.port());
+    let _consumer = start_leaderboard(&format!("redis://{host}/3"), b"ann");
+    for url in [
+        format!("redis://{host}/3"),
+        format!("redis://{host}?db=3"),
+        format!("{host},defaultDatabase=3"),
+    ] {
+        let status = || paste(&format!("streamlane status t c --url '{url}'")).out;
+        let is_named = eventually(TIMEOUT, || status().contains("`redis-cli -n 3`"));
+        assert!(is_named, "{}", status());
+    }
+}
+
+#[test]
 fn status_names_the_range_if_the_rejected_commands_are_unknown() {
     let server = server();
     fill(&server, 1, 3);
     query(&server, "SET odd text");
-    let _consumer = start_leaderboard(&server, b"ann");
+    let _consumer = start_leaderboard(&server.url(), b"ann");
     status_when_stopped(&server);
 
     // The server has stored the rest, as it does if the reply to the commit is lost.

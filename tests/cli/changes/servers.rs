@@ -29,6 +29,16 @@ pub(super) fn replicaof(primary: &PrivateServer) -> String {
     format!("replicaof 127.0.0.1 {}", primary.port())
 }
 
+/// Starts a primary and its replica, and returns them with a URL that lists both.
+pub(crate) fn start_pair() -> (PrivateServer, PrivateServer, String) {
+    let primary = with_aof().start().unwrap();
+    let replica = with_aof().config(replicaof(&primary)).start().unwrap();
+    wait_for_link(&replica);
+
+    let hosts = [&primary, &replica].map(|server| format!("127.0.0.1:{}", server.port()));
+    (primary, replica, format!("redis://{}", hosts.join(",")))
+}
+
 pub(super) fn start_sentinel(primary: &PrivateServer) -> PrivateServer {
     let monitor = format!("sentinel monitor mymaster 127.0.0.1 {} 1", primary.port());
     let builder = PrivateServer::builder().tcp().arg("--sentinel");

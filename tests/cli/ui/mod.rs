@@ -20,7 +20,7 @@ use streamlane::{
 };
 
 use self::browser::Browser;
-use crate::support::*;
+use crate::{changes::servers::start_pair, support::*};
 
 const HOSTILE: &str = "<img src=x onerror=alert(1)>\"'&\u{202e}";
 const ESCAPED: &str = "&lt;img src=x onerror=alert(1)&gt;&quot;'&amp;\\u{202e}";
@@ -688,4 +688,18 @@ fn pages_work_in_a_browser() {
 
     drop(ui);
     browser.wait_for(&shows("The dashboard server is unreachable"));
+}
+
+#[test]
+fn address_follows_a_planned_failover() {
+    let (primary, replica, url) = start_pair();
+    let args = ["ui", "--listen", "127.0.0.1:0", "--url", &url];
+    let dashboard = Dashboard::spawn(&mut program(&args));
+    let address = |server: &PrivateServer| format!("<code>127.0.0.1:{}</code>", server.port());
+    dashboard.wait_for("", &address(&primary));
+
+    assert!(eventually(TIMEOUT, || primary
+        .command(&["FAILOVER"])
+        .is_ok()));
+    dashboard.wait_for("", &address(&replica));
 }

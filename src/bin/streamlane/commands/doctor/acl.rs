@@ -43,7 +43,7 @@ pub(crate) enum Access {
 }
 
 /// Returns arguments that pass the arity check, which precedes the ACL check, but change nothing.
-/// `S` and `H` stand for a nonexistent stream and another nonexistent key.
+/// `S` and `H` stand for a nonexistent stream and another nonexistent key, and `D` for the database.
 fn probe_arguments(command: &str) -> &'static str {
     match command {
         "ping" | "time" | "asking" | "cluster|info" | "cluster|slots" | "multi" | "exec" => "",
@@ -56,6 +56,7 @@ fn probe_arguments(command: &str) -> &'static str {
         "hsetnx" | "getrange" => "H x x",
         "xgroup|destroy" | "xinfo|consumers" => "S x",
         "xgroup|delconsumer" => "S x x",
+        "select" => "D",
         "wait" => "0 1",
         "xread" => "STREAMS S x",
         "xreadgroup" => "GROUP x x STREAMS S x",
@@ -121,6 +122,9 @@ fn check_first_topic(
     user: Option<&str>,
     is_in_cluster: bool,
 ) -> Result<Vec<Permission>> {
+    // The connected user has already selected the database.
+    let needs_select = scope.database != 0 && scope.user.is_some();
+
     let mut permissions = Vec::new();
     let mut known = BTreeMap::new();
     for (role, _) in ROLES {
@@ -131,13 +135,14 @@ fn check_first_topic(
         let is_consumer = matches!(role, AclRole::OrderedConsumer | AclRole::QueueConsumer);
         let leases = AclRole::FieldExpiry.commands().filter(|_| is_consumer);
         let cluster = AclRole::Cluster.commands().filter(|_| is_in_cluster);
+        let database = AclRole::Database.commands().filter(|_| needs_select);
         // A publisher may write the topic's metadata, but no positions.
         let kind = if is_consumer || role == AclRole::Admin {
             "p"
         } else {
             "m"
         };
-        for command in role.commands().chain(leases).chain(cluster) {
+        for command in role.commands().chain(leases).chain(cluster).chain(database) {
             let access = match known.remove(&(command, kind)) {
                 Some(access) => access,
                 None => probe(session, scope, user, command, kind)?,
@@ -169,6 +174,7 @@ fn probe(
         .map(|word| match word {
             "S" => probe_key(scope, "s"),
             "H" => probe_key(scope, key_kind),
+            "D" => scope.database.to_string(),
             word => word.to_owned(),
         })
         .collect();

@@ -7,7 +7,7 @@ use std::{
 
 use crossbeam_channel::Receiver;
 use parking_lot::RwLock;
-use streamlane::admin::Admin;
+use streamlane::{__private::current_endpoint, admin::Admin};
 
 use super::route::Scope;
 use crate::{
@@ -92,15 +92,14 @@ fn refresh(
     };
     snapshot.write().admin = Some(admin.clone());
 
-    // The address can change during an outage.
-    let is_connected = snapshot.read().is_connected();
-    if !is_connected && let Ok(session) = admin.session() {
-        snapshot.write().endpoint = session.endpoint().into();
-    }
-
     let started_ns = clock::now_ns();
     let overview = Overview::gather(&admin, None, None)?;
     let elapsed = Duration::from_nanos(clock::now_ns() - started_ns);
+
+    // A failover can change the address without any error.
+    if let Ok(endpoint) = current_endpoint(&admin) {
+        snapshot.write().endpoint = endpoint;
+    }
 
     // A large system is read less often.
     let interval = elapsed.clamp(INTERVAL, MAX_INTERVAL);

@@ -250,6 +250,6 @@ fn expiring_topic_keys_are_errors() {
     assert_eq!(found.len(), 2);
     assert_eq!(
         found[1].fix.as_ref().unwrap(),
-        "PERSIST b, and find the client that set the TTL"
+        "enter `PERSIST b` in `redis-cli -n 0` on the primary, and find the client that set the TTL"
     );
 }
