@@ -17,7 +17,7 @@ use crate::{
     metrics::DeadLetterStats,
     net::{
         Connection,
-        commands::{self, TrimOptions, TrimStrategy, run_all, trim},
+        commands::{self, TrimOptions, run_all, trim},
     },
     topic::{Cleanup, RetentionLimits, Topic, read_partition_count},
     wire::StreamId,
@@ -97,13 +97,7 @@ fn delete_before(c: &mut Connection, key: &str, id: StreamId, timeout: Duration)
         timeout,
     };
 
-    trim(
-        c,
-        key.as_bytes(),
-        TrimStrategy::MinId(id),
-        options,
-        &mut |_| true,
-    )
+    trim(c, key.as_bytes(), id, options, &mut |_| true)
 }
 
 /// Lets a starting consumer with [`AckDelete::Immediate`] delete as it acknowledges, if the topic has no other

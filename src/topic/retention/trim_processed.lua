@@ -2,11 +2,16 @@
 -- in the same script keeps two concurrent callers from both deleting the surplus.
 --
 -- KEYS: 1 stream.
--- ARGV: 1 the lowest ID to keep, 2 the length to keep, 3 the most entries to delete, 4 how to trim
---   within a stream node: `~` not at all, `=` with XTRIM, or `xdel` with XDEL if that is permitted.
+-- ARGV: 1 the lowest ID to keep, 2 the length to keep, 3 an earlier `entries-added` (later entries are
+--   kept in addition) or empty, 4 how to trim within a stream node: `~` not at all, `=` with XTRIM, or
+--   `xdel` with XDEL if that is permitted.
 -- Reply: the number of deleted entries. Repeat the call until it is 0.
 local length = redis.call('XLEN', KEYS[1])
-local surplus = math.min(length - tonumber(ARGV[2]), tonumber(ARGV[3]))
+local surplus = length - tonumber(ARGV[2])
+if surplus > 0 and ARGV[3] ~= '' then
+  local added = to_map(redis.call('XINFO', 'STREAM', KEYS[1]))['entries-added']
+  surplus = surplus - math.max(added - ARGV[3], 0)
+end
 if surplus <= 0 then return 0 end
 
 -- Freeing 8 MiB takes about a millisecond. The default sample is of the oldest nodes, which are deleted next.

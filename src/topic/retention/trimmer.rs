@@ -9,14 +9,14 @@ use crate::{
     metrics::{PartitionTrims, TrimReason},
     net::{
         Connection,
-        commands::{self, StreamInfo, TrimOptions, TrimStrategy},
+        commands::{self, StreamInfo, TrimOptions},
         scripts::scripts,
     },
     wire::StreamId,
 };
 
 scripts! {
-    TRIM_PROCESSED = "trim_processed", "allow-oom", [];
+    TRIM_PROCESSED = "trim_processed", "allow-oom", [map];
     TRIM_PACKED = "trim_packed", "allow-oom", [
         map, stream_id, "../../net/commands/prelude/packed", "../../net/commands/prelude/packed_trim"
     ];
@@ -54,12 +54,12 @@ impl Trimmer<'_> {
         let options = TrimOptions { exact, timeout };
         let proceed = &mut *self.should_continue;
         let deleted = if cut.keep == 0 && !is_packed {
-            commands::trim(c, stream, TrimStrategy::MinId(cut.before), options, proceed)?
+            commands::trim(c, stream, cut.before, options, proceed)?
         } else {
             let surplus = Surplus {
                 before: cut.before,
                 keep: cut.keep,
-                limit: u64::MAX,
+                added: None,
             };
             trim_processed(c, stream, is_packed, surplus, options, proceed)?
         };
@@ -76,8 +76,8 @@ pub(crate) struct Surplus {
     pub(crate) before: StreamId,
     /// The minimum number of messages that remain.
     pub(crate) keep: u64,
-    /// The maximum number of messages to delete. A packed stream only obeys 0.
-    pub(crate) limit: u64,
+    /// An earlier value of [`StreamInfo::added`]. The messages that were added since remain in addition to `keep`.
+    pub(crate) added: Option<u64>,
 }
 
 /// Deletes the oldest messages, and returns their number. The timeout is for each round trip, and `should_continue` is
@@ -89,20 +89,17 @@ pub(crate) fn trim_processed(
     Surplus {
         before,
         keep,
-        limit,
+        added,
     }: Surplus,
     TrimOptions { exact, timeout }: TrimOptions,
     should_continue: &mut dyn FnMut(u64) -> bool,
 ) -> Result<u64> {
-    if before == StreamId::MIN || limit == 0 {
+    if before == StreamId::MIN {
         return Ok(0);
-    }
-    if is_packed {
-        return trim_packed(c, stream, before, keep, timeout, should_continue);
     }
 
     let mut within_node = "~";
-    if exact {
+    if exact && !is_packed {
         // `XTRIM` within a node that has deleted entries can corrupt it; see `commands::trim`.
         let info = StreamInfo::without_bodies(c, stream, timeout)?;
         within_node = if info.deleted < info.first {
@@ -112,34 +109,19 @@ pub(crate) fn trim_processed(
         };
     }
 
+    let script = if is_packed {
+        &TRIM_PACKED
+    } else {
+        &TRIM_PROCESSED
+    };
+    let added = added.map_or(String::new(), |n| n.to_string());
+    let args = (before.to_string(), keep, added, within_node);
     let mut deleted = 0;
     loop {
-        let left = limit.saturating_sub(deleted);
-        let args = (before.to_string(), keep, left, within_node);
-        let step: u64 = TRIM_PROCESSED.invoke(c, stream, args, timeout)?;
+        let step: u64 = script.invoke(c, stream, &args, timeout)?;
         deleted += step;
         if step == 0 || !should_continue(deleted) {
             return Ok(deleted);
-        }
-    }
-}
-
-/// Like [`commands::trim`]. Deletes the entries before `before`, but keeps at least `keep` messages. Returns the
-/// number of deleted messages.
-fn trim_packed(
-    c: &mut Connection,
-    key: &[u8],
-    before: StreamId,
-    keep: u64,
-    timeout: Duration,
-    should_continue: &mut dyn FnMut(u64) -> bool,
-) -> Result<u64> {
-    let mut all = 0;
-    loop {
-        let done: u64 = TRIM_PACKED.invoke(c, key, (before.to_string(), keep), timeout)?;
-        all += done;
-        if done == 0 || !should_continue(all) {
-            return Ok(all);
         }
     }
 }

@@ -199,6 +199,10 @@ fn trim_to_length_allows_for_changes_after_it_has_counted() {
         trim.apply().unwrap();
     };
     let append: Change = |server| add_old_entries(server, "t", 600..650);
+    let append_at_limit: Change = |server| {
+        add_old_entries(server, "t", 600..650);
+        run_command(server, &["XTRIM", &stream_key("t", 0), "MAXLEN", "600"]);
+    };
     let delete: Change = |server| {
         run_command(server, &["XDEL", &stream_key("t", 0), &old_id(299)]);
     };
@@ -209,6 +213,7 @@ fn trim_to_length_allows_for_changes_after_it_has_counted() {
         (true, 330, delete, 330),
         (true, 300, delete, 300),
         (true, 330, append, 380),
+        (true, 330, append_at_limit, 380),
         (false, 600, append, 650),
     ] {
         let server = Arc::new(server());

@@ -23,10 +23,10 @@ fn fixture(server: PrivateServer, n: u64) -> Fixture {
 }
 
 impl Fixture {
-    fn trim(&mut self, strategy: TrimStrategy, exact: bool) -> u64 {
+    fn trim(&mut self, before: StreamId, exact: bool) -> u64 {
         let timeout = LONG;
         let options = TrimOptions { exact, timeout };
-        trim(&mut self.connection, b"s", strategy, options, &mut |_| true).unwrap()
+        trim(&mut self.connection, b"s", before, options, &mut |_| true).unwrap()
     }
 
     fn first(&self) -> String {
@@ -49,18 +49,18 @@ impl Fixture {
 fn approximate_trim_drops_nodes_and_exact_trim_the_rest() {
     let mut w = fixture(PrivateServer::start().unwrap(), 3350);
     let id = |ms| StreamId::new(ms, 0);
-    assert_eq!(w.trim(TrimStrategy::MinId(id(1151)), false), 1100);
+    assert_eq!(w.trim(id(1151), false), 1100);
     assert_eq!((w.len(), &*w.first()), (2250, "1101-0"));
-    assert_eq!(w.trim(TrimStrategy::MinId(id(1151)), true), 50);
+    assert_eq!(w.trim(id(1151), true), 50);
     assert_eq!((w.len(), &*w.first()), (2200, "1151-0"));
-    assert_eq!(w.trim(TrimStrategy::MinId(StreamId::MIN), true), 0);
-    assert_eq!(w.trim(TrimStrategy::MaxLen(120), false), 2050);
-    assert_eq!(w.trim(TrimStrategy::MaxLen(120), true), 30);
+    assert_eq!(w.trim(StreamId::MIN, true), 0);
+    assert_eq!(w.trim(id(3231), false), 2050);
+    assert_eq!(w.trim(id(3231), true), 30);
     assert_eq!((w.len(), &*w.first()), (120, "3231-0"));
-    assert_eq!(w.trim(TrimStrategy::MaxLen(0), true), 120);
+    assert_eq!(w.trim(StreamId::MAX, true), 120);
 
     w.server.command(&["DEL", "s"]).unwrap();
-    assert_eq!(w.trim(TrimStrategy::MinId(id(9)), true), 0, "no stream");
+    assert_eq!(w.trim(id(9), true), 0, "no stream");
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn trim_stops_when_callback_returns_false() {
         exact: true,
         timeout: LONG,
     };
-    let strategy = TrimStrategy::MaxLen(0);
+    let before = StreamId::MAX;
     let mut progress = Vec::new();
 
     let mut should_continue = |deleted| {
@@ -80,7 +80,7 @@ fn trim_stops_when_callback_returns_false() {
     let done = trim(
         &mut w.connection,
         b"s",
-        strategy,
+        before,
         options,
         &mut should_continue,
     )
@@ -97,7 +97,7 @@ fn trims_nodes_larger_than_one_step() {
         .start()
         .unwrap();
     let mut w = fixture(server, 7000);
-    assert_eq!(w.trim(TrimStrategy::MaxLen(500), false), 6000);
+    assert_eq!(w.trim(StreamId::new(6501, 0), false), 6000);
     assert_eq!(w.len(), 1000);
 }
 
@@ -111,7 +111,7 @@ fn exact_trim_leaves_no_empty_node() {
         }
 
         let left = tail - 101;
-        let done = w.trim(TrimStrategy::MinId(StreamId::new(tail, 0)), true);
+        let done = w.trim(StreamId::new(tail, 0), true);
         assert_eq!(done, 100 + left, "{tail}");
         let info = w.server.command(&["XINFO", "STREAM", "s"]).unwrap();
         let nodes = info
