@@ -1,12 +1,14 @@
 //! The two ways in which a consumer stores its progress.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
 use super::{
     ordered::Positions,
-    queue::{GroupContext, create_groups, create_groups_for_added},
+    queue::{GroupContext, create_groups, create_groups_for_added, drop_lost_jobs},
 };
-use crate::{consumer::leases::Lease, error::Result, net::Connection, services::ConsumerEnv};
+use crate::{
+    config::Commit, consumer::leases::Lease, error::Result, net::Connection, services::ConsumerEnv,
+};
 
 /// The state that all lanes of a consumer share in order to commit.
 pub(super) enum Progress {
@@ -31,6 +33,27 @@ impl Progress {
         }
         let positions = Positions::start(connection, env, lease, streams)?;
         Ok(Self::Positions(Arc::new(positions)))
+    }
+
+    /// Signals any resets to the lanes of the `unchecked` partitions, and removes each partition that it has checked.
+    pub(super) fn check_resets(
+        &self,
+        connection: &mut Connection,
+        env: &ConsumerEnv,
+        unchecked: &mut BTreeSet<u32>,
+        timeout: Duration,
+    ) -> Result<()> {
+        match self {
+            _ if unchecked.is_empty() => Ok(()),
+            Self::Group(group) => drop_lost_jobs(connection, group, unchecked, timeout),
+            Self::Positions(positions) => {
+                if env.settings.commit != Commit::Never {
+                    positions.poll_resets(connection, env, unchecked, timeout)?;
+                }
+                unchecked.clear();
+                Ok(())
+            }
+        }
     }
 
     /// Like [`start`](Self::start), for partitions that were added while the consumer runs.

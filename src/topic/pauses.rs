@@ -95,6 +95,11 @@ impl Pauses {
         })
     }
 
+    /// Adds a pause that is not stored, and so has no time.
+    pub(crate) fn add(&mut self, partition: u32) {
+        self.times.insert(Some(partition), SystemTime::UNIX_EPOCH);
+    }
+
     pub(crate) fn has_same_pauses(&self, other: &Self) -> bool {
         self.times == other.times
     }

@@ -45,8 +45,8 @@ impl Admin {
 
     /// Ends the stored pause of one partition, or all stored pauses of a consumer.
     ///
-    /// Running instances resume within about a second. A pause by [`Consumer::pause`](crate::Consumer::pause) stays in
-    /// effect.
+    /// Running instances resume within about a second, and first apply any [reset](Self::reset). A pause by
+    /// [`Consumer::pause`](crate::Consumer::pause) stays in effect.
     ///
     /// Also allows one more call for each message that has stopped or blocked a partition because of `max_deliveries`. A
     /// stopped partition makes that call after a restart.

@@ -4,7 +4,7 @@
 use std::{fmt, ops::Range, sync::Arc, time::Duration};
 
 use super::{
-    resets::Resets,
+    resets::{Resets, log_found},
     start::Positions,
     store::{MAX_PARTITIONS_PER_COMMIT, PositionCommit, PositionStore},
 };
@@ -294,16 +294,13 @@ impl Flusher {
         }
 
         let polled = self.with_connection("look for reset markers", |f, connection| {
-            let name = &f.env;
+            let env = &f.env;
             let owned = &f.owned;
             let resets = &f.resets;
             let found = |i: usize, value: &[u8]| {
                 let p = owned[i];
                 if let Some(reset) = resets.offer(p, value) {
-                    log::warn!(
-                        "a reset was requested (event=reset_found {name} partition={p} to={})",
-                        reset.target
-                    );
+                    log_found(env, p, reset.target);
                 }
             };
             connection

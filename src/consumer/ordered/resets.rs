@@ -2,7 +2,7 @@
 //!
 //! A reset marker passes through three stages:
 //!
-//! 1. Found: the flusher has read it and signalled the lane.
+//! 1. Found: the flusher, or the check at the end of a stored pause, has read it and signalled the lane.
 //! 2. Applied: the lane has discarded its unprocessed messages and moved its cursor.
 //! 3. Committed: before its next read, the lane has stored the new position and deleted the marker.
 //!
@@ -16,9 +16,13 @@ use std::{collections::BTreeMap, mem, ops::DerefMut, sync::Arc};
 
 use super::store::StoredMarker;
 use crate::{
-    base::lock::{Mutex, MutexGuard},
+    base::{
+        lock::{Mutex, MutexGuard},
+        log,
+    },
     consumer::lane::{BY_OPERATOR, RESET, WAKE},
     net::Interrupt,
+    services::ConsumerEnv,
     wire::{ResetMarker, StreamId},
 };
 
@@ -118,6 +122,10 @@ impl Resets {
             move |all| all.entry(partition).or_default(),
         )
     }
+}
+
+pub(super) fn log_found(env: &ConsumerEnv, partition: u32, target: StreamId) {
+    log::warn!("a reset was requested (event=reset_found {env} partition={partition} to={target})");
 }
 
 impl Stage {
