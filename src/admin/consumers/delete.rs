@@ -46,6 +46,7 @@ impl Admin {
         DeleteConsumer {
             operation: Operation::new(self, topic).with_consumer(consumer),
             dead_letters: false,
+            previewed: None,
         }
     }
 }
@@ -61,6 +62,7 @@ impl Admin {
 pub struct DeleteConsumer {
     operation: Operation,
     dead_letters: bool,
+    previewed: Option<DeleteConsumerReport>,
 }
 
 /// The state that deleting a consumer removes, or would remove.
@@ -150,6 +152,13 @@ impl DeleteConsumer {
         self
     }
 
+    /// Treats the consumer as running if it has more scheduled retries, or more dead letters to delete, than in
+    /// `preview`. Deleting it then requires [`force`](Self::force).
+    pub fn limit_to(mut self, preview: &DeleteConsumerReport) -> Self {
+        self.previewed = Some(preview.clone());
+        self
+    }
+
     /// Reports the state that would be deleted, without deleting it. Blocks for at most the
     /// timeout.
     ///
@@ -185,7 +194,12 @@ impl DeleteConsumer {
         let consumer = self.operation.consumer();
         operation.run("delete consumer", |client| {
             let streams = client.streams()?;
-            let found = self.inspect(client, &streams)?;
+            let mut found = self.inspect(client, &streams)?;
+            if self.has_new_failures(&found) {
+                let user = "instance that has added retries or dead letters since the preview";
+                found.alive.push(user.into());
+            }
+
             for partition in &found.groups {
                 require_own_group(client, operation, &streams[*partition as usize])?;
             }
@@ -211,6 +225,13 @@ impl DeleteConsumer {
             client.run(&commands::hdel(registry, consumer))?;
             log::warn!("consumer deleted on request (event=admin_change {operation})");
             Ok(found)
+        })
+    }
+
+    fn has_new_failures(&self, found: &DeleteConsumerReport) -> bool {
+        self.previewed.as_ref().is_some_and(|preview| {
+            found.scheduled_retries > preview.scheduled_retries
+                || self.dead_letters && found.dead_letters > preview.dead_letters
         })
     }
 

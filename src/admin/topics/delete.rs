@@ -47,6 +47,7 @@ impl Admin {
         DeleteTopic {
             operation: Operation::new(self, topic).per_round_trip(),
             dead_letters: false,
+            previewed: None,
         }
     }
 }
@@ -56,13 +57,14 @@ impl Admin {
 /// Finds the topic's keys with a throttled `SCAN` and removes each with `UNLINK`, so Redis frees
 /// the memory in the background. An interrupted deletion is safe to retry.
 ///
-/// **Stop the topic's publishers and consumers first.** Publishers are not detected, and a running
-/// client recreates the topic.
+/// **Stop the topic's publishers and consumers first.** Only [`limit_to`](Self::limit_to) can detect a publisher,
+/// and a running client recreates the topic.
 #[derive(Clone, Debug)]
 #[must_use = "this builder does nothing until `preview` or `apply` is called"]
 pub struct DeleteTopic {
     operation: Operation,
     dead_letters: bool,
+    previewed: Option<DeletePreview>,
 }
 
 /// The expected effect of deleting a topic.
@@ -92,6 +94,9 @@ pub struct DeletePreview {
     /// Describes the messages of existing streams, which are kept and run again if an ordered consumer restarts. Any of
     /// them requires [`repeat`](DeleteTopic::repeat).
     pub repeated: Vec<String>,
+    /// The number of messages that were ever added to the partitions.
+    added: u64,
+    delayed: u64,
 }
 
 impl DeletePreview {
@@ -156,6 +161,13 @@ impl DeleteTopic {
         self
     }
 
+    /// Treats the topic as in use if messages were published since `preview`, or if it has more delayed messages.
+    /// Deleting it then requires [`force`](Self::force).
+    pub fn limit_to(mut self, preview: &DeletePreview) -> Self {
+        self.previewed = Some(preview.clone());
+        self
+    }
+
     /// Reports the keys that would be deleted, without deleting them.
     ///
     /// Blocks while it scans the keyspace, which takes a few seconds per million keys.
@@ -195,7 +207,14 @@ impl DeleteTopic {
     fn delete(&self, client: &mut TopicClient<'_>) -> Result<u64> {
         let topic = client.topic;
         let layout = client.layout()?;
-        let found = self.inspect(client, &layout)?;
+        let mut found = self.inspect(client, &layout)?;
+        if let Some(preview) = &self.previewed
+            && (found.added != preview.added || found.delayed > preview.delayed)
+        {
+            let user = "publisher that has added messages since the preview";
+            found.alive.push(user.into());
+        }
+
         self.check(&found)?;
         let n = self.delete_keys(client, &layout)?;
         log::warn!(
@@ -267,6 +286,8 @@ impl DeleteTopic {
             alive: Vec::new(),
             unprocessed: Vec::new(),
             repeated: Vec::new(),
+            added: 0,
+            delayed: 0,
         };
         if layout.has_existing_streams() && key_counts.contains_key(&KeyKind::Positions) {
             let text = "the processed messages of the existing streams if a consumer starts again";
@@ -319,6 +340,7 @@ impl DeleteTopic {
         };
         let infos = client.stream_infos(own)?;
         preview.entries = infos.iter().flatten().map(StreamInfo::length).sum();
+        preview.added = infos.iter().flatten().map(|info| info.added).sum();
 
         let groups = client.run_all(own, commands::xinfo_groups)?;
         for (stream, groups) in own.iter().zip(groups) {
@@ -346,6 +368,7 @@ impl DeleteTopic {
         }
 
         let delayed = unprocessed::delayed(client, layout)?;
+        preview.delayed = delayed;
         if delayed > 0 {
             discarded.push(format!("{delayed} delayed messages"));
         }
@@ -521,6 +544,8 @@ mod tests {
             alive: vec!["billing: svc-0(1b3a)".into()],
             unprocessed: Vec::new(),
             repeated: Vec::new(),
+            added: 30,
+            delayed: 0,
         };
         assert_eq!(
             preview.to_string(),

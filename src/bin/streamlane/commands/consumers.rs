@@ -243,7 +243,7 @@ impl Delete {
 
         let action = format!("This permanently deletes consumer {consumer} of topic {topic}.");
         if out.confirm(global, &self.confirm, &action)? {
-            let report = delete.apply()?;
+            let report = delete.limit_to(&preview).apply()?;
             out.show(&report_json(&report, true), "deleted")?;
         } else {
             out.object(&report_json(&preview, false))?;
