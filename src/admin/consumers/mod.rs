@@ -14,6 +14,7 @@ mod skip;
 
 use std::collections::BTreeSet;
 
+pub(super) use self::progress::count_unreplayed;
 pub(super) use self::progress::load_progress;
 pub use self::{
     copy::{CopyConsumer, CopyConsumerReport},

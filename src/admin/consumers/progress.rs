@@ -382,7 +382,7 @@ fn count_lags(
 }
 
 /// Returns how many of `count` dead letters have no replay record. Avoids reading their bodies, which can be large.
-fn count_unreplayed(
+pub(in crate::admin) fn count_unreplayed(
     client: &mut TopicClient<'_>,
     consumer: &str,
     count: u64,

@@ -21,6 +21,11 @@ pub struct ResetPreview {
     /// Whether a [transactional handler](crate::guide::exactly_once) has processed these partitions. A reset does not
     /// change its state.
     pub is_transactional: bool,
+    /// The unreplayed dead letters of a transactional consumer, and 0 for other consumers. A message that is both
+    /// reprocessed and replayed takes effect twice. Includes the replayed ones if they are too many to count.
+    pub dead_letters: u64,
+    /// The replays that a transactional consumer has yet to process, and 0 for other consumers.
+    pub replays: u64,
     /// The affected partitions, in ascending order.
     pub partitions: Vec<PartitionPreview>,
 }
@@ -58,6 +63,8 @@ pub struct PartitionPreview {
     /// The lease holder or a live group member, as `<instance>|<pod>`. If set, the reset requires
     /// [`force`](crate::admin::reset::Reset::force).
     pub owner: Option<String>,
+    /// The ID of the first message after the target.
+    pub(super) next: Option<StreamId>,
 }
 
 impl ResetPreview {
@@ -99,6 +106,19 @@ impl fmt::Display for ResetPreview {
                 "\nWarning: the consumer is transactional. Its state would count each reprocessed message \
                  twice, and the outputs would be published again. To rebuild the state, also delete its tables",
             )?;
+
+            for (count, kind) in [
+                (self.dead_letters, "dead letter"),
+                (self.replays, "waiting replay"),
+            ] {
+                if count > 0 {
+                    write!(
+                        f,
+                        "\nWarning: the consumer has {count} {kind}(s). A message that is both reprocessed and \
+                         replayed counts twice; see \"Rebuild state\" in the guide"
+                    )?;
+                }
+            }
         } else if self.is_transactional {
             f.write_str(
                 "\nNote: the consumer is transactional. The reset does not change its state",
@@ -183,6 +203,7 @@ mod tests {
             target_trimmed: true,
             pending: None,
             owner: Some("1b3a|svc-0".into()),
+            next: Some(id(40)),
         };
 
         let second = PartitionPreview {
@@ -210,6 +231,8 @@ mod tests {
             consumer: "billing".into(),
             to: ResetTo::Date(parse_timestamp("2026-01-31T08:00:00Z").unwrap()),
             is_transactional: false,
+            dead_letters: 0,
+            replays: 0,
             partitions: vec![first, second, third],
         };
 

@@ -2,6 +2,7 @@
 #![allow(clippy::print_stdout)] // The transcript explains a failure.
 
 mod backup;
+mod dead_letters;
 mod ledger;
 pub(crate) mod page;
 mod restarts;
@@ -251,6 +252,7 @@ fn rebuild(site: &mut Site, page: &mut Procedure) {
         site.service.stop();
         page.run();
         assert!(!page.apply("--repeat").contains("trimmed"));
+        page.apply("--discard");
         page.apply("--discard");
         page.run();
         site.service.start();

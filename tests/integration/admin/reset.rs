@@ -117,7 +117,10 @@ fn reset_to_date_previews_and_replays_entries() {
         "a preview must not write"
     );
 
-    assert_eq!(reset.repeat().apply().unwrap(), [(0, id(30).before())]);
+    assert_eq!(
+        reset.repeat().apply().unwrap().targets,
+        [(0, id(30).before())]
+    );
     assert_eq!(
         warned("consumer reset requested (event=admin_change topic=dated consumer=c ").len(),
         1
@@ -144,7 +147,7 @@ fn reset_writes_redis_events_format() {
         .reset("written", "c", ResetTo::End)
         .discard()
         .partition(1);
-    assert_eq!(one.apply().unwrap(), [(1, ids[1][1])]);
+    assert_eq!(one.apply().unwrap().targets, [(1, ids[1][1])]);
 
     let now = fields(&server, &positions_key("written"));
     assert_eq!(
@@ -174,7 +177,8 @@ fn reset_writes_redis_events_format() {
         .reset("written", "c", ResetTo::Start)
         .repeat()
         .apply()
-        .unwrap();
+        .unwrap()
+        .targets;
     assert_eq!(all, [0, 1, 2].map(|p| (p, StreamId::MIN)));
     let now = fields(&server, &positions_key("written"));
     assert_eq!(now.len(), 6, "{now:?}");
@@ -337,7 +341,10 @@ fn reset_discovers_topic_layout_from_server() {
     for p in 0..2 {
         add(&server, &format!("re:s:spread:{p}"), 0..3 + p);
     }
-    assert_eq!(end("spread").apply().unwrap(), [(0, id(2)), (1, id(3))]);
+    assert_eq!(
+        end("spread").apply().unwrap().targets,
+        [(0, id(2)), (1, id(3))]
+    );
 
     server
         .command(&["HSET", "re:m:{tagged}", "partitions", "2"])
@@ -353,7 +360,10 @@ fn reset_discovers_topic_layout_from_server() {
         [""; 0],
         "nothing is written"
     );
-    assert_eq!(end("tagged").partition(0).apply().unwrap(), [(0, id(2))]);
+    assert_eq!(
+        end("tagged").partition(0).apply().unwrap().targets,
+        [(0, id(2))]
+    );
     let e = end("tagged").partition(9).apply().unwrap_err();
     assert!(e.to_string().contains("partition 9 does not exist"), "{e}");
 
@@ -374,7 +384,10 @@ fn reset_discovers_topic_layout_from_server() {
     server
         .command(&["XTRIM", "re:s:{tagged}:0", "MAXLEN", "0"])
         .unwrap();
-    assert_eq!(end("tagged").partition(0).apply().unwrap(), [(0, id(2))]);
+    assert_eq!(
+        end("tagged").partition(0).apply().unwrap().targets,
+        [(0, id(2))]
+    );
 }
 
 #[test]
@@ -410,10 +423,10 @@ fn reset_of_owned_partition_requires_force() {
     assert_eq!(preview.partitions[1].owner.as_deref(), Some(owner));
     assert!(preview.to_string().contains("Warning:"), "{preview}");
     assert_eq!(
-        reset.clone().partition(0).apply().unwrap(),
+        reset.clone().partition(0).apply().unwrap().targets,
         [(0, StreamId::MIN)]
     );
-    assert_eq!(reset.force().apply().unwrap().len(), 2);
+    assert_eq!(reset.force().apply().unwrap().targets.len(), 2);
     assert_eq!(
         stored_position(&server, "owned", "c", 1),
         Some(StreamId::MIN)

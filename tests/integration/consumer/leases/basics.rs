@@ -486,7 +486,7 @@ fn admin_reports_ownership_and_reset_respects_live_leases() {
     reset.apply().unwrap_err();
     let expire = ["ZADD", "re:e:{seen}:c", "1", "0", "1", "i:x"];
     server.command(&expire).unwrap();
-    assert_eq!(reset.apply().unwrap().len(), 8);
+    assert_eq!(reset.apply().unwrap().targets.len(), 8);
     assert_eq!(admin.ownership("seen", "c").unwrap().unowned().len(), 8);
 }
 

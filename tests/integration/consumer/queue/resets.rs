@@ -305,7 +305,7 @@ fn reset_returns_targets_and_keeps_group() {
                 .discard()
                 .repeat()
                 .force();
-            reset.apply().unwrap()
+            reset.apply().unwrap().targets
         };
 
         assert_eq!(handled(), 4);
