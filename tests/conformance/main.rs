@@ -198,6 +198,7 @@ promises! {
     progress::forward_reset_repeats_no_running_call except NEEDS_SERVER, RETRIES_ARE_NOT_RESET, REPEATS_CALLS;
     progress::forward_reset_repeats_nothing_if_the_instance_stops_before_applying_it except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
     progress::forward_reset_needs_no_repeat_if_the_consumer_passes_the_preview except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
+    progress::resume_runs_no_message_that_a_reset_has_discarded except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
     progress::messages_trimmed_after_a_reset_are_counted_as_lost except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
     progress::start_in_the_future_is_refused_and_stores_nothing;
 

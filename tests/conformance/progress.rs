@@ -3,12 +3,13 @@
 use std::time::SystemTime;
 
 use streamlane::{
-    admin::reset::ResetTo,
+    admin::{reset::ResetTo, trim::TrimTo},
     config::{StartFrom, TopicSettings},
     *,
 };
 
 use crate::{
+    Instance,
     case::{Case, assert_contains, bodies},
     support::*,
 };
@@ -260,6 +261,56 @@ pub fn messages_trimmed_after_a_reset_are_counted_as_lost(mode: Mode) {
     }
 }
 
+/// Returns a paused instance that has read messages of partition 0, and whose periodic checks find no reset.
+fn pause_within_a_batch(case: &Case) -> Instance {
+    case.publish(0, &[["quick"; 40], ["hold"; 40]].concat());
+    let instance = case.start(|b| b.commit_interval(HOUR));
+    case.gate.wait_for(0);
+    case.streams.admin().pause(&case.topic, "c", None).unwrap();
+    instance.wait_for_all(consumer::LaneState::Paused);
+
+    case.gate.open();
+    wait_until("the calls to end", || {
+        instance.with(Consumer::in_flight) == 0
+    });
+    case.publish(0, &["unread"; 5]);
+    instance
+}
+
+pub fn resume_runs_no_message_that_a_reset_has_discarded(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let instance = pause_within_a_batch(&case);
+    reset_to_end(&case, || ());
+    case.publish(0, &["new"]);
+
+    let earlier = case.calls.len();
+    case.streams.admin().resume(&case.topic, "c", None).unwrap();
+    wait_until("the new message", || !case.attempts("new").is_empty());
+    let _ = instance.stop();
+    assert_eq!(bodies(&case.calls.all()[earlier..]), ["new"]);
+}
+
+#[test]
+fn pause_lasts_until_the_check_for_a_reset_succeeds() {
+    for (mode, command) in [(Mode::ORDERED, "hmget"), (Mode::LEASED_QUEUE, "xclaim")] {
+        let case = Case::new(mode, 1);
+        let instance = pause_within_a_batch(&case);
+        let earlier = case.calls.len();
+
+        case.redis(&format!("ACL SETUSER default -{command}"));
+        case.redis(&format!("DEL re:pa:{{{}}}:c", case.topic));
+        wait_until("the failed check", || {
+            !case.logged(&["cannot read pauses", "reset"]).is_empty()
+        });
+        assert_eq!(case.calls.len(), earlier);
+
+        // There was no reset, so every message runs once.
+        case.redis(&format!("ACL SETUSER default +{command}"));
+        instance.finish();
+        assert_eq!(case.calls.len(), 85);
+    }
+}
+
 pub fn forward_reset_repeats_no_running_call(mode: Mode) {
     let case = Case::new(mode, 1);
     let instance = case.start(|b| b);
@@ -336,7 +387,10 @@ pub fn forward_reset_needs_no_repeat_if_the_consumer_passes_the_preview(mode: Mo
     let ids = case.publish(0, &["a"]);
     instance.finish();
     case.publish(0, &["b"]);
-    assert_eq!(reset.limit_to(&preview).apply().unwrap(), [(0, ids[0])]);
+    assert_eq!(
+        reset.limit_to(&preview).apply().unwrap().targets,
+        [(0, ids[0])]
+    );
 }
 
 #[test]
@@ -461,6 +515,22 @@ fn queue_replaces_a_corrupt_ordinal() {
         let _instance = case.start(|b| b);
         wait_for_checkpoint(&case, ids[0]);
     }
+}
+
+#[test]
+fn trim_of_a_packed_topic_deletes_only_the_previewed_messages() {
+    let case = Case::new(Mode::PACKED, 1);
+    for entry in [["a", "b"], ["c", "d"], ["e", "f"]] {
+        case.publish(0, &entry);
+    }
+    let admin = case.streams.admin();
+    let trim = admin.trim(&case.topic, TrimTo::Length(2)).discard();
+    let preview = trim.preview().unwrap();
+
+    case.publish(0, &["g", "h"]);
+    case.redis(&format!("XTRIM {} MAXLEN 3", stream_key(&case.topic, 0)));
+    trim.limit_to(&preview).apply().unwrap();
+    assert_eq!(bodies(&case.restart()), ["e", "f", "g", "h"]);
 }
 
 #[test]

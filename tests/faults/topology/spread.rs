@@ -4,6 +4,7 @@ use streamlane::{
     Consumer, ErrorKind, Message, Outcome, Record, Settings, Streams,
     admin::reset::ResetTo,
     config::{Commit, Delivery, OnError, TopicSettings, WhenFull},
+    consumer::LaneState,
     health::Status,
     publisher::DeliveryTime,
     testing::{PrivateServer, eventually},
@@ -104,6 +105,50 @@ fn stop_with_a_hung_call_acknowledges_processed_jobs_on_their_own_node() {
     let before_hung = format!("({hung_id}");
     let pending = run_command(node, &["XPENDING", &key, "c", "-", &before_hung, "9"]);
     assert_eq!(pending.items().len(), 0);
+}
+
+#[test]
+fn resume_runs_no_job_that_a_reset_has_dropped_on_another_node() {
+    let _serial = serial_guard();
+    let cluster = PrivateCluster::start(3, 0).unwrap();
+    let topic = "wide";
+    let partition = partition_node(&cluster, topic).own[0];
+    let streams = open_with_topic(&cluster.url(), topic, spread());
+    let publisher = streams.publisher(topic).unwrap();
+    let job = |body| Record::new("T", body).partition(partition);
+    let jobs = [vec![job("quick"); 40], vec![job("hold"); 40]].concat();
+    assert!(publisher.send_batch(&jobs).iter().all(Result::is_ok));
+
+    let gate = HandlerGate::default();
+    let seen = Seen::default();
+    let builder = streams.consumer(topic).name("c");
+    let builder = builder.delivery(Delivery::LeasedQueue).handler({
+        let gate = gate.clone();
+        let seen = seen.clone();
+        move |m| {
+            seen.push(body_text(m));
+            if m.body() == b"hold" {
+                gate.enter(m)?;
+            }
+            Ok(())
+        }
+    });
+    let consumer = builder.start().unwrap();
+    seen.wait_for(41);
+
+    let admin = streams.admin();
+    admin.pause(topic, "c", None).unwrap();
+    wait_until("the pause", || {
+        let lanes = consumer.partitions();
+        lanes.iter().all(|p| p.state == LaneState::Paused)
+    });
+    gate.open();
+
+    let reset = admin.reset(topic, "c", ResetTo::End).drop_pending();
+    reset.discard().force().apply().unwrap();
+    admin.resume(topic, "c", None).unwrap();
+    publisher.send(&job("new")).unwrap();
+    assert_eq!(seen.wait_for(42)[41..], ["new"]);
 }
 
 fn every_publisher_works_across_nodes(
@@ -247,7 +292,7 @@ fn every_publisher_works_across_nodes(
     } else {
         reset.keep_pending()
     };
-    assert_eq!(reset.apply().unwrap().len(), 4);
+    assert_eq!(reset.apply().unwrap().targets.len(), 4);
     assert_eq!(admin.grow(topic, 6).force().apply().unwrap(), 4);
 
     let count_keys = |pattern: String| -> usize {
