@@ -484,8 +484,11 @@ impl ConnectOptions {
             }
         }
 
+        let has_ssl_option = options
+            .iter()
+            .any(|(name, _)| name.eq_ignore_ascii_case("ssl"));
         for (name, value) in options {
-            self.apply_option(name, value)?;
+            self.apply_option(name, value, has_ssl_option)?;
         }
 
         self.addresses = match *addresses {
@@ -496,7 +499,7 @@ impl ConnectOptions {
         Ok(())
     }
 
-    fn apply_option(&mut self, name: &str, value: &str) -> Result<()> {
+    fn apply_option(&mut self, name: &str, value: &str, has_ssl_option: bool) -> Result<()> {
         match name.to_ascii_lowercase().as_str() {
             "password" if value.is_empty() => self.password = None,
             "password" => self.password = Some(SecretBytes::new(value.as_bytes())),
@@ -519,6 +522,13 @@ impl ConnectOptions {
                 self.connect_timeout = Some(parse_millis("option connectTimeout", value)?);
             }
             known if IGNORED_OPTIONS.contains(&known) => {}
+            // Ignoring it would send the password in plaintext.
+            unknown if !has_ssl_option && requests_tls(unknown, value) => {
+                return Err(invalid(
+                    "connection string",
+                    "has an unknown TLS option, and the connection would be plaintext; use ssl=true",
+                ));
+            }
             // Do not log the name: it could be the tail of a password that contains a comma.
             _ => log::warn!(
                 "ignoring an unknown connection string option \
@@ -530,6 +540,12 @@ impl ConnectOptions {
 
         Ok(())
     }
+}
+
+/// Returns `true` for an option such as `tls=true` or `sslprotocols=Tls12`. `name` is in lowercase.
+fn requests_tls(name: &str, value: &str) -> bool {
+    let is_off = matches!(parse_bool("option", value), Ok(false));
+    (name.contains("tls") || name.contains("ssl")) && !is_off
 }
 
 fn invalid(part: &str, reason: &str) -> Error {

@@ -1,5 +1,7 @@
 //! The TLS options.
 
+use streamlane::testing::PrivateServer;
+
 use crate::{certificates::Pki, support::*};
 
 #[test]
@@ -58,5 +60,24 @@ fn demo_uses_the_tls_options_and_the_key_prefix() {
             .output();
         CliOutput::of(&output.unwrap()).stdout(0);
         assert_eq!(number(&server, &format!("ZCARD {prefix}topics")), 1);
+    }
+}
+
+#[test]
+fn misspelled_tls_option_is_rejected() {
+    let server = PrivateServer::builder().tcp().start().unwrap();
+    for (options, is_rejected) in [
+        ("tls=true", true),
+        ("useSSL=on", true),
+        ("sslProtocols=Tls12", true),
+        ("sslProtocols=Tls12,SSL=false", false),
+        ("tls=false", false),
+        ("sslHost=,name=tls,other=true", false),
+    ] {
+        let url = format!("127.0.0.1:{},{options}", server.port());
+        let output = program(&["topics", "list", "--url", &url]).output();
+        let output = CliOutput::of(&output.unwrap());
+        let result = (output.status != 0, output.err.contains("ssl=true"));
+        assert_eq!(result, (is_rejected, is_rejected), "{options}: {output:?}");
     }
 }
