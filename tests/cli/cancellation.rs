@@ -1,8 +1,19 @@
 //! Progress display and Ctrl-C handling.
 
-use std::{os::unix::process::ExitStatusExt, process::Stdio, time::Duration};
+use std::{
+    io::{BufRead, BufReader, Write},
+    os::unix::process::ExitStatusExt,
+    process::Stdio,
+    sync::mpsc,
+    time::Duration,
+};
 
-use crate::support::*;
+use streamlane::testing::PrivateServer;
+
+use crate::{
+    proxy::{cutting_proxy, has_arg},
+    support::*,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const REPLAY: [&str; 6] = ["dead-letters", "replay", "lost", "billing", "--all", "--to"];
@@ -66,4 +77,57 @@ fn terminal_shows_progress_and_ctrl_c_aborts_prompt() {
     let replayed = number(&server, "XLEN re:s:{lost}:0") - 60;
     let ended = (out.status.code(), &report["replayed"]);
     assert_eq!(ended, (Some(130), &replayed.into()));
+}
+
+#[test]
+fn ctrl_c_finishes_a_batch_of_lines_and_ends_a_wait_for_input() {
+    for is_sending in [true, false] {
+        let server = PrivateServer::builder().tcp().start().unwrap();
+        topic(&server, "t", 1);
+        let (hold, held) = mpsc::channel();
+        let (release, released) = mpsc::channel();
+        let proxy = cutting_proxy(&server, move |args| {
+            if has_arg(args, "held") {
+                hold.send(()).unwrap();
+                released.recv_timeout(TIMEOUT).unwrap();
+            }
+            false
+        });
+
+        let mut child = program(&[
+            "publish",
+            "t",
+            "--type",
+            "T",
+            "--lines",
+            "--url",
+            &proxy.url(),
+        ])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+        let mut input = child.stdin.take().unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        input.write_all(b"first\n").unwrap();
+        let mut printed = vec![lines.next().unwrap().unwrap()];
+
+        if is_sending {
+            input.write_all(b"second\nheld\nlast\n").unwrap();
+            held.recv_timeout(TIMEOUT).unwrap();
+        }
+        interrupt(&child);
+        release.send(()).unwrap();
+
+        assert!(eventually(TIMEOUT, || child.try_wait().unwrap().is_some()));
+        let output = child.wait_with_output().unwrap();
+        printed.extend(lines.map(Result::unwrap));
+        assert_eq!(printed, ids(&server, "re:s:{t}:0"));
+        assert!(!output.status.success());
+        if is_sending {
+            let note = CliOutput::of(&output).stderr(130);
+            assert!(note.contains("first 4 lines"), "{note}");
+        }
+    }
 }

@@ -51,6 +51,9 @@ fn publish_stores_all_message_fields() {
     let id = run_with(&server, &args, b"two\nlines\n").stdout(0);
     let stored = fields(&server, STREAM, id.trim());
     assert_eq!(stored[0].1, "two\nlines\n");
+
+    let id = run_with(&server, &[&args[..], &["-"]].concat(), b"input").stdout(0);
+    assert_eq!(fields(&server, STREAM, id.trim())[0].1, "input");
 }
 
 #[test]

@@ -14,7 +14,8 @@ use crate::{
     output::{
         Output, entry,
         format::{escape, format_time, truncate},
-        progress,
+        progress::{self, Job},
+        stderr::print_err,
     },
     topic_keys,
 };
@@ -44,7 +45,7 @@ pub(crate) struct Publish {
     /// Topic name
     topic: String,
 
-    /// Message body (default: standard input)
+    /// Message body (default, or -: standard input)
     #[arg(conflicts_with_all = ["lines", "keyed"])]
     body: Option<String>,
 
@@ -105,10 +106,10 @@ impl Publish {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let publisher = self.publisher(global)?;
         if self.lines || self.keyed || self.from_json {
-            self.publish_lines(&publisher, out)?;
-        } else {
-            self.publish_one(&publisher, out)?;
+            return self.publish_lines(&publisher, out);
         }
+
+        self.publish_one(&publisher, out)?;
         Ok(Exit::Success)
     }
 
@@ -139,7 +140,7 @@ impl Publish {
 
     fn publish_one(&self, publisher: &Publisher, out: &mut Output) -> Result<()> {
         let mut body = Vec::new();
-        if let Some(text) = &self.body {
+        if let Some(text) = self.body.as_deref().filter(|text| *text != "-") {
             body.extend_from_slice(text.as_bytes());
         } else {
             io::stdin().lock().read_to_end(&mut body)?;
@@ -168,14 +169,17 @@ impl Publish {
         message
     }
 
-    fn publish_lines(&self, publisher: &Publisher, out: &mut Output) -> Result<()> {
+    fn publish_lines(&self, publisher: &Publisher, out: &mut Output) -> Result {
+        let job = Job::new()?;
         let published = progress::counter("published");
         let mut input = BufReader::with_capacity(INPUT_BUFFER_BYTES, io::stdin());
-        loop {
+
+        // Ctrl-C ends a wait for input at once, because all IDs have been printed.
+        while job.allow_exit() {
             let lines = read_lines(&mut input)?;
             let done = published.position();
             if lines.is_empty() {
-                return Ok(());
+                return Ok(Exit::Success);
             }
 
             let parse = |(n, text): (u64, _)| {
@@ -189,6 +193,10 @@ impl Publish {
                 .zip(lines.iter().map(Vec::as_slice))
                 .map(parse)
                 .collect::<Result<Vec<_>>>()?;
+
+            if !job.report_progress(done) {
+                break;
+            }
 
             let results = publisher.send_batch(&messages);
             let mut failed = Vec::new();
@@ -205,6 +213,12 @@ impl Publish {
                 return Err(describe_failures(&failed, published.position()));
             }
         }
+
+        let done = published.position();
+        print_err(format_args!(
+            "interrupted: only the first {done} lines were published"
+        ));
+        Ok(Exit::Interrupted)
     }
 
     /// The error completes the sentence "line N".

@@ -4,7 +4,10 @@ use std::{
     io,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{
+            AtomicBool,
+            Ordering::{Relaxed, SeqCst},
+        },
     },
     time::Duration,
 };
@@ -89,6 +92,13 @@ impl Job {
         let is_interrupted = self.is_interrupted.load(Relaxed);
         self.exit_on_sigint.store(is_interrupted, Relaxed);
         !is_interrupted
+    }
+
+    /// Lets Ctrl-C exit immediately until the next progress report. Returns `false` if the job was interrupted.
+    pub(crate) fn allow_exit(&self) -> bool {
+        // In the other order, a signal between the two steps would be missed.
+        self.exit_on_sigint.store(true, SeqCst);
+        !self.is_interrupted.load(SeqCst)
     }
 
     /// Runs `work` while showing progress, as in `deleting: 5 of 10 messages`.
