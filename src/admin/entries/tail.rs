@@ -2,13 +2,13 @@
 
 use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
 
-use super::{StoredEntry, payloads::fetch_page, read_recent, stored::parse_entry};
+use super::{MAX_RECENT, StoredEntry, payloads::fetch_page, read_recent, stored::parse_entry};
 use crate::{
     admin::{
         Admin,
         client::{StoredLayout, TopicClient},
         context::AdminContext,
-        paging::{fields_size, next_count},
+        paging::{MAX_PAGE_BYTES, fields_size, next_count},
         reset::ResetTo,
     },
     base::{Deadline, clock},
@@ -183,14 +183,15 @@ impl Tail {
         self.positions.get(partition as usize).copied()
     }
 
-    /// Like [`Admin::recent`], for the entries up to the current positions of one partition or of all.
+    /// Like [`Admin::recent`], for the entries up to the current positions of one partition or of all. Also returns
+    /// whether they have reached the limit on their number or size, so that older entries may exist.
     ///
     /// [`next`](Self::next) continues after them, without a gap or a duplicate.
     ///
     /// # Errors
     ///
     /// Fails if the topic was deleted, or if Redis is unreachable or returns an error.
-    pub fn recent(&self, partition: Option<u32>, limit: usize) -> Result<Vec<StoredEntry>> {
+    pub fn recent(&self, partition: Option<u32>, limit: usize) -> Result<(Vec<StoredEntry>, bool)> {
         let read = || {
             let deadline = self.context.deadline();
             let mut connection = self.context.connect(&self.topic, deadline)?;
@@ -206,7 +207,11 @@ impl Tail {
             let ends = ends.filter(|(_, p)| partition.is_none_or(|wanted| wanted == *p));
             read_recent(&mut client, &layout, ends.collect(), limit)
         };
-        read().map_err(|e| e.with_operation("read recent entries"))
+        let entries = read().map_err(|e| e.with_operation("read recent entries"))?;
+
+        let bytes: usize = entries.iter().map(StoredEntry::size).sum();
+        let is_full = entries.len() >= limit.min(MAX_RECENT) || bytes >= MAX_PAGE_BYTES;
+        Ok((entries, is_full))
     }
 
     /// Reads once. An error closes the connection.

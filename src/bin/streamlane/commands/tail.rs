@@ -179,14 +179,14 @@ impl Tail {
         } else {
             wanted
         };
-        let mut recent = reader.recent(self.partition, searched)?;
-        let is_cut_off = recent.len() == MAX_RECENT;
+        let (mut recent, is_cut_off) = reader.recent(self.partition, searched)?;
+        let read = recent.len();
         recent.retain(|e| self.matches(e));
 
         // On a busy topic, these messages cover only seconds, so a short result does not show that there are no others.
         if is_cut_off && recent.len() < wanted {
             print_err(format_args!(
-                "only the newest {MAX_RECENT} messages were read; use --from to read more"
+                "only the newest {read} messages were read; use --from to read more"
             ));
         }
 
