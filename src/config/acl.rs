@@ -53,7 +53,7 @@ roles! {
         "client|setname del eval evalsha exists get getrange hdel hget hgetall hkeys hlen hmget \
          hrandfield hset hsetnx info memory|usage pexpiretime ping pttl scan set strlen time unlink xack xadd xdel \
          xgroup|create xgroup|destroy xgroup|setid xinfo|consumers xinfo|groups xinfo|stream xlen \
-         xpending xrange xread xrevrange xtrim zadd zcard zrange zrem zscore";
+         xpending xrange xread xrevrange xtrim zadd zcard zrange zrem zscan zscore";
     FieldExpiry, "Consumers on Redis 7.4, Valkey 9 or later. Older servers reject these rules":
         "hpexpire hpttl";
     Cluster, "Redis Cluster": "asking cluster|info cluster|slots";

@@ -368,6 +368,7 @@ pub(super) fn encode_cancel(
         queue: &keys.queue,
         items: &keys.items,
         id,
+        score: None,
         marker: Some((&marker_key, marker.ttl)),
     };
     request.encode(out, mode);

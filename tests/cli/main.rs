@@ -15,6 +15,7 @@ mod doctor;
 mod errors;
 mod help;
 mod incidents;
+mod partial_work;
 mod prompts;
 mod publishing;
 mod repairs;

@@ -1,6 +1,6 @@
 //! Asks the instances of a consumer to dead-letter one message.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
     admin::{Admin, client::TopicClient, consumer_state::ConsumerLoader, operation::Operation},
@@ -18,6 +18,8 @@ const ROUNDS: u32 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Entries of the retry stream per request. They include their bodies.
 const PAGE_LEN: usize = 32;
+/// Each search of the retries reads only those that are new, so few are needed to catch up with a running queue.
+const MAX_SEARCHES: u32 = 8;
 
 impl Admin {
     /// Returns a builder that moves one unprocessed message of a consumer to its dead letters.
@@ -69,6 +71,8 @@ pub struct Skip {
 pub enum SkipState {
     /// The message is unprocessed. After [`Skip::apply`], it is dead-lettered when the consumer next reaches it,
     /// unless a running call processes it.
+    ///
+    /// This is also the result if a queue's retries change too fast to show that the message has passed.
     Waiting,
     /// The message is now a dead letter.
     DeadLettered,
@@ -82,6 +86,8 @@ enum Location {
     Stream,
     /// In the scheduled retries, under this ID.
     Schedule(String),
+    /// Possibly among the retries, which moved during each search.
+    Unknown,
 }
 
 impl Skip {
@@ -145,27 +151,42 @@ impl Skip {
                     None
                 };
                 match location {
-                    Some(Location::Stream) => {}
+                    Some(Location::Stream | Location::Unknown) => {}
                     Some(Location::Schedule(item)) => {
                         let queue = keys.retry_queue(topic, consumer);
                         client.run(&commands::zadd_lower(queue, 0, &item))?;
                     }
                     None => {
                         // A running call can succeed before the request applies.
-                        let letters = operation.admin.dead_letters(topic, consumer);
-                        let from = last_letter.map(StreamId::next);
-                        let new = letters.partition(partition).page(from, usize::MAX)?.items;
+                        let state = self.final_state(last_letter)?;
                         client.run(&withdraw)?;
-                        if new.iter().any(|letter| letter.first_id == id) {
-                            return Ok(SkipState::DeadLettered);
-                        }
-                        return Ok(SkipState::Passed);
+                        return Ok(state);
                     }
                 }
             }
 
             Ok(SkipState::Waiting)
         })
+    }
+
+    /// Searches the dead letters after `last_letter` for a message that is no longer waiting.
+    fn final_state(&self, last_letter: Option<StreamId>) -> Result<SkipState> {
+        let operation = &self.operation;
+        let MessageRef { partition, id } = self.request;
+        let letters = operation
+            .admin
+            .dead_letters(&operation.topic, operation.consumer());
+        let letters = letters.partition(partition).until_now()?;
+
+        let mut from = Some(last_letter.map_or(StreamId::MIN, StreamId::next));
+        while from.is_some() {
+            let page = letters.page(from, usize::MAX)?;
+            if page.items.iter().any(|letter| letter.first_id == id) {
+                return Ok(SkipState::DeadLettered);
+            }
+            from = page.next;
+        }
+        Ok(SkipState::Passed)
     }
 
     /// Returns `None` if the message has passed. Searches in the order in which a failing message moves.
@@ -201,7 +222,10 @@ impl Skip {
         self.locate_retry(client)
     }
 
-    /// Searches the scheduled retries, and then the retry stream, for a copy of the message.
+    /// Searches the retry stream and the scheduled retries for a copy of the message.
+    ///
+    /// A failing job moves between the two, and gets a new ID each time. It has passed only if all the retries that
+    /// existed at one time were read.
     fn locate_retry(&self, client: &mut TopicClient<'_>) -> Result<Option<Location>> {
         let keys = client.keys;
         let topic = client.topic;
@@ -220,28 +244,50 @@ impl Skip {
         };
 
         let items = keys.retry_items(topic, consumer);
-        for ids in client.run(&commands::hkeys(&items))?.chunks(PAGE_LEN) {
-            let page = client.run(&commands::hmget(&items, ids))?;
-            let mut page = page.iter().map(|bytes| item::parse(bytes.as_ref()?));
-            if let Some(i) = page.position(|item| item.is_some_and(|(_, fields)| is_copy(&fields)))
-            {
-                return Ok(Some(Location::Schedule(
-                    String::from_utf8_lossy(&ids[i]).into(),
-                )));
-            }
-        }
-
         let retries = keys.retries(topic, consumer);
+        let mut searched = BTreeSet::new();
         let mut from = StreamId::MIN;
-        loop {
-            let page = client.run(&commands::xrange(&retries, from, StreamId::MAX, PAGE_LEN))?;
-            let Some((last, _)) = page.last() else {
-                return Ok(None);
-            };
-            if page.iter().any(|(_, fields)| is_copy(fields)) {
+        for _ in 0..MAX_SEARCHES {
+            let last = client.run(&commands::last_id(&retries))?;
+            while let Some(last) = last.filter(|last| from <= *last) {
+                let page = client.run(&commands::xrange(&retries, from, last, PAGE_LEN))?;
+                if page.iter().any(|(_, fields)| is_copy(fields)) {
+                    return Ok(Some(Location::Stream));
+                }
+                from = page.last().map_or(last, |(id, _)| *id).next();
+            }
+
+            // A pipeline is rarely interrupted. The counts show if a retry entered the stream between the two reads.
+            let (added_before, newest, mut ids, added_after) = client.pipeline((
+                commands::entries_added(&retries),
+                commands::xrange(&retries, from, StreamId::MAX, PAGE_LEN),
+                commands::hkeys(&items),
+                commands::entries_added(&retries),
+            ))?;
+            if newest.iter().any(|(_, fields)| is_copy(fields)) {
                 return Ok(Some(Location::Stream));
             }
-            from = last.next();
+
+            let mut is_complete = added_before == added_after && newest.len() < PAGE_LEN;
+            ids.retain(|id| !searched.contains(id));
+            for ids in ids.chunks(PAGE_LEN) {
+                let page = client.run(&commands::hmget(&items, ids))?;
+                is_complete &= page.iter().all(Option::is_some);
+
+                let mut page = page.iter().map(|bytes| item::parse(bytes.as_ref()?));
+                let found = page.position(|item| item.is_some_and(|(_, fields)| is_copy(&fields)));
+                if let Some(index) = found {
+                    let id = String::from_utf8_lossy(&ids[index]);
+                    return Ok(Some(Location::Schedule(id.into())));
+                }
+            }
+
+            if is_complete {
+                return Ok(None);
+            }
+            searched.extend(ids);
         }
+
+        Ok(Some(Location::Unknown))
     }
 }

@@ -2,7 +2,13 @@
 
 use redis::ToRedisArgs;
 
-use super::request::{Request, request};
+use super::{
+    Work,
+    request::{Request, request},
+};
+
+/// Members with their scores.
+type Scored = Vec<(Vec<u8>, f64)>;
 
 /// Adds `(score, member)` pairs and returns the number of new members.
 pub(crate) fn zadd(key: impl AsRef<[u8]>, pairs: impl ToRedisArgs) -> Request<u64> {
@@ -31,12 +37,13 @@ pub(crate) fn zadd_lower(key: impl AsRef<[u8]>, score: u64, member: &str) -> Req
 }
 
 /// Returns the members and scores in an inclusive range. Negative ranks count from the end.
-pub(crate) fn zrange_by_rank(
-    key: impl AsRef<[u8]>,
-    first: i64,
-    last: i64,
-) -> Request<Vec<(Vec<u8>, f64)>> {
+pub(crate) fn zrange_by_rank(key: impl AsRef<[u8]>, first: i64, last: i64) -> Request<Scored> {
     request("ZRANGE", (key.as_ref(), first, last, "WITHSCORES"))
+}
+
+/// Returns the next cursor, which is 0 at the end, and some members. A scan can return a member more than once.
+pub(crate) fn zscan(key: &str, cursor: u64) -> Request<(u64, Scored)> {
+    request("ZSCAN", (key, cursor, "COUNT", Work::KEY.per_round_trip()))
 }
 
 pub(crate) fn zrange_by_lex(key: &str, after: Option<&str>, limit: usize) -> Request<Vec<Vec<u8>>> {

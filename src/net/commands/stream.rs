@@ -1,6 +1,8 @@
 //! Commands that read and delete stream entries. All ID ranges are inclusive.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
+
+use redis::Value;
 
 use super::{
     request::{Parsed, Request, request, script},
@@ -107,6 +109,17 @@ pub(super) fn first_packed_id(entry: &StreamEntry) -> Option<StreamId> {
     let (id, fields) = entry;
     let (name, value) = fields.first()?;
     packed::first_id(*id, name, value)
+}
+
+/// Returns the number of entries that were ever added, or 0 if the stream does not exist. The reply includes two bodies.
+pub(crate) fn entries_added(key: &str) -> Request<i64> {
+    let parse = |info: BTreeMap<String, Value>| match info.get("entries-added") {
+        Some(Value::Int(added)) => Ok(*added),
+        _ => Err("entries-added is missing".to_owned()),
+    };
+    request("XINFO", ("STREAM", key))
+        .try_map(parse)
+        .allow_missing()
 }
 
 /// Returns the ID of the newest entry.

@@ -18,6 +18,8 @@ pub(crate) struct CancelRequest<'a> {
     pub(crate) queue: &'a str,
     pub(crate) items: &'a str,
     pub(crate) id: &'a str,
+    /// If set, an item with another score stays and counts as missing.
+    pub(crate) score: Option<&'a str>,
     /// The key and the TTL of a marker, with which a repeated call returns the first reply.
     pub(crate) marker: Option<(&'a [u8], Duration)>,
 }
@@ -25,7 +27,7 @@ pub(crate) struct CancelRequest<'a> {
 impl CancelRequest<'_> {
     pub(crate) fn encode(&self, out: &mut Vec<u8>, mode: EvalMode) {
         let markers = usize::from(self.marker.is_some());
-        CANCEL_SCHEDULED.begin(out, mode, 2 + markers, 1 + markers);
+        CANCEL_SCHEDULED.begin(out, mode, 2 + markers, 2 + markers);
 
         resp::arg(out, self.queue.as_bytes());
         resp::arg(out, self.items.as_bytes());
@@ -34,6 +36,7 @@ impl CancelRequest<'_> {
         }
 
         resp::arg(out, self.id.as_bytes());
+        resp::arg(out, self.score.unwrap_or_default().as_bytes());
         if let Some((_, ttl)) = self.marker {
             resp::arg_number(out, clock::ceil_ms(ttl));
         }

@@ -79,6 +79,24 @@ pub(crate) struct ConfirmArgs {
     pub(crate) dry_run: bool,
 }
 
+// The option of every listing that has a limit.
+#[derive(Debug, clap::Args)]
+pub(crate) struct LimitArgs {
+    /// Maximum number of messages to list (default: 100)
+    #[arg(long, value_name = "N")]
+    limit: Option<usize>,
+}
+
+impl LimitArgs {
+    pub(crate) fn get(&self) -> usize {
+        self.limit.unwrap_or(100)
+    }
+
+    pub(crate) fn is_default(&self) -> bool {
+        self.limit.is_none()
+    }
+}
+
 // The effects that a command has only on request.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AllowArgs {

@@ -14,7 +14,7 @@ use streamlane::{
 };
 
 use crate::{
-    args::{BuilderExt, ConfirmArgs, GlobalArgs, time::parse_time},
+    args::{BuilderExt, ConfirmArgs, GlobalArgs, LimitArgs, time::parse_time},
     exit::{CliError, Exit, Result},
     output::{
         Output, entry,
@@ -192,9 +192,8 @@ pub(crate) struct List {
     #[command(flatten)]
     filter: FilterArgs,
 
-    /// Maximum number of dead letters to list
-    #[arg(long, value_name = "N", default_value_t = 100)]
-    limit: usize,
+    #[command(flatten)]
+    limit: LimitArgs,
 
     /// Print only the number of matches
     #[arg(long, conflicts_with = "limit")]
@@ -301,7 +300,7 @@ impl List {
         }
 
         let mut from = None;
-        let mut left = self.limit;
+        let mut left = self.limit.get();
         let mut found = Vec::new();
         loop {
             let page = query.page(from, left.min(PAGE_LEN))?;
@@ -330,9 +329,7 @@ impl List {
 
         out.lines(table(&found))?;
         if from.is_some() {
-            out.line(format_args!(
-                "output truncated; raise --limit, or pass --count for the total"
-            ))?;
+            out.report_truncation(&self.limit)?;
         }
         Ok(Exit::Success)
     }

@@ -6,7 +6,7 @@ use serde_json::json;
 use streamlane::admin::{consumers::ConsumerKind, groups::PendingMessages};
 
 use crate::{
-    args::{BuilderExt, GlobalArgs, time::parse_duration},
+    args::{BuilderExt, GlobalArgs, LimitArgs, time::parse_duration},
     exit::{Exit, Result},
     output::{Output, format::format_duration, json, stderr::print_err, table::Table},
 };
@@ -45,9 +45,8 @@ pub(crate) struct Pending {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     min_idle: Option<Duration>,
 
-    /// Maximum number of messages to list
-    #[arg(long, value_name = "N", default_value_t = 100)]
-    limit: usize,
+    #[command(flatten)]
+    limit: LimitArgs,
 
     /// Sort order, applied before --limit
     #[arg(long, value_enum, value_name = "ORDER", default_value = "id")]
@@ -93,8 +92,8 @@ impl Pending {
                 SortBy::Deliveries => page.items.sort_by_key(|m| (Reverse(m.deliveries), m.id)),
             }
 
-            is_truncated |= page.items.len() > self.limit;
-            page.items.truncate(self.limit);
+            is_truncated |= page.items.len() > self.limit.get();
+            page.items.truncate(self.limit.get());
             if page.next.is_none() {
                 break;
             }
@@ -122,7 +121,7 @@ impl Pending {
             .right("deliveries", |m| m.deliveries);
         out.lines(table)?;
         if is_truncated {
-            out.line("output truncated; raise --limit to see more")?;
+            out.report_truncation(&self.limit)?;
         }
 
         let retries = group.scheduled_retries;

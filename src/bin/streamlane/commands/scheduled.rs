@@ -9,12 +9,13 @@ use streamlane::admin::{
 };
 
 use crate::{
-    args::{ConfirmArgs, GlobalArgs},
+    args::{ConfirmArgs, GlobalArgs, LimitArgs},
     exit::{CliError, Exit, Result},
     output::{
         Output, entry,
         format::{escape, format_time, truncate},
         progress::Job,
+        stderr::print_err,
         table::Table,
     },
 };
@@ -48,6 +49,9 @@ pub(crate) enum Delayed {
     /// Permanently discard delayed messages
     ///
     ///   streamlane delayed cancel reminders ID --discard
+    ///
+    /// --all keeps a named message that gets a new due time after the preview. A name
+    /// cancels the message that has it when the command is applied.
     ///
     /// JSON output: one object with "count", "applied".
     #[command(verbatim_doc_comment)]
@@ -168,9 +172,8 @@ impl Source for QueueArgs {
 pub(crate) struct List<S: Source> {
     #[command(flatten)]
     source: S,
-    /// Maximum number of messages to list
-    #[arg(long, value_name = "N", default_value_t = 100)]
-    limit: usize,
+    #[command(flatten)]
+    limit: LimitArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -229,26 +232,25 @@ impl<S: Source> List<S> {
     fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let schedule = self.source.open(&global.admin()?)?;
         let mut rows = Vec::new();
-        let mut from = Some(0);
-        while from.is_some() && rows.len() < self.limit && !out.is_closed() {
-            let page = schedule.page(from, self.limit - rows.len())?;
-            for entry in page.items {
-                out.object(&to_json(&entry))?;
-                // Bodies can be large, so only their start is kept.
-                let message = &entry.message;
-                let shorten = |bytes: &[u8]| truncate(&escape(bytes), 40);
-                rows.push(ListRow {
-                    id: escape(&entry.id),
-                    due: entry.due,
-                    attempts: entry.attempts,
-                    partition: message.partition(),
-                    message_type: shorten(message.message_type().as_bytes()),
-                    key: shorten(message.key().as_bytes()),
-                    body: shorten(message.body()),
-                });
-            }
-            from = page.next;
-        }
+        let mut written = Ok(());
+        let has_more = schedule.list(self.limit.get(), |entry| {
+            written = out.object(&to_json(&entry));
+
+            // Bodies can be large, so only their start is kept.
+            let message = &entry.message;
+            let shorten = |bytes: &[u8]| truncate(&escape(bytes), 40);
+            rows.push(ListRow {
+                id: escape(&entry.id),
+                due: entry.due,
+                attempts: entry.attempts,
+                partition: message.partition(),
+                message_type: shorten(message.message_type().as_bytes()),
+                key: shorten(message.key().as_bytes()),
+                body: shorten(message.body()),
+            });
+            written.is_ok() && !out.is_closed()
+        })?;
+        written?;
 
         let table = Table::new(&rows)
             .left("id", |row| &row.id)
@@ -261,8 +263,8 @@ impl<S: Source> List<S> {
             .left("key", |row| &row.key)
             .left("body", |row| &row.body);
         out.lines(table)?;
-        if from.is_some() {
-            out.line("output truncated; raise --limit to see more")?;
+        if has_more {
+            out.report_truncation(&self.limit)?;
         }
         Ok(Exit::Success)
     }
@@ -283,8 +285,9 @@ impl<S: Source> Show<S> {
 impl<S: Source> Selection<S> {
     fn change(&self, change: Change, global: &GlobalArgs, out: &mut Output) -> Result {
         let job = Job::new()?;
-        let schedule = self.source.open(&job.attach(&global.admin()?))?;
+        let mut schedule = self.source.open(&job.attach(&global.admin()?))?;
         let ids = if self.all {
+            schedule = schedule.until_now()?;
             schedule.ids()?
         } else {
             self.ids.clone()
@@ -308,9 +311,18 @@ impl<S: Source> Selection<S> {
             Change::Run => Ok((schedule.run_now(&ids)?, "due now")),
             Change::Cancel { .. } => Ok((schedule.cancel(&ids)?, "cancelled")),
         })?;
-        let text = format!("{count} {result}, {} not scheduled", selected - count);
+        let text = format!("{count} of {selected} {result}");
         out.show(&json!({ "count": count, "applied": true }), text)?;
-        Ok(job.exit_status(Exit::success_if(self.all || count == selected)))
+        out.flush()?;
+
+        let exit = job.exit_status(Exit::success_if(self.all || count == selected));
+        if exit == Exit::Success && count < selected {
+            print_err(format_args!(
+                "{} message(s) were delivered, cancelled or rescheduled in the meantime; `list` shows those that remain",
+                selected - count
+            ));
+        }
+        Ok(exit)
     }
 }
 

@@ -21,7 +21,7 @@ use serde::Serialize;
 use streamlane::__private::{Escaped, escape_json};
 
 use crate::{
-    args::{ConfirmArgs, GlobalArgs},
+    args::{ConfirmArgs, GlobalArgs, LimitArgs},
     exit::Result,
 };
 
@@ -118,6 +118,24 @@ impl Output {
     pub(crate) fn show(&mut self, object: &impl Serialize, text: impl Display) -> Result<()> {
         self.object(object)?;
         self.lines(text)
+    }
+
+    /// Reports that a listing has more items than its limit.
+    pub(crate) fn report_truncation(&mut self, limit: &LimitArgs) -> Result<()> {
+        let note = format!(
+            "output truncated after {}; raise --limit to see more",
+            limit.get()
+        );
+        if !limit.is_default() {
+            return self.line(note);
+        }
+
+        // The user may not know of the default, so the note must not be lost in a pipe or in JSON mode.
+        self.flush()?;
+        if !self.is_closed() {
+            stderr::print_err(format_args!("{note}"));
+        }
+        Ok(())
     }
 
     /// Flushes the preview, then prompts for confirmation of `action` unless `--yes` is set. For a dry run, prints
