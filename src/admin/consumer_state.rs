@@ -1,6 +1,6 @@
 //! Loads the stored state of consumers. Listings, progress reports and resets are views of it.
 
-use std::{cmp::Ordering, collections::BTreeMap, ops::Range};
+use std::{collections::BTreeMap, ops::Range};
 
 use super::{client::TopicClient, members::Leases};
 use crate::{
@@ -144,12 +144,7 @@ impl<'a> ConsumerLoader<'a> {
         let progress = |(all, ordinal): (&Vec<_>, Option<Ordinal>)| {
             find(all, name).map_or_else(StoredProgress::default, |g| StoredProgress {
                 position: Some(g.delivered),
-                // Trust `entries-read` only if it is consistent with the stored checkpoint.
-                ordinal: ordinal.and_then(|o| match o.id.cmp(&g.delivered) {
-                    Ordering::Less => g.read.filter(|read| *read > o.entries),
-                    Ordering::Equal => Some(o.entries),
-                    Ordering::Greater => None,
-                }),
+                ordinal: ordinal.and_then(|o| o.for_group(g.delivered, g.read)),
                 read: g.read,
                 pending: Some(g.pending),
                 members: g.members,

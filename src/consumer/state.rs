@@ -10,6 +10,7 @@ use super::{
     lane::{LaneId, PAUSE, ReadHistories, STORED_PAUSE},
     lane_set::{LaneHandle, LaneSet},
     progress::Progress,
+    queue::checkpoint_fields,
 };
 use crate::{
     base::{Escaped, clock, log},
@@ -393,6 +394,10 @@ impl ConsumerStatus for ConsumerState {
                 partition: id,
                 key: spec.key.clone(),
                 node: self.env.target.for_key(&spec.key),
+                ordinal: group.is_some().then(|| {
+                    let [_, field] = checkpoint_fields(id);
+                    (Arc::clone(&spec.checkpoints_key), field)
+                }),
                 on_pending: group.map(|g| Box::new(move |n| g.set_pending(id, n)) as _),
                 position,
                 stats: Arc::clone(&spec.stats),

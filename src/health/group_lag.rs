@@ -7,7 +7,7 @@ use redis::{FromRedisValue, Value};
 use crate::{
     base::clock,
     net::commands::{self, StreamInfo},
-    wire::StreamId,
+    wire::{Ordinal, StreamId},
 };
 
 /// The `XINFO GROUPS` fields of one group.
@@ -101,6 +101,14 @@ fn mid_stream_ordinal(
 }
 
 impl LagAnchor {
+    /// Derives an anchor from the ordinal that a checkpoint had stored before the group was sampled.
+    pub(crate) fn from_stored(stored: Ordinal, group: &GroupSample) -> Option<Self> {
+        let id = group.delivered;
+        let read = group.read;
+        let ordinal = stored.for_group(id, read)?;
+        Some(Self { id, ordinal, read })
+    }
+
     /// Returns the number of entries after the anchor.
     pub(crate) fn unread(&self, stream: &StreamInfo) -> Option<u64> {
         stream.entries_after(self.id, Some(self.ordinal))

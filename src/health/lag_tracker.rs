@@ -11,7 +11,7 @@ use crate::{
     base::{CheckBackoff, clock, lock::Mutex},
     metrics::{LaneCounter, LaneState, LaneStats},
     net::commands::StreamInfo,
-    wire::{Position, StreamId},
+    wire::{Ordinal, Position, StreamId},
 };
 
 /// A sample is fresh for this long or for four intervals, whichever is longer.
@@ -64,6 +64,8 @@ struct LagState {
 pub(crate) struct ServerSample {
     pub(crate) stream: Option<StreamInfo>,
     pub(crate) group: Option<GroupSample>,
+    /// The group's stored ordinal, if requested.
+    pub(crate) ordinal: Option<Ordinal>,
     pub(crate) pending_sample: PendingSample,
     /// The length of the dead-letter stream, if requested.
     pub(crate) dead_letters: Option<u64>,
@@ -130,6 +132,16 @@ impl LagTracker {
     pub(crate) fn known_stream(&self, position: Position) -> Option<StreamInfo> {
         let stream = self.state.lock().sample.as_ref()?.reply.stream;
         stream.filter(|stream| !self.is_queue && stream.is_valid_position(position.id))
+    }
+
+    /// Returns `false` if the lane has found nothing to read. A paused lane does not read, so its latest sample decides.
+    pub(crate) fn may_have_backlog(&self, stats: &LaneStats) -> bool {
+        if stats.state() != LaneState::Paused {
+            return !stats.is_caught_up();
+        }
+
+        let lag = self.state.lock().sample.and_then(|sample| sample.lag);
+        lag != Some(0)
     }
 
     pub(crate) fn is_due(&self, now_ms: u64) -> bool {
@@ -256,7 +268,12 @@ impl LagState {
     ) {
         let stream = reply.stream.unwrap_or_default();
         let group = reply.group;
-        self.anchor = group.and_then(|g| group_lag::anchor(&stream, &g, self.anchor.as_ref()));
+        self.anchor = group.and_then(|g| {
+            // A checkpoint can correct `entries-read`, which invalidates the anchor of the previous sample.
+            let stored = reply.ordinal.and_then(|o| LagAnchor::from_stored(o, &g));
+            group_lag::anchor(&stream, &g, stored.or(self.anchor).as_ref())
+        });
+
         let lag = match (position, self.anchor, group) {
             (Some((id, ordinal)), ..) => stream.entries_after(id, ordinal),
             (None, Some(anchor), _) => anchor.unread(&stream),

@@ -21,7 +21,7 @@ use crate::{
         commands::{Request, StreamInfo, Work, is_group_missing},
     },
     wire::{
-        Position,
+        Ordinal, Position,
         resp::{self, Cursor, Head},
     },
 };
@@ -49,6 +49,8 @@ pub(crate) struct SampleTarget {
     pub(crate) node: Arc<Target>,
     /// Set in the queue modes. Receives the pending count of the group, which is named `consumer`.
     pub(crate) on_pending: Option<Box<dyn Fn(u64)>>,
+    /// Set in the queue modes: the key and field of the group's stored ordinal.
+    pub(crate) ordinal: Option<(Arc<str>, String)>,
     /// The dead-letter key. Set on only one partition per consumer, because all share it.
     pub(crate) dead_letters: Option<Box<[u8]>>,
     /// Set on a queue's retry lane, and on the lanes of an ordered consumer that has replays.
@@ -261,6 +263,7 @@ enum SampleRequest {
     DeadLetters,
     RetryAges,
     Delays,
+    Ordinal,
     Pending,
     Groups,
     Length,
@@ -293,6 +296,14 @@ fn encode_requests(
             &[b"ZRANGE", delays.as_bytes(), b"0", b"0", b"WITHSCORES"],
         );
         sent(SampleRequest::Delays);
+    }
+
+    // Before the group, so that a checkpoint in between is not ahead of it.
+    if let Some((hash, field)) = &target.ordinal
+        && target.lag_tracker.may_have_backlog(&target.stats)
+    {
+        resp::encode_command(out, &[b"HGET", hash.as_bytes(), field.as_bytes()]);
+        sent(SampleRequest::Ordinal);
     }
 
     if target.on_pending.is_some() {
@@ -359,6 +370,10 @@ impl SampleReply {
                 self.sample.retry_age = ages.and_then(|ages| ages.of(target.partition));
             }
             SampleRequest::Delays => self.sample.first_delayed_ms = parse_first_due_ms(reply),
+            SampleRequest::Ordinal => {
+                let value = decode::<Vec<u8>>(reply);
+                self.sample.ordinal = value.and_then(|value| Ordinal::parse(&value));
+            }
             SampleRequest::Groups => {
                 let is_error = self.check_error(request, reply);
                 if !is_error {

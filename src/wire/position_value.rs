@@ -63,6 +63,16 @@ impl Ordinal {
         })
     }
 
+    /// Returns the ordinal of the entry that a group has last `delivered`, if this one was stored for the group earlier.
+    ///
+    /// `read` is the group's `entries-read`. A failover of Redis 7.0 leaves it stale, so it counts only if it has advanced.
+    pub(crate) fn for_group(self, delivered: StreamId, read: Option<u64>) -> Option<u64> {
+        if self.id == delivered {
+            return Some(self.entries);
+        }
+        read.filter(|read| self.id < delivered && *read > self.entries)
+    }
+
     /// Formats the value into `buf` and returns the written bytes.
     pub(crate) fn encode(self, buf: &mut [u8; MAX_ORDINAL_BYTES]) -> &[u8] {
         let space = self.id.write(buf, 0);
