@@ -170,6 +170,7 @@ impl Committer {
     ) {
         self.discard_uncommitted();
         if let Some(common) = common {
+            control.stats().set_read_ordinal(None);
             self.before_reset = None;
             let is_unverified = std::mem::take(&mut self.has_unverified_commits);
             let is_behind = common < self.position().id;
@@ -193,6 +194,9 @@ impl Committer {
             let target = in_flight.iter().find(|record| record.id == to);
             let ordinal = target.and_then(|record| self.ordinal(record.nth));
             self.writer.store_committed(to, ordinal);
+
+            // A paused lane opens no session, so the sampler would keep counting from the old cursor.
+            control.stats().set_read_ordinal(None);
             log::warn!("position reset (event=position_reset {control} from={from} to={to})");
         }
     }
