@@ -394,9 +394,10 @@ impl Control {
         let is_valid = if is_worker {
             !self.has_stale_ids()
         } else {
+            let ordinal = self.stats().read_ordinal();
             self.spec
                 .history
-                .verify(connection, self.env.group(), timeout)?
+                .verify(connection, self.env.group(), ordinal, timeout)?
         };
 
         if is_valid {

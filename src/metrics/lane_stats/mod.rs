@@ -498,12 +498,13 @@ impl LaneStats {
             .store(ordinal.map_or(0, |n| n + 1), Relaxed);
     }
 
+    pub(crate) fn read_ordinal(&self) -> Option<u64> {
+        self.read_ordinal.load(Relaxed).checked_sub(1)
+    }
+
     /// Returns how many of the `removed` entries the lane has not read, or 0 if unknown.
     pub(crate) fn missing(&self, removed: u64) -> u64 {
-        match self.read_ordinal.load(Relaxed) {
-            0 => 0,
-            n => removed.saturating_sub(n - 1),
-        }
+        self.read_ordinal().map_or(0, |n| removed.saturating_sub(n))
     }
 
     /// Records a gap. `alarming` is false if possibly nothing was lost.

@@ -20,7 +20,7 @@ pub(super) struct Finding {
     pub(super) presence: Presence,
     /// For the newest anchor: whether the lane may have read it from a replica that had replaced its data.
     pub(super) may_have_resynced: bool,
-    /// For a trimmed anchor: whether the lane's consumer group has never delivered it.
+    /// For a trimmed anchor: whether the consumer group or the stream's counters show that this server never delivered it.
     pub(super) is_undelivered: bool,
 }
 
