@@ -37,7 +37,7 @@ pub enum GapCause {
     /// The messages were trimmed or deleted before they were read.
     Removed,
     /// Messages were removed, but possibly all of them had been read: the position has no entry
-    /// count to compare with. This needs no alert and does not affect health.
+    /// count to compare with. This does not affect health.
     Uncounted,
     /// The server lost its most recent messages, for example in a failover or a restore. The
     /// remaining messages were already processed and are not redelivered.

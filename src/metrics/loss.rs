@@ -16,10 +16,14 @@ const MAX_LOGGED_IDS: usize = 10;
 /// A consumer cannot know whether the publisher of a lost message has sent it again.
 const FAILOVER_REMEDY: &str = "republish only those that are still missing; to prevent this, set wait_for_replicas, or see 'Durability' in the guide";
 
+const TRIM_REMEDY: &str = "; check when_full, and whether another client trims the stream";
+
 /// Stored messages that were found to be missing.
 #[derive(Clone, Copy)]
 pub(crate) enum Loss<'a> {
     Gap(&'a Gap),
+    /// An uncounted gap that may be older than the position, as after a start before the oldest message.
+    InitialGap(&'a Gap),
     /// Entries were deleted while they were pending.
     Pending(&'a [StreamId]),
     /// A consumer group disappeared. The text describes how it was restored.
@@ -38,14 +42,17 @@ pub(crate) enum Loss<'a> {
 #[cold]
 pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: impl Display) {
     let count = match loss {
-        Loss::Gap(gap) => gap.lost,
+        Loss::Gap(gap) | Loss::InitialGap(gap) => gap.lost,
         Loss::Pending([]) => return,
         Loss::Pending(ids) => Some(ids.len() as u64),
         Loss::Unread(count) | Loss::BeforeStart(count) => Some(count),
         Loss::Group(_) | Loss::Tail(_) => None,
     };
 
-    let is_certain = !matches!(loss, Loss::Gap(gap) if gap.cause == GapCause::Uncounted);
+    let is_certain = match loss {
+        Loss::Gap(gap) | Loss::InitialGap(gap) => gap.cause != GapCause::Uncounted,
+        _ => true,
+    };
     if let Some(lane) = lane {
         lane.record_gap(count, is_certain);
     }
@@ -58,15 +65,17 @@ pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: imp
         suppressed.map(SuppressedLosses)
     };
     match loss {
-        Loss::Gap(gap) if !is_certain => log::info!("{gap} ({context})"),
+        Loss::InitialGap(gap) => log::info!("{gap} ({context})"),
+        // The next gap is counted, so this needs no throttle.
+        Loss::Gap(gap) if !is_certain => {
+            log::warn!("{gap} (event=gap_possible {context}){TRIM_REMEDY}");
+        }
         Loss::Gap(gap) if gap.cause == GapCause::Failover => {
             log::error!("{gap} (event=tail_lost {context}); {FAILOVER_REMEDY}");
         }
         Loss::Gap(gap) => {
             let remedy = match gap.cause {
-                GapCause::Removed => {
-                    "; check when_full, and whether another client trims the stream"
-                }
+                GapCause::Removed => TRIM_REMEDY,
                 _ => "",
             };
             if let Some(more) = permit(|lane| &lane.gap_throttle) {

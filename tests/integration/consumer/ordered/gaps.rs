@@ -591,7 +591,7 @@ fn position_past_stream_end_waits_for_reset() {
 }
 
 #[test]
-fn gap_without_ordinal_is_not_a_warning() {
+fn gap_without_ordinal_is_a_warning_but_does_not_affect_health() {
     let server = server();
     let streams = open(&server.url(), "peer", 1);
     let ids = handle(&streams, "peer", &refs(&ten()));
@@ -614,14 +614,14 @@ fn gap_without_ordinal_is_not_a_warning() {
     assert_eq!(streams.health().status, Status::Healthy);
     assert_eq!(
         logged(&[
-            "INFO",
-            "topic=peer partition=0 consumer=c",
+            "WARN",
+            "event=gap_possible topic=peer partition=0 consumer=c",
             "may or may not"
         ])
         .len(),
         1
     );
-    assert!(warned("topic=peer partition=0 consumer=c").is_empty());
+    assert_eq!(warned("topic=peer partition=0 consumer=c").len(), 1);
 
     // Later gaps are counted again.
     let _ = recorder.consumer.stop();
