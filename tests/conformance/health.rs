@@ -138,7 +138,7 @@ fn assert_health_stays(streams: &Streams, time: Duration, condition: impl Fn(&He
     }
 }
 
-fn cut_off(relay: &Relay) {
+pub fn cut_off(relay: &Relay) {
     relay.refuse_new(true).unwrap();
     relay.reset();
 }

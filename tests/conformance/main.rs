@@ -30,6 +30,7 @@ mod progress;
 mod short_runs;
 mod stopping;
 mod takeover;
+mod trimmed;
 mod unfinished;
 
 #[path = "../support/mod.rs"]
@@ -454,6 +455,48 @@ in_modes!(
     transactional,
     packed
 );
+
+/// The rows about trims, each in the modes that have their own code for it.
+mod trim {
+    use super::{in_modes, trimmed};
+
+    macro_rules! rows {
+        ($($row:ident: $($mode:ident),+;)+) => {$(
+            in_modes!($row, trimmed::$row, $($mode),+);
+        )+};
+    }
+
+    rows! {
+        backlog_is_counted: ordered, pool;
+        trim_after_a_long_rewind_is_reported: ordered, transactional, pool, leased_queue;
+        start_before_the_oldest_message_is_no_warning: ordered, pool;
+        trim_after_a_future_start_is_reported: ordered, transactional, packed_live, pool;
+        gap_is_reported_after_the_member_was_removed: pool, leased_queue;
+        restart_reports_only_lost_messages_of_an_emptied_partition: ordered, keyed, transactional, packed_transactional, pool;
+        trim_of_skipped_messages_is_no_loss: ordered, keyed, transactional;
+    }
+}
+
+/// The rows about lag and gaps, on a topic that was trimmed before.
+mod trimmed_topic {
+    use super::{Mode, delivery, health, in_modes, outages, progress, trimmed};
+
+    macro_rules! rows {
+        ($($module:ident::$row:ident: $($mode:ident),+;)+) => {$(
+            in_modes!($row, |mode| $module::$row(Mode { is_trimmed: true, ..mode }), $($mode),+);
+        )+};
+    }
+
+    rows! {
+        trimmed::backlog_is_counted: ordered, transactional, packed, pool, leased_queue;
+        trimmed::trim_after_a_future_start_is_reported: ordered;
+        outages::lag_is_sampled_when_xinfo_exceeds_the_output_limit: ordered, pool;
+        delivery::trimmed_messages_are_reported_as_a_gap: ordered, keyed, transactional, packed, pool, leased_queue;
+        health::gap_outlasts_a_move_of_its_partition: ordered, leased_queue;
+        health::start_time_causes_no_gap_and_hides_no_trim: ordered, pool;
+        progress::messages_trimmed_after_a_reset_are_counted_as_lost: ordered, pool;
+    }
+}
 
 /// The rows about short runs that take seconds, each in the modes that have their own code for it.
 mod short_run {

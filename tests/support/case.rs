@@ -124,7 +124,16 @@ impl Case {
             .url(server.url())
             .with_topic(&topic, of_topic.clone());
         let streams = Streams::open(settings.clone()).unwrap();
+        let partitions = of_topic.partitions;
         streams.admin().create(&topic, of_topic).unwrap();
+
+        if mode.is_trimmed {
+            for partition in 0..partitions.unwrap() {
+                publish_to(&streams, &topic, partition, &["expired"; 7]);
+                let key = stream_key(&topic, partition);
+                run_command(&server, &["XTRIM", &key, "MAXLEN", "0"]);
+            }
+        }
 
         Self {
             mode,

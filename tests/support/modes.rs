@@ -156,6 +156,8 @@ pub struct Mode {
     pub is_packed: bool,
     /// Whether a `handler_timeout` is set, which no call reaches.
     pub has_timeout: bool,
+    /// Whether each partition has had messages, which were all trimmed.
+    pub is_trimmed: bool,
 }
 
 pub const WORKERS: u32 = 4;
@@ -172,6 +174,7 @@ impl Mode {
         is_live: false,
         is_packed: false,
         has_timeout: false,
+        is_trimmed: false,
     };
     pub const LEASED_QUEUE: Self = Self {
         delivery: LeasedQueue,

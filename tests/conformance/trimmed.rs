@@ -1,0 +1,253 @@
+//! Lag and lost messages on topics that are trimmed.
+
+use std::time::SystemTime;
+
+use streamlane::{
+    admin::reset::ResetTo,
+    config::{AckDelete, StartFrom},
+    consumer::{ConsumerBuilder, GapCause, LaneState},
+    testing::Relay,
+    *,
+};
+
+use super::{Case, Instance, health::cut_off};
+use crate::support::*;
+
+/// The cause and the size of each gap.
+type Gaps = Seen<(GapCause, Option<u64>)>;
+
+fn start(
+    case: &Case,
+    configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+) -> (Instance, Gaps) {
+    let gaps = Gaps::default();
+    let record = gaps.clone();
+    let instance =
+        case.start(|b| configure(b).on_gap(move |gap| record.push((gap.cause, gap.lost))));
+    (instance, gaps)
+}
+
+fn with_fast_sampling(mode: Mode) -> Case {
+    let mut case = Case::new(mode, 1);
+    case.settings = case.settings.clone().sample_interval(SAMPLE_INTERVAL);
+    case
+}
+
+fn trim_to(case: &Case, entries: u64) {
+    let key = stream_key(&case.topic, 0);
+    case.redis(&format!("XTRIM {key} MAXLEN {entries}"));
+}
+
+fn pause(case: &Case, instance: &Instance) {
+    instance.with(Consumer::pause);
+    instance.wait_for_all(LaneState::Paused);
+    wait_until("the reads to end", || {
+        blocked_lanes(&case.server).is_empty()
+    });
+}
+
+pub fn backlog_is_counted(mode: Mode) {
+    let case = with_fast_sampling(mode);
+    case.publish(0, &["a"; 5]);
+    case.publish(0, &["block"; 60]);
+
+    // The second instance has never seen the consumer at either end of the stream.
+    let first = case.start(|b| b.batch_size(1));
+    case.processed.wait_for(5);
+    drop(first);
+    let instance = case.start(|b| b.batch_size(1));
+
+    wait_until("the count of the admin", || {
+        let progress = case.streams.admin().progress(&case.topic, "c").unwrap();
+        let lane = partition_status(&instance.streams, &case.topic, 0).unwrap();
+        lane.lag_entries > Some(0)
+            && lane.lag_entries == progress.partitions[0].lag
+            && lane.unread == lane.lag_entries.filter(|_| mode.is_queue())
+    });
+}
+
+#[test]
+fn samples_of_an_idle_queue_read_no_ordinal() {
+    let case = with_fast_sampling(Mode::WORK_QUEUE);
+    let instance = case.start(|b| b.block_timeout(NEVER));
+    let wait_for_sample_without_hget = || {
+        wait_until("a sample without HGET", || {
+            let monitor = Monitor::of(&case.server);
+            fresh_sample(&instance.streams, &case.topic, 0);
+            let reads = monitor.commands(&case.server, &["HGET"]);
+            let count = |field| reads.iter().filter(|r| r[2].ends_with(field)).count();
+
+            // A checkpoint reads the ordinal twice.
+            count(":ordinal") == 2 * count(":group")
+        });
+    };
+
+    wait_until_idle(&instance.streams);
+    wait_for_sample_without_hget();
+    pause(&case, &instance);
+    wait_for_sample_without_hget();
+}
+
+/// Returns a stopped consumer that was rewound over all but the first of `length` messages.
+fn rewound(mode: Mode, length: u64, count_limit: u64) -> Case {
+    let case = Case::new(mode, 1);
+    add_many(&case.server, &stream_key(&case.topic, 0), 0..length);
+    let instance = case.start(|b| b.start_from(StartFrom::Now));
+    instance.wait_for_all(LaneState::Running);
+    instance.finish();
+
+    let to = ResetTo::Id(StreamId::new(PAST_MS, 0));
+    let reset = case.streams.admin().reset(&case.topic, "c", to);
+    reset.repeat().count_limit(count_limit).apply().unwrap();
+    case
+}
+
+pub fn trim_after_a_long_rewind_is_reported(mode: Mode) {
+    // Columns: the length, the count limit, the gap and its log line.
+    for (length, limit, gap, line) in [
+        (
+            10_002,
+            0,
+            (GapCause::Removed, Some(9998)),
+            ["ERROR", "event=gap_detected"],
+        ),
+        (
+            20,
+            5,
+            (GapCause::Uncounted, None),
+            ["WARN", "event=gap_possible"],
+        ),
+    ] {
+        let case = rewound(mode, length, limit);
+        trim_to(&case, 3);
+
+        let (instance, gaps) = start(&case, |b| b);
+        instance.finish();
+        assert_eq!(gaps.all(), [gap]);
+        assert_eq!(case.processed.len(), 3);
+        case.only_line(&line);
+    }
+}
+
+#[test]
+fn queue_without_a_count_reports_no_gap_for_the_jobs_that_it_deletes() {
+    for ack_delete in [AckDelete::Immediate, AckDelete::AllGroups] {
+        let case = rewound(Mode::WORK_QUEUE, 20, 5);
+        trim_to(&case, 19);
+
+        let (instance, gaps) = start(&case, |b| b.ack_delete(ack_delete));
+        instance.finish();
+        assert_eq!((case.processed.len(), gaps.len()), (19, 0));
+    }
+}
+
+pub fn start_before_the_oldest_message_is_no_warning(mode: Mode) {
+    let hour_ago = StartFrom::Timestamp(SystemTime::now() - HOUR);
+    for from in [StartFrom::Beginning, hour_ago] {
+        let case = Case::new(mode, 1);
+        case.publish(0, &["trimmed", "a"]);
+        trim_to(&case, 1);
+        case.start(|b| b.start_from(from)).finish();
+
+        for to in [ResetTo::Start, ResetTo::Date(SystemTime::now() - HOUR)] {
+            let reset = case.streams.admin().reset(&case.topic, "c", to);
+            reset.repeat().apply().unwrap();
+            case.start(|b| b).finish();
+        }
+        assert_eq!(case.logged(&["event=gap_"]), [""; 0]);
+    }
+}
+
+pub fn trim_after_a_future_start_is_reported(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let time = SystemTime::now() + SECOND;
+    let (instance, gaps) = start(&case, |b| b.start_from(StartFrom::Timestamp(time)));
+    instance.wait_for_all(LaneState::Running);
+    pause(&case, &instance);
+
+    wait_until("the start", || SystemTime::now() > time + SOON);
+    case.publish(0, &["trimmed"; 3]);
+    case.publish(0, &["a"]);
+    trim_to(&case, 1);
+
+    // A new connection starts with a gap check.
+    case.redis("CLIENT KILL TYPE normal");
+    instance.with(Consumer::resume);
+    gaps.wait_for(1);
+    case.only_line(&["event=gap_"]);
+}
+
+pub fn gap_is_reported_after_the_member_was_removed(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let (instance, gaps) = start(&case, |b| b);
+    instance.wait_for_all(LaneState::Running);
+
+    for (round, lost) in [(1, 5), (2, 3), (3, 9)] {
+        pause(&case, &instance);
+        case.publish(0, &vec!["a"; lost + 1]);
+        trim_to(&case, 1);
+        wait_until("the gap", || instance.total(|p| p.gaps) == round as u64);
+
+        instance.with(Consumer::resume);
+        assert_eq!(gaps.wait_for(round)[round - 1].1, Some(lost as u64));
+        instance.wait_until_committed();
+
+        // Another member deletes this counter after `lease_ttl` without a heartbeat.
+        let meta = positions_key(&case.topic) + ":meta";
+        let fields = case.redis(&format!("HKEYS {meta}"));
+        let counter = fields.items().iter().find(|f| f.text().contains("missed"));
+        case.redis(&format!("HDEL {meta} {}", counter.unwrap().text()));
+    }
+}
+
+pub fn restart_reports_only_lost_messages_of_an_emptied_partition(mode: Mode) {
+    for lost in [0, 5] {
+        let mut case = Case::new(mode, 1);
+        let relay = Relay::to(&case.server).unwrap();
+        case.settings = case.settings.clone().url(relay.url());
+        case.publish(0, &["old"; 3]);
+        let (instance, gaps) = start(&case, |b| b);
+        instance.wait_until_committed();
+        trim_to(&case, 0);
+        case.redis("SAVE");
+
+        case.publish(0, &vec!["lost"; lost]);
+        instance.wait_until_committed();
+        cut_off(&relay);
+        case.server.kill();
+        case.server.restart().unwrap();
+
+        // A newer message makes the lost ones look trimmed.
+        case.publish(0, &["new"]);
+        relay.refuse_new(false).unwrap();
+        case.processed.wait_for(3 + lost + 1);
+
+        let expected = Vec::from_iter((lost > 0).then_some((GapCause::Failover, None)));
+        assert_eq!(gaps.all(), expected);
+        let lines = case.logged(&["event=tail_lost", "consumer=c"]);
+        assert_eq!(lines.len(), expected.len());
+    }
+}
+
+pub fn trim_of_skipped_messages_is_no_loss(mode: Mode) {
+    let case = with_fast_sampling(mode);
+    case.publish(0, &["a"]);
+    let (instance, gaps) = start(&case, |b| b);
+    instance.wait_until_committed();
+    pause(&case, &instance);
+
+    case.publish(0, &["skipped"; 15]);
+    let reset = case.streams.admin().reset(&case.topic, "c", ResetTo::End);
+    reset.force().discard().apply().unwrap();
+    wait_for_log(&[&case.topic, "event=position_reset"]);
+    trim_to(&case, 0);
+
+    assert_eq!(fresh_sample(&instance.streams, &case.topic, 0).missing, 0);
+    assert_eq!(case.logged(&["event=unread_trimmed"]), [""; 0]);
+
+    // A later message still counts.
+    case.publish(0, &["lost"]);
+    trim_to(&case, 0);
+    instance.with(Consumer::resume);
+    assert_eq!(gaps.wait_for(1), [(GapCause::Removed, Some(1))]);
+}
