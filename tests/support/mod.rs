@@ -38,6 +38,8 @@ pub mod rng;
 pub mod round_trips;
 pub mod timers;
 pub mod tls;
+#[cfg(feature = "tls")]
+pub mod tls_keys;
 
 #[allow(unused_imports)]
 pub use self::{

@@ -1,6 +1,14 @@
 //! TLS connections, and the secrecy of passwords and private keys.
 
-use std::{fmt::Write, fs, io::Read, net::TcpListener, sync::Arc, thread, time::Duration};
+use std::{
+    fmt::Write,
+    fs,
+    io::Read,
+    net::TcpListener,
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
 use rustls::{
@@ -17,7 +25,7 @@ use streamlane::{
     testing::{Direction, Fault, PrivateServer, Relay, ServerBuilder},
 };
 
-use crate::support::{harness::PrivateCluster, tls::Pki, *};
+use crate::support::{harness::PrivateCluster, process::run_isolated, tls::Pki, *};
 
 fn with_identity(settings: Settings, pki: &Pki) -> Settings {
     let (certificate, key) = pki.issue(&["client"], 2999);
@@ -56,6 +64,63 @@ fn every_publisher_and_consumer_works_with_mutual_tls(Mode { delivery, .. }: Mod
     }
 }
 in_modes!(every_publisher_and_consumer_works_with_mutual_tls: ordered, work_queue, leased_queue);
+
+const RECORDS_PER_KEY: u32 = 24;
+
+/// Publishes through each API to a consumer of each mode, until every path has exhausted a key.
+fn exhaust_keys(protocol: &str, padding: usize) {
+    capture_logs();
+    tls_keys::limit_records_per_key(RECORDS_PER_KEY.into());
+    let pki = Pki::new();
+    let server = pki.server().config(format!("tls-protocols {protocol}"));
+    let server = server.start().unwrap();
+    let settings = pki.trust(settings(&server.tcp_url(), "t", 1));
+    let streams = Streams::open(settings.publish_timeout(TOO_LONG)).unwrap();
+
+    let mut consumers = Vec::new();
+    for (n, delivery) in ALL_MODES.iter().enumerate() {
+        let seen = Seen::default();
+        let builder = streams.consumer("t").name(format!("c{n}"));
+        let builder = builder.delivery(*delivery).batch_size(4);
+        consumers.push((recording(builder, &seen).start().unwrap(), seen));
+    }
+
+    let mut sent = Vec::new();
+    for (api, publish) in publish_apis(&streams, "t") {
+        for n in 0..2 * RECORDS_PER_KEY {
+            let body = format!("{api} {n}") + &" ".repeat(n as usize % 2 * padding);
+            let message = TestMessage {
+                body: &body,
+                ..TestMessage::default()
+            };
+
+            // A stalled request would be resent silently, after half of the timeout.
+            let start = Instant::now();
+            publish(message).unwrap_or_else(|e| panic!("{api} {n}: {e}"));
+            assert!(start.elapsed() < WAIT_TIMEOUT, "{api} {n} has stalled");
+            sent.push(body);
+        }
+    }
+
+    assert!(stored_bodies(&server, "t", 0) == sent);
+    for (_consumer, seen) in consumers {
+        assert!(seen.wait_for(sent.len()) == sent);
+    }
+}
+
+#[test]
+fn key_updates_cause_no_timeout_and_no_error() {
+    run_isolated(|| {
+        // Every other request spans two records.
+        exhaust_keys("TLSv1.3", 17_000);
+        assert_eq!(warned("failed"), [""; 0]);
+    });
+}
+
+#[test]
+fn exhausted_key_of_tls_1_2_causes_a_reconnect() {
+    run_isolated(|| exhaust_keys("TLSv1.2", 0));
+}
 
 #[test]
 fn threads_share_one_session() {

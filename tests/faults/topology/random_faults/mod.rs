@@ -61,6 +61,10 @@ fn run(topology: Topology, tls: bool) {
         rng.below(2);
     }
 
+    // With so few records per key, many faults coincide with a key update.
+    #[cfg(feature = "tls")]
+    tls_keys::limit_records_per_key(16);
+
     let pki = tls.then(Pki::new);
     let builder = pki
         .as_ref()
