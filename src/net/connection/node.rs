@@ -252,7 +252,7 @@ impl NodeConnection {
             .with_outcome(Outcome::Unknown)
     }
 
-    /// Closes the connection and discards unsent data, without reporting an outage.
+    /// Shuts the connection down without reporting an outage. Unsent data is discarded only when the socket is dropped.
     pub(super) fn abort(&self) {
         self.broken.store(true, Ordering::Relaxed);
         self.socket.abort();

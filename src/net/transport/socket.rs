@@ -266,8 +266,8 @@ impl Socket {
         let _ = self.inner.shutdown(std::net::Shutdown::Both);
     }
 
-    /// Like [`Self::shutdown`], but discards unsent data, which could otherwise arrive after data
-    /// from a newer connection.
+    /// Like [`Self::shutdown`], but dropping the socket then discards unsent data. Until the drop, that data can
+    /// still arrive, even after data from a newer connection.
     pub(crate) fn abort(&self) {
         let _ = self.inner.set_linger(Some(Duration::ZERO));
         self.shutdown();
