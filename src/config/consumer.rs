@@ -48,7 +48,7 @@ section! {
         /// processed. If empty, all types are handled.
         ///
         /// A skipped message reaches no other instance of the consumer, so health is Degraded while their filters
-        /// differ. An entry without a type field is [malformed](crate::Message::malformed), and is not skipped.
+        /// differ. An entry without a type field is [malformed](crate::Message::malformed), and goes to the error policy.
         filter: Vec<String> = Vec::new(), StringList,
             set(types: impl IntoIterator<Item = impl Into<String>>)
                 types.into_iter().map(Into::into).collect();

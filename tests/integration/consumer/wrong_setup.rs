@@ -76,7 +76,19 @@ fn filter_does_not_skip_entries_without_a_type(mode: Mode) {
     assert_eq!(case.consume(|b| b.filter(["T"]), case.handler()), 3);
     assert_eq!(case.calls.all().len(), 1);
 }
-in_modes!(filter_does_not_skip_entries_without_a_type: ordered, keyed, transactional, work_queue, pool, packed, double);
+in_modes!(filter_does_not_skip_entries_without_a_type: ordered, keyed, transactional, work_queue, pool, packed, double,
+    batch, batch_queue, polling, packed_batch, double_leased_batch);
+
+fn batch_has_the_malformed_entries_that_pass_its_filter(mode: Mode) {
+    for (types, fields) in [(&["T"][..], "t T"), (&[], "b x")] {
+        let case = Case::new(mode, 1);
+        case.append(0, fields);
+
+        let dead_letters = case.consume(|b| b.filter(types.iter().copied()), case.handler());
+        assert_eq!((dead_letters, case.calls.len()), (0, 1));
+    }
+}
+in_modes!(batch_has_the_malformed_entries_that_pass_its_filter: batch, polling);
 
 fn consumer_with_the_name_of_the_executable_is_logged(mode: Mode) {
     let case = Case::new(mode, 2);
