@@ -8,7 +8,7 @@ use streamlane::{
     *,
 };
 
-use crate::support::*;
+use crate::support::{case::Case, *};
 
 /// Calls `wait` and `stop` concurrently, as a service with a signal handler does.
 #[track_caller]
@@ -179,6 +179,50 @@ fn lane_that_outlasts_the_shutdown_timeout() {
     let _batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();
     assert_stop_fails(&streams, "shutdown_timeout");
 }
+
+#[test]
+fn shutdown_timeout_applies_beside_a_consumer_with_a_longer_one() {
+    for timeouts in [[HOUR, SHORT], [SHORT, HOUR]] {
+        let topic = &*unique_topic();
+        let (_server, streams, _) = topic_with_messages(topic, 1);
+        let mut consumers = timeouts.map(|timeout| {
+            let name = if timeout == SHORT { "short" } else { "long" };
+            let builder = streams.consumer(topic).name(name);
+            builder.shutdown_timeout(timeout).start_polling().unwrap()
+        });
+
+        thread::scope(|scope| {
+            let _batches = consumers
+                .each_mut()
+                .map(|c| c.poll(WAIT_TIMEOUT).unwrap().unwrap());
+            scope.spawn(|| assert_stop_fails(&streams, "after shutdown_timeout"));
+            wait_for_log(&["event=shutdown_timed_out", topic, "consumer=short"]);
+        });
+    }
+}
+
+fn failure_during_a_stop_is_a_warning_unless_it_is_the_cancellation(mode: Mode) {
+    for checks in [false, true] {
+        let case = Case::new(mode, 1);
+        let id = case.publish(0, &["x"])[0];
+        let handler = move |m: &Message<'_>| {
+            wait_until("the stop", || m.is_interrupted());
+            if checks {
+                m.check_cancelled()?;
+            }
+            Err("no such account".into())
+        };
+        let instance = case.start_as("a", |b| b, handler).unwrap();
+        case.calls.wait_for(1);
+        let _ = instance.stop();
+
+        let warnings = case.logged(&["WARN", "event=result_discarded", &format!("id={id}")]);
+        assert_eq!(warnings.len(), usize::from(!checks));
+        assert_eq!(case.restart().len(), 1);
+    }
+}
+in_modes!(failure_during_a_stop_is_a_warning_unless_it_is_the_cancellation:
+    polling, polling_queue, batch, transactional, pool_timed);
 
 #[test]
 fn consumers_share_the_deadline_while_the_server_hangs() {

@@ -18,6 +18,7 @@ pub(crate) type SharedFailureLog = Arc<Mutex<FailureLog>>;
 #[derive(Default)]
 pub(crate) struct FailureLog {
     failure: LogThrottle,
+    failure_at_stop: LogThrottle,
     skip: LogThrottle,
     dead_letter: LogThrottle,
     eviction: LogThrottle,
@@ -81,6 +82,22 @@ impl FailureLog {
             unwind::safe_to_string(failure),
             Ids(records),
             Suppressed(suppressed.unwrap_or(0)),
+        );
+    }
+
+    /// Logs a failure to which the error policy does not apply, because the lane is stopping.
+    pub(super) fn report_failure_at_stop(
+        &mut self,
+        control: &Control,
+        failure: &Failure,
+        records: &[IndexEntry],
+    ) {
+        log::warn_throttled!(
+            self.failure_at_stop,
+            "handler failed during a stop or handover, so the error policy does not apply: {} \
+             (event=result_discarded {control} id={}){suppressed}; if this repeats, let the consumer run longer",
+            unwind::safe_to_string(failure),
+            Ids(records)
         );
     }
 

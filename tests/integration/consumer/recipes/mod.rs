@@ -1,13 +1,14 @@
-//! Runs the guide's examples for fixed frames and for loading a backlog.
+//! Runs the guide's examples for fixed frames, for a short job and for loading a backlog.
 
 mod frames;
 mod loading;
+mod short_job;
 
 use std::collections::BTreeMap;
 
 use streamlane::{config::StartFrom, *};
 
-use self::{frames::poll_frame, loading::is_loaded};
+use self::{frames::poll_frame, loading::is_loaded, short_job::run_job};
 use crate::support::*;
 
 #[test]
@@ -16,6 +17,7 @@ fn guide_shows_the_tested_code() {
     let live_readers = include_str!("../../../../src/docs/live-readers.md");
     for (page, code) in [
         (polling, include_str!("frames.rs")),
+        (polling, include_str!("short_job.rs")),
         (live_readers, include_str!("loading.rs")),
     ] {
         assert!(page.contains(&format!("```rust\n{code}```")), "{code}");
@@ -56,6 +58,20 @@ fn frame_takes_one_batch_of_each_partition() {
         assert_eq!(sorted(applied), (0..busy).collect::<Vec<_>>());
     }
 }
+
+fn short_job_dead_letters_a_failing_message(mode: Mode) {
+    let case = case::Case::new(mode, 1);
+    case.publish(0, &["a", "fail", "b"]);
+
+    // On a busy machine, a run can end early.
+    wait_until("the dead letter", || {
+        let builder = mode.builder(&case.streams, &case.topic);
+        let consumer = builder.retries(2).retry_backoff(SOON).start_polling();
+        run_job(consumer.unwrap(), SECOND, case.handler()).unwrap();
+        case.dead_letters().len() == 1
+    });
+}
+in_modes!(short_job_dead_letters_a_failing_message: ordered, work_queue);
 
 fn start_gated(streams: &Streams, gate: &HandlerGate) -> Consumer {
     let builder = streams.reader("t").start_from(StartFrom::Beginning);
