@@ -71,6 +71,10 @@ pub struct Idempotency {
 /// Marker value for completed work, shared with other RedisEvents clients.
 const DONE: &str = "1";
 
+// Replies of the scripts that end a claim.
+const WAS_HELD: i64 = 1;
+const WAS_COMPLETED: i64 = 2;
+
 impl Idempotency {
     pub(crate) fn new(context: &Context, scope: &str) -> Self {
         let prefix = context.keys.idempotency_prefix(scope);
@@ -288,9 +292,9 @@ impl Claim {
         let mut may_be_applied = false;
 
         // The script is safe to repeat, and the work would run again after an error.
-        let was_held = loop {
+        let reply = loop {
             let mut e = match self.run("complete", command, deadline.for_attempt()) {
-                Ok(was_held) => break was_held,
+                Ok(reply) => break reply,
                 Err(e) => e,
             };
 
@@ -303,12 +307,13 @@ impl Claim {
             }
         };
 
-        // An attempt without a reply may have replaced the token already.
-        let is_in_time = was_held || (may_be_applied && !self.remaining().is_zero());
-        Ok(if is_in_time {
-            Completion::InTime
-        } else {
-            Completion::Late
+        Ok(match reply {
+            Value::Int(WAS_HELD) => Completion::InTime,
+            // An attempt without a reply may have replaced the token already.
+            Value::Int(WAS_COMPLETED) if may_be_applied && !self.remaining().is_zero() => {
+                Completion::InTime
+            }
+            _ => Completion::Late,
         })
     }
 
@@ -326,7 +331,8 @@ impl Claim {
         self.release_on_drop = false;
         let lock = Lock::new(&self.key, &self.token);
         let command = |mode| lock.with_mode(mode).release().into_cmd();
-        self.run("release", command, self.shared.deadline())
+        let reply = self.run("release", command, self.shared.deadline())?;
+        Ok(reply == Value::Int(WAS_HELD))
     }
 
     fn run(
@@ -334,13 +340,12 @@ impl Claim {
         operation: &'static str,
         command: impl Fn(EvalMode) -> Cmd,
         deadline: Deadline,
-    ) -> Result<bool> {
+    ) -> Result<Value> {
         let run = |mode| {
             self.shared
                 .call(&command(mode), Repeat::IfNotApplied, deadline)
         };
-        let reply = with_eval_fallback(run).map_err(|e| e.with_operation(operation))?;
-        Ok(reply == Value::Int(1))
+        with_eval_fallback(run).map_err(|e| e.with_operation(operation))
     }
 }
 

@@ -327,6 +327,27 @@ fn complete_is_retried_after_a_brief_outage() {
 }
 
 #[test]
+fn complete_is_late_after_a_lost_reply_if_the_server_has_lost_the_claim() {
+    for is_claimed_again in [true, false] {
+        let server = server();
+        let mut response = Some(StubResponse::Close);
+        let proxy = intercepting_proxy(&server, move |args, _| {
+            response.take_if(|_| is_command(args, "EVALSHA") && has_arg(args, MARKER))
+        });
+        let claim = |url: &str| bets(url).claim("id", HOUR).unwrap().acquired().unwrap();
+
+        let lost = claim(&proxy.url());
+        expire_marker(&server);
+        let other = is_claimed_again.then(|| claim(&server.url()));
+
+        assert_eq!(lost.complete(HOUR).unwrap(), Completion::Late);
+        if let Some(other) = other {
+            assert_eq!(other.complete(HOUR).unwrap(), Completion::InTime);
+        }
+    }
+}
+
+#[test]
 fn oom_rejects_new_claims_but_allows_complete_and_release() {
     let server = server();
     let bets = bets(&server.url());
