@@ -8,7 +8,10 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::error::{StoreError, check_id};
 use crate::{
-    base::lock::{Mutex, SlowMutex},
+    base::{
+        lock::{Mutex, SlowMutex},
+        random,
+    },
     error::Error,
     message::{Message, Scratch, encode::JsonEncoder},
     state::{Command, CommitResult, Condition, Outbox},
@@ -130,7 +133,7 @@ impl<V> RedisViewStore<V> {
             .outbox
             .transaction()
             .when(Condition::check(token("HGET"), move |now| *now == before))
-            .command(token("HSET").arg(fastrand::u64(..)))
+            .command(token("HSET").arg(u64::from_ne_bytes(random::bytes())))
             .command(command)
             .commit()?;
         match result {
