@@ -60,6 +60,13 @@ impl Size {
     pub(crate) fn mean(self) -> u64 {
         (self.bytes / self.messages.max(1)).max(1)
     }
+
+    /// Returns how many messages of the mean size fit in `bytes`. The rounded [`mean`](Self::mean) is too inexact for
+    /// packed messages of a few bytes.
+    pub(crate) fn messages_in(self, bytes: u64) -> u64 {
+        let scaled = u128::from(bytes) * u128::from(self.messages.max(1));
+        u64::try_from(scaled / u128::from(self.bytes.max(1))).unwrap_or(u64::MAX)
+    }
 }
 
 /// Credit for one quantity. Relaxed, because the limits are soft and it synchronizes no other memory.
