@@ -102,6 +102,20 @@ impl Operation {
         Err(Error::new(ErrorKind::Argument, "safety check", message))
     }
 
+    /// Fails without `force`, because a deletion would include `items` that its preview did not cover.
+    pub(super) fn require_force_for_later(&self, items: &str) -> Result<()> {
+        if self.force {
+            return Ok(());
+        }
+
+        let message = format!(
+            "nothing was changed (topic={}), because {items} were added after the preview; stop the services that \
+             add them, and try again",
+            self.topic
+        );
+        Err(Error::new(ErrorKind::Argument, "safety check", message))
+    }
+
     /// Fails unless a streamlane instance of the consumer has run, and the consumer was not deleted since.
     pub(super) fn require_registered(&self, client: &mut TopicClient<'_>) -> Result<()> {
         if client.registered()?.contains_key(self.consumer()) {

@@ -11,9 +11,17 @@ const STREAM: &str = "re:s:{t}:0";
 const GROW: &str = "HSET re:m:{t} partitions 2; XADD re:s:{t}:1 1-0 b x";
 const READ: &str = "XREADGROUP GROUP c gone#0a1b2c3d STREAMS re:s:{t}:0 >";
 
-/// Runs the tool, and calls `meanwhile` before it confirms the prompt. Captures only stdout.
+/// Runs the tool, and calls `meanwhile` before it confirms the prompt. Discards stderr.
 fn confirm_after(server: &PrivateServer, line: &str, meanwhile: impl FnOnce()) -> CliOutput {
-    let terminal = Terminal::new();
+    confirm_on(&Terminal::new(), server, line, meanwhile)
+}
+
+fn confirm_on(
+    terminal: &Terminal,
+    server: &PrivateServer,
+    line: &str,
+    meanwhile: impl FnOnce(),
+) -> CliOutput {
     let mut command = program_for(server, &line.split(' ').collect::<Vec<_>>());
     command.stdin(terminal.stdio()).stderr(terminal.stdio());
     let child = command.stdout(Stdio::piped()).spawn().unwrap();
@@ -71,6 +79,38 @@ fn trim_deletes_only_the_previewed_messages() {
         assert_eq!(kept.first().map(String::as_str), Some(oldest), "{options}");
         assert_eq!(number(&server, "XLEN re:s:{t}:1"), 1, "{options}");
     }
+}
+
+/// The trim cannot know that the deleted entry is a later one, so it keeps one more.
+#[test]
+fn trim_reports_if_it_deletes_fewer_messages_than_previewed() {
+    let server = server();
+    recreate(&server, "");
+
+    let terminal = Terminal::new();
+    let output = confirm_on(&terminal, &server, "trim t --max-len 3 --discard", || {
+        add(&server, 11..=11);
+        query(&server, &format!("XDEL {STREAM} 11-0"));
+    });
+
+    assert!(output.stdout(0).contains("6 messages were deleted"));
+    terminal.type_line("the end");
+    assert!(
+        terminal
+            .read_until("the end")
+            .contains("1 of the previewed")
+    );
+}
+
+#[test]
+fn reset_does_not_report_the_deletion_of_jobs_that_were_read() {
+    let server = server();
+    recreate(&server, &format!("XGROUP CREATE {STREAM} c 0"));
+
+    let line = "reset t c --to 3-0 --discard --pending keep --json";
+    let process = || query_all(&server, &format!("{READ}; XTRIM {STREAM} MAXLEN 0"));
+    let result = confirm_after(&server, line, process).object(0);
+    assert_eq!(result["trimmed_since_preview"], false);
 }
 
 #[test]

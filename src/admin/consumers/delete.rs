@@ -194,10 +194,9 @@ impl DeleteConsumer {
         let consumer = self.operation.consumer();
         operation.run("delete consumer", |client| {
             let streams = client.streams()?;
-            let mut found = self.inspect(client, &streams)?;
+            let found = self.inspect(client, &streams)?;
             if self.has_new_failures(&found) {
-                let user = "instance that has added retries or dead letters since the preview";
-                found.alive.push(user.into());
+                operation.require_force_for_later("retries or dead letters")?;
             }
 
             for partition in &found.groups {

@@ -207,12 +207,11 @@ impl DeleteTopic {
     fn delete(&self, client: &mut TopicClient<'_>) -> Result<u64> {
         let topic = client.topic;
         let layout = client.layout()?;
-        let mut found = self.inspect(client, &layout)?;
+        let found = self.inspect(client, &layout)?;
         if let Some(preview) = &self.previewed
             && (found.added != preview.added || found.delayed > preview.delayed)
         {
-            let user = "publisher that has added messages since the preview";
-            found.alive.push(user.into());
+            self.operation.require_force_for_later("messages")?;
         }
 
         self.check(&found)?;

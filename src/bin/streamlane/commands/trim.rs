@@ -12,6 +12,7 @@ use crate::{
         Output,
         format::with_commas,
         progress::{self, Job},
+        stderr::print_err,
     },
 };
 
@@ -114,9 +115,21 @@ impl Trim {
         for p in &done {
             out.object(&to_json(p, true))?;
         }
-        let total = done.iter().map(|p| p.trimmed).sum();
-        out.line(format_args!("{} messages were deleted", with_commas(total)))?;
-        Ok(job.exit_status(Exit::Success))
+        let deleted = done.iter().map(|p| p.trimmed).sum();
+        out.line(format_args!(
+            "{} messages were deleted",
+            with_commas(deleted)
+        ))?;
+        out.flush()?;
+
+        let exit = job.exit_status(Exit::Success);
+        if exit == Exit::Success && deleted < total {
+            print_err(format_args!(
+                "{} of the previewed messages were kept or already gone; --dry-run shows those that remain",
+                with_commas(total - deleted)
+            ));
+        }
+        Ok(exit)
     }
 }
 
