@@ -151,7 +151,8 @@ impl Skip {
                     None
                 };
                 match location {
-                    Some(Location::Stream | Location::Unknown) => {}
+                    Some(Location::Stream) => {}
+                    Some(Location::Unknown) => break, // Another search would take as long.
                     Some(Location::Schedule(item)) => {
                         let queue = keys.retry_queue(topic, consumer);
                         client.run(&commands::zadd_lower(queue, 0, &item))?;

@@ -321,6 +321,8 @@ impl<S: Source> Selection<S> {
                 "{} message(s) were delivered, cancelled or rescheduled in the meantime; `list` shows those that remain",
                 selected - count
             ));
+        } else if exit != Exit::Interrupted && count < selected {
+            out.line(format_args!("{} not scheduled", selected - count))?;
         }
         Ok(exit)
     }

@@ -60,7 +60,7 @@ impl Skip {
             SkipState::Passed => ("passed", "has already passed; nothing was changed"),
             _ => (
                 "waiting",
-                "will be dead-lettered when the consumer next reaches it",
+                "will be dead-lettered when the consumer next reaches it, unless it is processed by then",
             ),
         };
 
