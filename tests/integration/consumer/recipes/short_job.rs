@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use streamlane::{HandlerResult, Message, consumer::PollingConsumer};
 
-/// Processes messages until none has arrived for `idle`, which must exceed the longest retry delay.
+/// Processes messages until none has arrived for `idle`, which must exceed `takeover_timeout` and the longest retry delay.
 pub fn run_job(
     mut consumer: PollingConsumer,
     idle: Duration,
