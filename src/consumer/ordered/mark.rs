@@ -14,7 +14,10 @@ use crate::{
     base::{Escaped, clock, log, random},
     consumer::lane::{Control, Fetcher, Interruption, LaneExit, LaneIo},
     error::{Error, ErrorKind, Outcome, Result},
-    net::{commands::history_id, scripts::scripts},
+    net::{
+        commands::{Request, hget, history_id},
+        scripts::scripts,
+    },
     publisher::Encoder,
     state::{
         BatchResult, BatchTransaction, Command, Condition, Rejection, Reply, TransactionScope,
@@ -99,6 +102,14 @@ impl fmt::Display for Mark {
         write!(f, "{id} {replay} {} {}", self.reset, self.owner)?;
         self.ordinal.map_or(Ok(()), |n| write!(f, " {n}"))
     }
+}
+
+/// Returns the ID up to which the server has a partition's effects.
+pub(crate) fn read_mark(key: &str) -> Request<StreamId> {
+    hget::<Vec<u8>>(key, "mark").map(|text| {
+        let mark = text.and_then(|text| Mark::parse(&text));
+        mark.unwrap_or_default().id
+    })
 }
 
 /// A lane's access to its mark.

@@ -41,8 +41,8 @@ mod transactions;
 mod window;
 
 pub(crate) use self::{
-    flusher::Flusher, gap_check::ReadPosition, replays::has_replay, start::Positions,
-    store::KNOWN_PARTITIONS_FIELD, tracker::PositionTracker,
+    flusher::Flusher, gap_check::ReadPosition, mark::read_mark, replays::has_replay,
+    start::Positions, store::KNOWN_PARTITIONS_FIELD, tracker::PositionTracker,
 };
 #[cfg(feature = "admin")]
 pub(crate) use self::{

@@ -216,13 +216,19 @@ in_modes!(lane_keeps_its_connection_to_a_primary_without_replicas: ordered, keye
 /// Partition 0 is drained when the restart loses its effects.
 #[test]
 fn drain_waits_for_the_effects_that_a_restart_has_lost() {
+    drain_across_a_restart(&[]);
+    drain_across_a_restart(&["slow"]);
+}
+
+fn drain_across_a_restart(later: &[&str]) {
     let case = Case::new(Mode::TRANSACTIONAL, 2);
     let is_restored = Switch::default();
     let switch = is_restored.clone();
     let handler = move |m: &Message<'_>| {
         match (m.partition(), switch.is_on()) {
             (1, false) => return Err(LedgerDown).or_retry_after(SHORT),
-            (0, true) => thread::sleep(5 * SHORT),
+            (0, true) => thread::sleep(3 * SHORT),
+            (0, false) if m.body() == b"slow" => thread::sleep(4 * SECOND),
             _ => {}
         }
         Ok(())
@@ -243,9 +249,25 @@ fn drain_waits_for_the_effects_that_a_restart_has_lost() {
     thread::scope(|scope| {
         scope.spawn(|| instance.finish());
         thread::sleep(3 * SHORT);
+        case.publish(0, later);
+        wait_until("the later call", || {
+            case.attempts("slow").len() >= later.len()
+        });
+
         case.server.kill();
         is_restored.turn_on();
         case.server.restart().unwrap();
     });
     assert_eq!(effects(), Some(6));
+}
+
+/// No call moves the mark past these messages, and no read ends before the deadline.
+#[test]
+fn transactional_drain_ends_after_filtered_messages() {
+    let case = Case::new(Mode::TRANSACTIONAL, 2);
+    case.publish(0, &["a", "other"]);
+    case.publish(1, &["other"]);
+    case.start(|b| b.filter(["a"]).block_timeout(NEVER))
+        .finish();
+    assert_eq!(case.processed.len(), 1);
 }
