@@ -53,10 +53,16 @@ pub enum GapCause {
 }
 
 impl Gap {
-    /// Merges this gap with one that was detected later.
+    /// Merges this gap with one that was detected later. A possible loss does not hide a certain one.
     pub(crate) fn merge(self, other: Self) -> Self {
         let sum = self.lost.zip(other.lost);
+        let cause = match other.cause {
+            GapCause::Uncounted => self.cause,
+            cause => cause,
+        };
+
         Self {
+            cause,
             lost: sum.map(|(one, more)| one + more),
             position: self.position,
             ..other
@@ -112,6 +118,35 @@ impl fmt::Display for Gap {
         match self.first {
             Some(first) => write!(f, "; the first message after the gap is {first}"),
             None => write!(f, "; reading resumes after {}", self.resumes_after),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merge_keeps_the_cause_of_a_certain_loss() {
+        use GapCause::{Recreated, Removed, Uncounted};
+        let gap = |cause| Gap {
+            topic: "t".into(),
+            consumer: "c".into(),
+            partition: 0,
+            position: StreamId::MIN,
+            first: None,
+            lost: None,
+            cause,
+            resumes_after: StreamId::MIN,
+        };
+
+        for (earlier, later, merged) in [
+            (Removed, Uncounted, Removed),
+            (Uncounted, Removed, Removed),
+            (Uncounted, Uncounted, Uncounted),
+            (Removed, Recreated, Recreated),
+        ] {
+            assert_eq!(gap(earlier).merge(gap(later)), gap(merged));
         }
     }
 }
