@@ -68,7 +68,10 @@ pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: imp
         Loss::InitialGap(gap) => log::info!("{gap} ({context})"),
         // The next gap is counted, so this needs no throttle.
         Loss::Gap(gap) if !is_certain => {
-            log::warn!("{gap} (event=gap_possible {context}){TRIM_REMEDY}");
+            log::warn!(
+                "{gap} (event=gap_possible {context}); nothing is lost if they were all processed or older than \
+                 start_from, so check whether any are missing"
+            );
         }
         Loss::Gap(gap) if gap.cause == GapCause::Failover => {
             log::error!("{gap} (event=tail_lost {context}); {FAILOVER_REMEDY}");
