@@ -474,6 +474,9 @@ mod trim {
         gap_is_reported_after_the_member_was_removed: pool, leased_queue;
         restart_reports_only_lost_messages_of_an_emptied_partition: ordered, keyed, transactional, packed_transactional, pool;
         trim_of_skipped_messages_is_no_loss: ordered, keyed, transactional;
+        trim_after_a_reset_is_reported_during_a_pause: ordered, keyed, transactional;
+        reset_before_the_oldest_message_counts_only_later_trims: ordered, transactional, packed, pool;
+        trim_during_a_call_is_reported_without_a_count: ordered, transactional;
     }
 }
 

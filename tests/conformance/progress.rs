@@ -579,7 +579,12 @@ fn projector_reports_trimmed_history() {
         assert_eq!(reports_after_run("new"), 1);
 
         let reset = case.streams.admin().reset(&case.topic, "c", ResetTo::Start);
-        reset.repeat().apply().unwrap();
+        let reset = reset.repeat();
+        reset.apply().unwrap();
         assert_eq!(reports_after_run("c"), 2);
+
+        reset.apply().unwrap();
+        case.redis(&format!("XTRIM {} MAXLEN 1", stream_key(&case.topic, 0)));
+        assert_eq!(reports_after_run("c"), 3);
     }
 }

@@ -1,6 +1,9 @@
 //! Lag and lost messages on topics that are trimmed.
 
-use std::time::SystemTime;
+use std::{
+    thread,
+    time::{Instant, SystemTime},
+};
 
 use streamlane::{
     admin::reset::ResetTo,
@@ -250,4 +253,136 @@ pub fn trim_of_skipped_messages_is_no_loss(mode: Mode) {
     trim_to(&case, 0);
     instance.with(Consumer::resume);
     assert_eq!(gaps.wait_for(1), [(GapCause::Removed, Some(1))]);
+}
+
+pub fn trim_after_a_reset_is_reported_during_a_pause(mode: Mode) {
+    // Columns: the target among five messages of which three are processed, `repeat`, and the unread messages.
+    for (target, repeats, unread) in [(4, false, 0), (0, true, 4), (0, false, 2)] {
+        let case = with_fast_sampling(mode);
+        let mut ids: Vec<_> = (0..3).map(|_| case.publish(0, &["a"])[0]).collect();
+        let (instance, gaps) = start(&case, |b| b);
+        instance.wait_until_committed();
+        pause(&case, &instance);
+        ids.extend(case.publish(0, &["b"; 2]));
+
+        // With an outdated stored position, a forward reset can have a target that the lane has passed.
+        case.redis(&format!("HSET {} 0 {}", positions_key(&case.topic), ids[0]));
+        let to = ResetTo::Id(ids[target]);
+        let reset = case.streams.admin().reset(&case.topic, "c", to);
+        let reset = if repeats { reset.repeat() } else { reset };
+        reset.force().discard().apply().unwrap();
+        wait_for_log(&[&case.topic, "event=position_reset"]);
+
+        case.publish(0, &["lost"; 10]);
+        trim_to(&case, 0);
+        let sample = fresh_sample(&instance.streams, &case.topic, 0);
+        assert_eq!(sample.missing, unread + 10, "{target} {repeats}");
+        wait_for_log(&[&case.topic, "event=unread_trimmed"]);
+
+        instance.with(Consumer::resume);
+        assert_eq!(gaps.wait_for(1), [(GapCause::Removed, Some(unread + 10))]);
+    }
+}
+
+pub fn reset_before_the_oldest_message_counts_only_later_trims(mode: Mode) {
+    for to in [ResetTo::Start, ResetTo::Date(SystemTime::now() - HOUR)] {
+        // Columns: the length at the reset, and at the next start.
+        for (before, after) in [(4, 1), (3, 1), (3, 3), (0, 0)] {
+            let case = Case::new(mode, 1);
+            for _ in 0..4 {
+                case.publish(0, &["a"]);
+            }
+            case.start(|b| b).finish();
+
+            trim_to(&case, before);
+            let reset = case.streams.admin().reset(&case.topic, "c", to);
+            reset.repeat().apply().unwrap();
+            trim_to(&case, after);
+
+            case.publish(0, &["new"]);
+            let (instance, gaps) = start(&case, |b| b);
+            instance.finish();
+            let gap = (after < before).then_some((GapCause::Removed, Some(before - after)));
+            assert_eq!(gaps.all(), gap.as_slice(), "{to:?} {before} {after}");
+            assert_eq!(case.logged(&["event=gap_"]).len(), gaps.len());
+        }
+    }
+}
+
+#[test]
+fn rewind_hides_no_earlier_trim_of_unread_messages() {
+    for to in [ResetTo::Start, ResetTo::Date(SystemTime::now() - HOUR)] {
+        let case = Case::new(Mode::ORDERED, 1);
+        case.publish(0, &["a"]);
+        case.start(|b| b).finish();
+        case.publish(0, &["lost", "lost", "b"]);
+        trim_to(&case, 1);
+
+        let reset = case.streams.admin().reset(&case.topic, "c", to);
+        reset.repeat().apply().unwrap();
+        let (instance, gaps) = start(&case, |b| b);
+        instance.finish();
+        assert_eq!(gaps.all(), [(GapCause::Removed, Some(2))]);
+    }
+}
+
+#[test]
+fn consumer_that_a_reset_creates_reports_earlier_trims_once() {
+    let case = Case::new(Mode::ORDERED, 1);
+    case.publish(0, &["trimmed", "a"]);
+    trim_to(&case, 1);
+    let reset = case.streams.admin().reset(&case.topic, "c", ResetTo::Start);
+    reset.create().apply().unwrap();
+
+    case.start(|b| b).finish();
+    case.only_line(&["event=trimmed_before_start"]);
+}
+
+/// Returns a start between an old message and those that are published next, where a consumer has no count.
+fn uncounted_start(case: &Case) -> StartFrom {
+    add_many(&case.server, &stream_key(&case.topic, 0), 0..1);
+    StartFrom::Timestamp(SystemTime::UNIX_EPOCH + ms(PAST_MS + 1))
+}
+
+pub fn trim_during_a_call_is_reported_without_a_count(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let from = uncounted_start(&case);
+    case.publish(0, &["hold"]);
+    let (instance, gaps) = start(&case, |b| b.start_from(from));
+    case.gate.wait_for(0);
+
+    case.publish(0, &["trimmed", "a"]);
+    trim_to(&case, 1);
+    thread::sleep(ms(200));
+    case.gate.open();
+
+    instance.finish();
+    assert_eq!(gaps.all(), [(GapCause::Uncounted, None)]);
+    case.only_line(&["WARN", "event=gap_possible"]);
+}
+
+#[test]
+fn gap_checks_without_a_count_are_limited() {
+    for (permission, interval_ms) in [("+xinfo", 100), ("-xinfo", 2000)] {
+        let case = Case::new(Mode::ORDERED, 1);
+        let from = uncounted_start(&case);
+        case.publish(0, &["a"; 200]);
+        case.redis(&format!("ACL SETUSER default {permission}"));
+        let handler = case.handler();
+        let slow = move |m: &Message<'_>| {
+            thread::sleep(ms(4));
+            handler(m)
+        };
+
+        let monitor = Monitor::of(&case.server);
+        let began = Instant::now();
+        let instance = case.start_as("a", |b| b.start_from(from).batch_size(1), slow);
+        let _instance = instance.unwrap();
+        case.processed.wait_for(200);
+
+        let checks = monitor.commands(&case.server, &["PTTL"]).len() as u128;
+        let limit = 3 + began.elapsed().as_millis() / interval_ms;
+        assert!((1..=limit).contains(&checks), "{permission}: {checks}");
+        assert_eq!(case.logged(&["event=gap_possible"]), [""; 0]);
+    }
 }

@@ -126,6 +126,7 @@ impl Committer {
     /// Lets the sampler count the unread entries that were trimmed.
     pub(super) fn report_base(&self, control: &Control) {
         control.stats().set_read_ordinal(self.base);
+        control.stats().set_reset_ordinal(None);
     }
 
     /// Sets the in-memory position and leaves the commit to the flusher.
@@ -171,6 +172,7 @@ impl Committer {
         self.discard_uncommitted();
         if let Some(common) = common {
             control.stats().set_read_ordinal(None);
+            control.stats().set_reset_ordinal(None);
             self.before_reset = None;
             let is_unverified = std::mem::take(&mut self.has_unverified_commits);
             let is_behind = common < self.position().id;
@@ -196,6 +198,13 @@ impl Committer {
             self.writer.store_committed(to, ordinal);
 
             // A paused lane opens no session, so the sampler would keep counting from the old cursor.
+            let kept = self
+                .before_reset
+                .filter(|reached| marker.is_known_forward && reached.id > to);
+            let start = kept.unwrap_or(marker.start());
+            control
+                .stats()
+                .set_reset_ordinal(start.ordinal.filter(|_| common.is_none()));
             control.stats().set_read_ordinal(None);
             log::warn!("position reset (event=position_reset {control} from={from} to={to})");
         }

@@ -297,15 +297,18 @@ impl Flusher {
             let env = &f.env;
             let owned = &f.owned;
             let resets = &f.resets;
-            let found = |i: usize, value: &[u8]| {
-                let p = owned[i];
-                if let Some(reset) = resets.offer(p, value) {
-                    log_found(env, p, reset.target);
-                }
-            };
+            let mut new = Vec::new();
+            let found = |i: usize, value: &[u8]| new.extend(resets.parse_new(owned[i], value));
             connection
                 .request(f.timeout, |out| f.store.encode_marker_poll(out, owned))?
-                .for_each_value(owned.len(), found)
+                .for_each_value(owned.len(), found)?;
+
+            for (p, marker) in f.store.complete_markers(connection, new, f.timeout)? {
+                if let Some(reset) = resets.offer(p, marker) {
+                    log_found(env, p, reset.target);
+                }
+            }
+            Ok(())
         });
         match polled {
             // Only the flusher sees this rejection. The lanes report an unreachable server.

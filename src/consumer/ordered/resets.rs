@@ -75,16 +75,23 @@ impl Resets {
         slot.lane.is_some()
     }
 
+    /// Parses a polled marker, unless it is already known. Each poll returns the marker of a paused lane again.
+    pub(crate) fn parse_new(&self, partition: u32, value: &[u8]) -> Option<(u32, StoredMarker)> {
+        if self.slot(partition).stage.has_marker(value) {
+            return None;
+        }
+        Some((partition, StoredMarker::parse(value)?))
+    }
+
     /// Passes a new marker to the lane and returns it. Ignores a marker that is already known.
-    pub(crate) fn offer(&self, partition: u32, value: &[u8]) -> Option<ResetMarker> {
+    pub(crate) fn offer(&self, partition: u32, marker: StoredMarker) -> Option<ResetMarker> {
         let mut slot = self.slot(partition);
         let slot = &mut *slot;
         let lane = slot.lane.as_ref()?;
-        if slot.stage.marker().is_some_and(|m| *m.value == *value) {
+        if slot.stage.has_marker(&marker.value) {
             return None;
         }
 
-        let marker = StoredMarker::parse(value)?;
         let reset = marker.reset;
         slot.stage = Stage::Found(marker);
         lane.abort(RESET | BY_OPERATOR);
@@ -129,10 +136,10 @@ pub(super) fn log_found(env: &ConsumerEnv, partition: u32, target: StreamId) {
 }
 
 impl Stage {
-    fn marker(&self) -> Option<&StoredMarker> {
+    fn has_marker(&self, value: &[u8]) -> bool {
         match self {
-            Self::None => None,
-            Self::Found(m) | Self::Applied(m) | Self::Committed(m) => Some(m),
+            Self::None => false,
+            Self::Found(m) | Self::Applied(m) | Self::Committed(m) => *m.value == *value,
         }
     }
 }
@@ -216,6 +223,10 @@ mod tests {
         (resets, interrupt, lane)
     }
 
+    fn marker(value: &[u8]) -> StoredMarker {
+        StoredMarker::parse(value).unwrap()
+    }
+
     fn target(marker: Option<StoredMarker>) -> Option<StreamId> {
         marker.map(|m| m.reset.target)
     }
@@ -224,16 +235,17 @@ mod tests {
     fn marker_is_applied_once_and_cleared_on_commit() {
         let (resets, interrupt, lane) = slot();
         assert!(resets.begin_poll(1) && !resets.is_in_progress(1));
-        assert!(resets.offer(1, b"5-0|when").is_some());
+        assert!(resets.offer(1, marker(b"5-0|when")).is_some());
         assert!(interrupt.is_aborted() && resets.is_in_progress(1));
         assert!(
-            resets.offer(1, b"5-0|when").is_none(),
+            resets.offer(1, marker(b"5-0|when")).is_none(),
             "the marker is already known"
         );
         assert_eq!(target(lane.take()), Some(StreamId::new(5, 0)));
         assert!(!interrupt.is_aborted() && resets.is_in_progress(1));
-        assert!(lane.take().is_none() && resets.offer(1, b"5-0|when").is_none());
+        assert!(lane.take().is_none() && resets.offer(1, marker(b"5-0|when")).is_none());
         assert_eq!(target(lane.applied()), Some(StreamId::new(5, 0)));
+        assert!(resets.parse_new(1, b"5-0|when").is_none());
 
         lane.mark_committed();
         assert!(!resets.is_in_progress(1) && lane.applied().is_none());
@@ -242,26 +254,26 @@ mod tests {
     #[test]
     fn committed_marker_is_ignored_until_next_poll() {
         let (resets, _, lane) = slot();
-        resets.offer(1, b"5-0");
+        resets.offer(1, marker(b"5-0"));
         lane.take();
         lane.mark_committed();
         assert!(
-            resets.offer(1, b"5-0").is_none(),
+            resets.offer(1, marker(b"5-0")).is_none(),
             "the poll started before the commit"
         );
         assert!(resets.begin_poll(1));
 
         // In a new poll, an identical marker without a timestamp is a new reset.
-        assert!(resets.offer(1, b"5-0").is_some());
+        assert!(resets.offer(1, marker(b"5-0")).is_some());
     }
 
     #[test]
     fn newer_marker_replaces_reset_in_progress() {
         let (resets, interrupt, lane) = slot();
-        resets.offer(1, b"5-0|a");
-        resets.offer(1, b"5-0|b");
+        resets.offer(1, marker(b"5-0|a"));
+        resets.offer(1, marker(b"5-0|b"));
         assert_eq!(*lane.take().unwrap().value, *b"5-0|b");
-        assert!(resets.offer(1, b"3-0").is_some() && interrupt.is_aborted());
+        assert!(resets.offer(1, marker(b"3-0")).is_some() && interrupt.is_aborted());
 
         lane.mark_committed();
         assert!(
@@ -274,15 +286,15 @@ mod tests {
     #[test]
     fn only_partitions_with_a_lane_are_polled() {
         let (resets, interrupt, lane) = slot();
-        assert!(!resets.begin_poll(0) && resets.offer(0, b"5-0").is_none());
+        assert!(!resets.begin_poll(0) && resets.offer(0, marker(b"5-0")).is_none());
         for unreadable in [&b""[..], b"5", b"not-an-id"] {
-            assert!(resets.offer(1, unreadable).is_none());
+            assert!(resets.parse_new(1, unreadable).is_none());
         }
 
-        resets.offer(1, b"5-0");
+        resets.offer(1, marker(b"5-0"));
         lane.take();
         drop(lane);
-        assert!(!resets.begin_poll(1) && resets.offer(1, b"7-0").is_none());
+        assert!(!resets.begin_poll(1) && resets.offer(1, marker(b"7-0")).is_none());
         assert!(
             resets.is_in_progress(1),
             "the final flush must not undo the reset"

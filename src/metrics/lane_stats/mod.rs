@@ -192,6 +192,9 @@ pub(crate) struct LaneStats {
     /// For ordered lanes: the number of entries ever added up to the cursor, plus one. 0 if
     /// unknown.
     read_ordinal: AtomicU64,
+    /// Replaces `read_ordinal` from a reset until the lane resumes. It is separate because a failover check takes
+    /// `read_ordinal` for that of the last entry read.
+    reset_ordinal: AtomicU64,
     /// Start of the current handler call on the coarse clock; 0 if none is running.
     call_since_ms: AtomicU64,
     pub(crate) call_timer: timed_call::CallTimer,
@@ -498,13 +501,21 @@ impl LaneStats {
             .store(ordinal.map_or(0, |n| n + 1), Relaxed);
     }
 
+    /// Records the number of entries ever added up to where the lane will resume after a reset.
+    pub(crate) fn set_reset_ordinal(&self, ordinal: Option<u64>) {
+        self.reset_ordinal
+            .store(ordinal.map_or(0, |n| n + 1), Relaxed);
+    }
+
     pub(crate) fn read_ordinal(&self) -> Option<u64> {
         self.read_ordinal.load(Relaxed).checked_sub(1)
     }
 
     /// Returns how many of the `removed` entries the lane has not read, or 0 if unknown.
     pub(crate) fn missing(&self, removed: u64) -> u64 {
-        self.read_ordinal().map_or(0, |n| removed.saturating_sub(n))
+        let after_reset = self.reset_ordinal.load(Relaxed).checked_sub(1);
+        let ordinal = self.read_ordinal().or(after_reset);
+        ordinal.map_or(0, |n| removed.saturating_sub(n))
     }
 
     /// Records a gap. `alarming` is false if possibly nothing was lost.

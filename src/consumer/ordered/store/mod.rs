@@ -217,6 +217,31 @@ impl PositionStore {
         }
     }
 
+    /// Adds their ordinals and directions to the polled markers of partitions. Blocks for one round trip if there are any.
+    pub(super) fn complete_markers(
+        &self,
+        connection: &mut Connection,
+        markers: Vec<(u32, StoredMarker)>,
+        timeout: Duration,
+    ) -> Result<Vec<(u32, StoredMarker)>> {
+        if markers.is_empty() {
+            return Ok(markers);
+        }
+
+        let fields = markers
+            .iter()
+            .flat_map(|(p, _)| [format!("{p}:ordinal"), format!("{p}:forward")]);
+        let values = commands::hmget(self.meta_key(), fields).run(connection, timeout)?;
+
+        let mut completed = Vec::new();
+        for ((partition, mut marker), stored) in markers.into_iter().zip(values.chunks(2)) {
+            let ordinal = stored[0].as_deref().and_then(Ordinal::parse);
+            marker.is_known_forward = stored[1].as_deref() == Some(&*marker.value);
+            completed.push((partition, marker.with_ordinal(ordinal)));
+        }
+        Ok(completed)
+    }
+
     /// Returns `true` if `marker` belongs to a forward reset. Blocks for one round trip.
     pub(super) fn is_forward(
         &self,

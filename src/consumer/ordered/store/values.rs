@@ -38,6 +38,8 @@ pub(crate) struct StoredMarker {
     pub(crate) value: Box<[u8]>,
     /// The ordinal of the target, if it was loaded.
     ordinal: Option<u64>,
+    /// Whether the poll that found the marker has seen that it belongs to a forward reset.
+    pub(crate) is_known_forward: bool,
 }
 
 impl StoredMarker {
@@ -46,6 +48,7 @@ impl StoredMarker {
             reset: ResetMarker::parse(value)?,
             value: value.into(),
             ordinal: None,
+            is_known_forward: false,
         })
     }
 
