@@ -481,10 +481,12 @@ fn idle_entries_are_claimed_while_trimmed_entry_is_in_flight() {
     let pods = ["a", "b"].map(|pod| open_as_pod(&server, topic, 1, pod));
     let (go, held) = gate();
     let scanning = |streams| worker(streams, topic).claim_interval(SHORT);
-    let owner = Member::start(scanning(&pods[0]).claim_idle(2 * HOUR), held);
+    let owner = Member::start(scanning(&pods[0]), held);
     publish(&pods[0], topic, 0..1);
     wait_until("the handler to block", || owner.consumer.in_flight() == 1);
 
+    // A paused member claims nothing, and lets the other one search even if it is elected first.
+    owner.consumer.pause();
     let all = [&owner, &Member::start(scanning(&pods[1]), || {})];
     queue::add_pending_for(&server, &key, "tool", 1..11);
     let ids: Vec<_> = queue::pending_entries(&server, &key)
@@ -498,6 +500,7 @@ fn idle_entries_are_claimed_while_trimmed_entry_is_in_flight() {
     let handled = || all.iter().map(|m| m.seen.len()).sum::<usize>();
     wait_until("the remaining messages to be processed", || handled() == 10);
 
+    owner.consumer.resume();
     drop(go);
     wait_until("the rest to be handled", || handled() == 11);
     for member in all {
