@@ -17,7 +17,7 @@
 //! | `STREAMLANE_CRASH_OUTAGES` | server kills or network faults per test | 3 to 12 |
 //! | `STREAMLANE_LOAD_FACTOR` | multiplies the publish rate | 1 |
 //! | `STREAMLANE_SOAK_SECONDS` | minimum duration of the soak test | 4 |
-//! | `STREAMLANE_SEED` | random seed, to reproduce a run | current time |
+//! | `STREAMLANE_SEED` | random seed, to reproduce a run | current time, or 1 in `.ci/test` |
 //!
 //! A kill takes about 0.5 s and an outage about 3 s. For a long run:
 //!

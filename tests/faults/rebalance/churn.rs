@@ -61,7 +61,10 @@ fn ownership_stays_exclusive_under_random_joins_leaves_kills_and_freezes() {
     for n in 0..steps {
         churn.wait(200..1000);
         churn.step(n);
-        if churn.rng.one_in(4) {
+
+        // The process that the opening freezes must resume before a random step can kill it.
+        let ends_opening = n + 1 == OPENING.len() as u64;
+        if churn.rng.one_in(4) || ends_opening {
             churn.await_stable();
         }
     }
@@ -100,6 +103,11 @@ impl Churn {
         // Keep at least one process running.
         if awake.len() > 1 {
             steps.extend([Step::Leave, Step::Kill, Step::Freeze]);
+        }
+
+        // The fleet is full, and all processes but one are frozen.
+        if steps.is_empty() {
+            return;
         }
 
         let fixed = OPENING.get(n as usize).copied();

@@ -13,7 +13,7 @@
 //! |---|---|---|
 //! | `STREAMLANE_CLUSTER_STEPS` | number of random membership changes, after seven fixed ones | 8 |
 //! | `STREAMLANE_LOAD_FACTOR` | multiplies the publish rate | 1 |
-//! | `STREAMLANE_SEED` | random seed, to reproduce a run | current time |
+//! | `STREAMLANE_SEED` | random seed, to reproduce a run | current time, or 1 in `.ci/test` |
 
 mod allowed_duplicates;
 mod aof;

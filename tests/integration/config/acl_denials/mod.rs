@@ -98,7 +98,7 @@ fn is_selected(variable: &str, default: &str, name: &str) -> bool {
 /// `STREAMLANE_FEATURES` and `STREAMLANE_COMMANDS` select the cases, as lists with commas. The default is a small
 /// sample, and `bash .ci/extended permissions` runs them all.
 #[test]
-fn every_feature_survives_the_denial_of_each_command() {
+fn scenarios_survive_the_denial_of_each_command() {
     let mut cases = Vec::new();
     let features = FEATURES.iter().map(|(name, ..)| *name);
     for feature in features.filter(|name| is_selected("STREAMLANE_FEATURES", "dedupe", name)) {
@@ -117,13 +117,14 @@ fn every_feature_survives_the_denial_of_each_command() {
     let denied = Seen::default();
     check_all(&cases, |feature, denial| {
         if Trial::run(feature, Some(denial)).was_denied() {
-            denied.push(feature.to_owned());
+            denied.push((feature.to_owned(), denial.from));
         }
     });
 
     let denied = denied.all();
     eprintln!("{} of {} cases had a denial", denied.len(), cases.len());
-    for (feature, _) in cases {
-        assert!(denied.iter().any(|f| f == feature), "{feature}: no denial");
+    for (feature, Denial { from, .. }) in cases {
+        let has_denial = denied.contains(&(feature.to_owned(), from));
+        assert!(has_denial, "{feature}: no denial in phase {from:?}");
     }
 }
