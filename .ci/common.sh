@@ -30,6 +30,15 @@ skip() {
     skipped=${skipped:+$skipped; }$1
 }
 
+# conclude RESULT: prints the last line of a script that has not failed.
+conclude() {
+    if [ -z "$skipped" ]; then
+        echo "=== $1 in $SECONDS s"
+    else
+        echo "=== nothing failed in $SECONDS s, but some checks were skipped: $skipped"
+    fi
+}
+
 # apt_install PACKAGE...: installs Debian packages without starting their services. Requires root.
 apt_install() (
     [ "$(id -u)" = 0 ] && has apt-get || exit 1
@@ -70,6 +79,7 @@ require_server() {
 
 # Installs the other programs that the tests run.
 require_test_tools() {
+    has redis-cli || apt_install redis-tools || skip "cannot test the documented procedures (requires redis-cli)"
     # The conda-forge package of Prometheus does not include promtool.
     has promtool || apt_install prometheus || skip "cannot check metrics (requires promtool)"
     has chromium || apt_install chromium || skip "cannot test the dashboard in a browser (requires chromium)"
