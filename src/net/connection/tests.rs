@@ -402,8 +402,13 @@ fn incomplete_reply_has_unknown_outcome() {
         let mut con = dial(&target).unwrap();
         assert!(breaker(&target).is_healthy());
 
+        // On a busy machine, a short timeout could expire before the stub has answered.
+        let timeout = match kind {
+            ErrorKind::Timeout => SHORT,
+            _ => LONG,
+        };
         let started = clock::now();
-        let e = con.call(cmd("INCR").arg("n"), SHORT).unwrap_err();
+        let e = con.call(cmd("INCR").arg("n"), timeout).unwrap_err();
         assert_eq!((e.kind(), e.outcome()), (kind, Outcome::Unknown), "{e}");
         assert!(con.is_broken() && started.elapsed() < LONG);
         // A short timeout indicates nothing about the server.
