@@ -27,7 +27,7 @@ skip() {
         exit 1
     fi
     echo "skipped: $1" >&2
-    skipped=${skipped:+$skipped; }$1
+    [[ $skipped == *"$1"* ]] || skipped=${skipped:+$skipped; }$1
 }
 
 # conclude RESULT: prints the last line of a script that has not failed.
