@@ -95,7 +95,7 @@ impl PositionStore {
             lease: Arc::clone(lease),
             processed: Arc::default(),
             flushes: 0,
-            text: String::with_capacity(128),
+            text: String::new(),
         }
     }
 
@@ -298,7 +298,10 @@ impl PositionStore {
 
     /// Appends a formatted argument, using a reusable buffer.
     fn arg(&mut self, out: &mut Vec<u8>, text: fmt::Arguments<'_>) {
+        // A clone would not keep a capacity that `new` reserves. This one fits any stream info.
         self.text.clear();
+        self.text.reserve(128);
+
         let _ = self.text.write_fmt(text);
         resp::arg(out, self.text.as_bytes());
     }
