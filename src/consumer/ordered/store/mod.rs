@@ -298,7 +298,7 @@ impl PositionStore {
 
     /// Appends a formatted argument, using a reusable buffer.
     fn arg(&mut self, out: &mut Vec<u8>, text: fmt::Arguments<'_>) {
-        // A clone would not keep a capacity that `new` reserves. This one fits any stream info.
+        // Reserve here, because a clone loses its capacity. The longest stream info has 125 bytes.
         self.text.clear();
         self.text.reserve(128);
 
