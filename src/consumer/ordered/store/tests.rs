@@ -581,3 +581,23 @@ fn concurrent_start_is_not_mistaken_for_lost_position() {
     };
     assert_eq!(positions, [LoadedPosition::At(began)]);
 }
+
+#[test]
+fn buffer_of_a_clone_does_not_grow_with_the_stream_info() {
+    let fixture = Fixture::new();
+    let mut store = fixture.store.clone();
+    store.encode_load_stream_info(&mut Vec::new(), 0);
+    let capacity = store.text.capacity();
+
+    let id = StreamId::new(u64::MAX, u64::MAX);
+    let longest = StreamInfo {
+        first: Some(id),
+        last: id,
+        added: u64::MAX,
+        removed: u64::MAX,
+        ..StreamInfo::default()
+    };
+    store.encode_save_stream_info(&mut Vec::new(), 0, &longest);
+
+    assert_eq!(store.text.capacity(), capacity);
+}
