@@ -307,7 +307,7 @@ impl PositionStore {
     }
 }
 
-// Commits use a fenced script. Encoding does not allocate.
+// Commits use a fenced script. Encoding allocates only to grow a reused buffer.
 impl PositionStore {
     /// Overwrites a position, even backwards, and deletes its reset marker and processed ranges. Blocks for one or two
     /// round trips.
