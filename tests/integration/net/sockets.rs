@@ -564,29 +564,39 @@ fn blocking_reads_do_not_delay_other_commands() {
     });
 }
 
+/// A request fails if the server closes the connection just as it arrives. No periodic request may therefore fall due
+/// when the timeout does, as a renewal does after two seconds by default.
 fn server_idle_timeout_causes_no_errors(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();
     let server = server();
-    server.command(&["CONFIG", "SET", "timeout", "1"]).unwrap();
     let streams = open(&server.url(), topic, 1);
     let seen = Seen::default();
     let reads = streams.consumer(topic).delivery(delivery).name("c");
+    let reads = reads.lease_ttl(DAY).lease_renew(NEVER);
 
     // Longer than the server's timeout, so that the flusher's connection goes idle.
     let consumer = recording(reads.commit_interval(ms(3000)), &seen)
         .start()
         .unwrap();
 
+    // A lane is blocked in XREAD and therefore exempt. The reclaimer and the leases of a work queue are never idle.
+    let idle_clients: &[_] = match delivery {
+        config::Delivery::WorkQueue => &["streams-pub:"],
+        _ => &["streams-pub:", "streams-positions:", "streams-leases:"],
+    };
+
     let publisher = streams.publisher(topic).unwrap();
     for n in 0..2 {
-        publisher.publish("k", "T", n.to_string()).unwrap();
-        seen.wait_for(n + 1);
-        // The lane is blocked in XREAD and therefore exempt. The reclaimer of a queue is never idle.
-        wait_until("the idle connections to close", || {
-            connections(&server, "streams-pub:").is_empty()
-                && (delivery != config::Delivery::Ordered
-                    || connections(&server, "streams-positions:").is_empty())
+        let id = publisher.publish("k", "T", n.to_string()).unwrap();
+        wait_until("the commit", || {
+            is_committed(&server, delivery, topic, 0, id)
         });
+
+        run_command(&server, &["CONFIG", "SET", "timeout", "1"]);
+        for name in idle_clients {
+            wait_until(name, || connections(&server, name).is_empty());
+        }
+        run_command(&server, &["CONFIG", "SET", "timeout", "0"]);
     }
 
     publisher.publish("k", "T", "2").unwrap();
