@@ -76,6 +76,11 @@ pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: imp
         Loss::Gap(gap) if gap.cause == GapCause::Failover => {
             log::error!("{gap} (event=tail_lost {context}); {FAILOVER_REMEDY}");
         }
+        Loss::Gap(gap) if gap.cause == GapCause::TailLost => {
+            if let Some(more) = permit(|lane| &lane.gap_throttle) {
+                log::error!("{gap} (event=tail_lost {context}){more}; {FAILOVER_REMEDY}");
+            }
+        }
         Loss::Gap(gap) => {
             let remedy = match gap.cause {
                 GapCause::Removed => TRIM_REMEDY,
