@@ -2,6 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
+use super::lane_id::LaneId;
 use crate::wire::StreamId;
 
 /// Messages that disappeared from a stream before the consumer read them.
@@ -14,8 +15,8 @@ pub struct Gap {
     pub topic: Arc<str>,
     /// The consumer's name.
     pub consumer: Arc<str>,
-    /// The partition, or `u32::MAX` for the retry stream of a queue.
-    pub partition: u32,
+    /// The partition, or [`LaneId::Retry`] for the retry stream of a queue.
+    pub partition: LaneId,
     /// The last ID read before the gap.
     pub position: StreamId,
     /// The first remaining message after the gap. `None` if there is none, or if the gap was
@@ -132,7 +133,7 @@ mod tests {
         let gap = |cause| Gap {
             topic: "t".into(),
             consumer: "c".into(),
-            partition: 0,
+            partition: LaneId::Partition(0),
             position: StreamId::MIN,
             first: None,
             lost: None,

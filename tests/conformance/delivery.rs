@@ -458,7 +458,7 @@ pub fn trimmed_messages_are_reported_as_a_gap(mode: Mode) {
     instance.wait_for_cause(Cause::Lost);
 
     instance.finish();
-    assert_eq!(gaps.all(), [(0, Some(3), GapCause::Removed)]);
+    assert_eq!(gaps.all(), [(0.into(), Some(3), GapCause::Removed)]);
     assert_eq!(
         (instance.total(|p| p.gaps), instance.total(|p| p.lost)),
         (1, 3)

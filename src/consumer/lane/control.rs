@@ -427,7 +427,7 @@ impl Control {
         let gap = Gap {
             topic: Arc::clone(&spec.topic),
             consumer: Arc::clone(&spec.consumer),
-            partition,
+            partition: spec.id,
             position,
             first: None,
             lost: None,

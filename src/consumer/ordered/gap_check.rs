@@ -513,7 +513,7 @@ mod tests {
         let gap = |lost, first, cause| Gap {
             topic: "orders".into(),
             consumer: "billing".into(),
-            partition: 3,
+            partition: 3.into(),
             position: id(10),
             first,
             lost,

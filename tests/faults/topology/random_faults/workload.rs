@@ -13,7 +13,7 @@ use std::{
 use streamlane::{
     __private::forward_at,
     config::{Delivery, EntryFormat, TopicSettings},
-    consumer::{ConsumerBuilder, GapCause},
+    consumer::{ConsumerBuilder, GapCause, LaneId},
     health::Cause,
     publisher::Receipt,
     *,
@@ -404,7 +404,7 @@ pub(super) struct Workload {
     records: [Arc<TopicRecord>; 5],
     gap_topic: String,
     /// The mode and partition of each gap report.
-    gaps: Seen<(Delivery, u32)>,
+    gaps: Seen<(Delivery, LaneId)>,
     /// The numbers that a live reader of the first topic has received.
     live: Seen<usize>,
     _consumers: Vec<Consumer>,
@@ -613,7 +613,8 @@ impl Workload {
         self.pace.is_idle.store(true, Relaxed);
         self.wait_or_fail(|| {
             let reported = self.gaps.all().split_off(earlier);
-            let mut lanes = (0..GAP_PARTITIONS).flat_map(|p| GAP_MODES.map(|mode| (mode, p)));
+            let mut lanes =
+                (0..GAP_PARTITIONS).flat_map(|p| GAP_MODES.map(|mode| (mode, p.into())));
             let silent = lanes.find(|lane| !reported.contains(lane))?;
             Some(format!("{topic} {silent:?} has not reported its gap"))
         });

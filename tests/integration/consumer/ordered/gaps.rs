@@ -152,7 +152,7 @@ fn entries_removed_while_stopped_are_counted_exactly() {
         );
         assert_eq!(
             (&*gap.topic, &*gap.consumer, gap.partition),
-            (topic, "c", 0)
+            (topic, "c", 0.into())
         );
 
         if topic != "middle" {
@@ -484,6 +484,10 @@ fn lost_stream_tail_causes_no_duplicates() {
             (GapCause::TailLost, gone[2], kept[9]),
             "{gap}"
         );
+        let lane = format!("topic={topic} partition=0 consumer=c");
+        let lines = |event| logged(&[event, &lane]).len();
+        assert_eq!(lines("event=tail_lost"), 1);
+        assert_eq!(lines("event=gap_detected"), 0);
 
         // An ID between the restored tail and the old position, as clock skew can cause after a
         // failover.

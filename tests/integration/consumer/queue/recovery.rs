@@ -11,7 +11,7 @@ use std::{
 
 use streamlane::{
     config::{Commit, Delivery},
-    consumer::{ConsumerBuilder, GapCause, LaneState},
+    consumer::{ConsumerBuilder, GapCause, LaneId, LaneState},
     testing::{Direction, Fault, Relay, Reply},
     *,
 };
@@ -493,7 +493,7 @@ fn group_that_is_ahead_of_the_retry_stream_is_rewound() {
         let start = || {
             let gaps = gaps.clone();
             retrying(&streams, "t")
-                .on_gap(move |gap| gaps.push((gap.cause, gap.position.to_string())))
+                .on_gap(move |gap| gaps.push((gap.partition, gap.cause, gap.position.to_string())))
                 .handler(recording_handler(&calls, |m| m.attempt() == 1))
                 .start()
                 .unwrap()
@@ -520,6 +520,7 @@ fn group_that_is_ahead_of_the_retry_stream_is_rewound() {
         calls.wait_for(4);
         wait_until_drained(&server, "t", 1);
         assert_eq!(bodies(&calls.all()), ["0", "0", "1", "1"]);
-        assert_eq!(gaps.wait_for(1), [(GapCause::Ahead, AHEAD.to_owned())]);
+        let expected = (LaneId::Retry, GapCause::Ahead, AHEAD.to_owned());
+        assert_eq!(gaps.wait_for(1), [expected]);
     }
 }
