@@ -468,6 +468,8 @@ mod trim {
 
     rows! {
         backlog_is_counted: ordered, pool;
+        busy_lane_that_starts_at_a_time_gets_an_exact_count: ordered, transactional, packed;
+        rewind_reports_a_recreation_only_if_there_was_one: ordered, keyed, packed;
         trim_after_a_long_rewind_is_reported: ordered, transactional, pool, leased_queue;
         start_before_the_oldest_message_is_no_warning: ordered, pool;
         trim_after_a_future_start_is_reported: ordered, transactional, packed_live, pool;
@@ -492,6 +494,7 @@ mod trimmed_topic {
 
     rows! {
         trimmed::backlog_is_counted: ordered, transactional, packed, pool, leased_queue;
+        trimmed::busy_lane_that_starts_at_a_time_gets_an_exact_count: ordered;
         trimmed::trim_after_a_future_start_is_reported: ordered;
         outages::lag_is_sampled_when_xinfo_exceeds_the_output_limit: ordered, pool;
         delivery::trimmed_messages_are_reported_as_a_gap: ordered, keyed, transactional, packed, pool, leased_queue;

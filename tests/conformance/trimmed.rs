@@ -69,6 +69,104 @@ pub fn backlog_is_counted(mode: Mode) {
     });
 }
 
+/// Each call publishes the next message, so no check finds the lane at the end of the stream.
+pub fn busy_lane_that_starts_at_a_time_gets_an_exact_count(mode: Mode) {
+    let case = with_fast_sampling(mode);
+    case.publish(0, &["old"; 3]);
+    thread::sleep(SOON);
+    let time = SystemTime::now();
+    thread::sleep(SOON);
+    case.publish(0, &["a"]);
+
+    let is_quiet = Switch::default();
+    let publisher = case.streams.publisher(&case.topic).unwrap();
+    let handler = {
+        let is_quiet = is_quiet.clone();
+        let gate = case.gate.clone();
+        move |m: &Message<'_>| {
+            if is_quiet.is_on() {
+                return gate.enter(m);
+            }
+            for ack in publisher.send_batch(&["filtered", "a"].map(|t| Record::new(t, t))) {
+                ack?;
+            }
+            thread::sleep(ms(1));
+            Ok(())
+        }
+    };
+    let configure = |b: ConsumerBuilder| b.filter(["a"]).start_from(StartFrom::Timestamp(time));
+    let instance = case.start_as("a", configure, handler).unwrap();
+
+    let meta = positions_key(&case.topic) + ":meta";
+    let stored_ordinal = || case.redis(&format!("HGET {meta} 0:ordinal")).text();
+    wait_until("a count", || stored_ordinal().contains(' '));
+
+    // The held message also counts as lag.
+    is_quiet.turn_on();
+    case.gate.wait_for(0);
+    let last = case.publish(0, &["a"; 7])[6];
+    let lag = fresh_sample(&instance.streams, &case.topic, 0).lag_entries;
+    assert!(matches!(lag, Some(8 | 9)), "{lag:?}");
+
+    case.gate.open();
+    instance.finish();
+    let description = case.streams.admin().describe(&case.topic).unwrap();
+    let total = description.unwrap().entries() + if mode.is_trimmed { 7 } else { 0 };
+    assert_eq!(stored_ordinal(), format!("{last} {total}"));
+    assert_eq!(case.unexpected_warnings(), [""; 0]);
+}
+
+pub fn rewind_reports_a_recreation_only_if_there_was_one(mode: Mode) {
+    // Columns: the delay of the start time, and the reads of the new stream. Only `a` passes the filter.
+    let inputs: [(_, &[&[&str]]); 4] = [
+        (None, &[&["a"]]),
+        (None, &[&["b"], &["a"]]),
+        (None, &[&["b", "a"]]),
+        (Some(SECOND), &[&["a"]]),
+    ];
+    for (delay, reads) in inputs {
+        let case = Case::new(mode, 1);
+        let key = stream_key(&case.topic, 0);
+        let time = delay.map(|delay| SystemTime::now() + delay);
+        let from = time.map_or(StartFrom::Beginning, StartFrom::Timestamp);
+        let instance = case.start(|b| b.filter(["a"]).start_from(from));
+        instance.wait_for_all(LaneState::Running);
+
+        if let Some(time) = time {
+            case.publish(0, &["early"]);
+            wait_until("the start", || SystemTime::now() > time + SOON);
+        }
+        for types in reads {
+            pause(&case, &instance);
+            case.publish(0, types);
+            instance.with(Consumer::resume);
+            instance.wait_until_committed();
+        }
+
+        let meta = positions_key(&case.topic) + ":meta";
+        wait_until("the first ID to be stored", || {
+            let info = case.redis(&format!("HGET {meta} 0:stream")).text();
+            !info.is_empty() && !info.starts_with("0-0 ")
+        });
+        instance.finish();
+        drop(instance);
+
+        for is_recreated in [false, true] {
+            let reset = case.streams.admin().reset(&case.topic, "c", ResetTo::Start);
+            reset.repeat().apply().unwrap();
+            if is_recreated {
+                case.redis(&format!("DEL {key}"));
+                case.publish(0, &["a"; 5]);
+            }
+
+            let (instance, gaps) = start(&case, |b| b.filter(["a"]));
+            instance.finish();
+            let expected = Vec::from_iter(is_recreated.then_some((GapCause::Recreated, None)));
+            assert_eq!(gaps.all(), expected, "{delay:?} {reads:?}");
+        }
+    }
+}
+
 #[test]
 fn samples_of_an_idle_queue_read_no_ordinal() {
     let case = with_fast_sampling(Mode::WORK_QUEUE);

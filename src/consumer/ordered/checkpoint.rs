@@ -3,11 +3,14 @@
 //! A failover of the stream's node rolls back this checkpoint, but not the position. The history ID
 //! stored beside the position shows a new owner that it must resume from the checkpoint.
 //!
-//! A lane writes it about every 2 s, or every `block_timeout` while it is idle.
+//! A lane writes it about every 2 s, or every `block_timeout` while it is idle, and once more when it exits.
+
+use std::time::Duration;
 
 use super::{gap_check::ReadPosition, store::PositionStore};
 use crate::{
-    consumer::lane::Control,
+    base::{Deadline, clock},
+    consumer::lane::{Control, LaneIo},
     error::Result,
     net::{
         Connection, HistoryId,
@@ -23,6 +26,9 @@ scripts! {
 
 /// The stored history ID if `INFO` is unavailable.
 const UNKNOWN_HISTORY: u64 = 0;
+
+/// The longest time for which the last checkpoint delays a stop or a handover.
+const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct PositionCheckpoint {
     position_field: String,
@@ -136,6 +142,29 @@ impl PositionCheckpoint {
             resp::arg(out, arg);
         }
         true
+    }
+
+    /// Makes one attempt to store `id` on the `checked` server, unless it is known to be down. A failure only causes
+    /// duplicates after a failover or a slot migration.
+    pub(super) fn save_on_exit(
+        &self,
+        io: &LaneIo,
+        control: &Control,
+        id: StreamId,
+        checked: &ReplicationId,
+    ) -> Result<()> {
+        let mut update = Vec::new();
+        let is_needed = self.encode_update(&mut update, control, id, Some(checked));
+        if !is_needed || io.target().outage().is_some() {
+            return Ok(());
+        }
+
+        // The final commit and the release of the lease need most of the time.
+        let time_left = clock::until(control.env().stop_deadline_at(clock::now()));
+        let deadline = Deadline::after(EXIT_TIMEOUT.min(time_left / 4));
+        let mut c = io.dial_optional(deadline)?;
+        c.request(deadline, |out| out.extend_from_slice(&update))?;
+        Ok(())
     }
 
     /// Records that an update has succeeded.

@@ -1,12 +1,13 @@
 //! Clusters, Sentinel and failovers.
 //!
-//! - `cluster`, `cluster_faults`, `spread`: Redis Cluster.
+//! - `clean_stop`, `cluster`, `cluster_faults`, `spread`: Redis Cluster.
 //! - `demotion`: failovers between a consumer's write and its `WAIT`.
 //! - `discovery`, `primary_switch`: finding and following the primary.
 //! - `failover`, `planned_failover`: failovers that keep all writes.
 //! - `lost_history`, `unclean_failover`: failovers that lose writes.
 //! - `random_faults`: random faults in each kind of deployment.
 
+mod clean_stop;
 mod cluster;
 mod cluster_faults;
 mod demotion;

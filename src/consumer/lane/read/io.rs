@@ -6,10 +6,11 @@ use std::{
 };
 
 use crate::{
+    base::Deadline,
     consumer::lane::signals::{PAUSE, WAKE},
     error::{Error, ErrorKind, Result},
     message::Arena,
-    net::{Connection, DialTicket, Interrupt, Target, commands},
+    net::{Connection, DialTicket, Dialer, Interrupt, Target, commands},
     services::ConsumerEnv,
 };
 
@@ -152,6 +153,15 @@ impl LaneIo {
     /// Opens a separate connection that the lane's signals do not interrupt.
     pub(crate) fn dial_separate(&self, timeout: Duration) -> Result<Connection> {
         self.target.connect(&self.client_name, None, timeout)
+    }
+
+    /// Like [`Self::dial_separate`], for a request that is not worth a long wait. An attempt that outlasts a short
+    /// `deadline` does not count as an outage, which would affect every user of the server in this process.
+    pub(crate) fn dial_optional(&self, deadline: Deadline) -> Result<Connection> {
+        let dialer = &mut Dialer::default();
+        let name = &self.client_name;
+        self.target
+            .dial(dialer, &|_| None, name, self.env.timeout, deadline)
     }
 
     /// Closes the connection, so that a late reply cannot be matched to a later request.
