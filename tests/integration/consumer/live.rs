@@ -140,7 +140,7 @@ fn reader_resumes_after_given_ids_and_reports_trimmed_messages() {
     let positions = reader.stop().positions;
     assert_eq!(sorted(seen.all()), ["2", "6", "7"]);
     let gaps: Vec<_> = gaps.all().iter().map(|g| (g.partition, g.cause)).collect();
-    assert_eq!(gaps, [(1, GapCause::Uncounted)]);
+    assert_eq!(gaps, [(1.into(), GapCause::Uncounted)]);
 
     publish_to(&streams, "t", 2, &["8"]);
     let with_surplus = positions.into_iter().chain([StreamId::MIN]);
