@@ -11,7 +11,7 @@ use super::{
 use crate::{
     base::{Deadline, clock, fork::Process},
     config::{AclRole, AclRules, Address, ConnectOptions},
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     net::{
         connection::{Connection, ErrorListener, add_advice},
         transport::{DialTicket, Interrupt, circuit_breaker},
@@ -335,6 +335,35 @@ impl Target {
                 Ok(_) | Err(_) => {}
             }
         }
+    }
+
+    /// Connects a lane in the first half of a short `deadline`, for a request that is not worth a longer wait.
+    ///
+    /// An attempt that takes longer does not count as an outage, which would affect every user of the server.
+    pub(crate) fn dial_optional(
+        &self,
+        client_name: &str,
+        connect_timeout: Duration,
+        deadline: Deadline,
+    ) -> Result<Connection> {
+        let time_left = || deadline.remaining().saturating_sub(deadline.timeout() / 2);
+
+        // An abandoned attempt continues, so without turns a publisher could wait for the handshakes of all lanes.
+        let join = || self.router.lane_queue(self.slot).join(&Arc::default());
+        let ticket = self.options().tls.is_some().then(join);
+        let by = clock::after(time_left());
+        let has_turn = ticket.as_ref().is_none_or(|ticket| ticket.wait(by));
+        if !has_turn || time_left().is_zero() {
+            let e = Error::new(
+                ErrorKind::Connect,
+                "connect",
+                "timed out behind other lanes",
+            );
+            return Err(self.add_context(e));
+        }
+
+        let dialer = &mut Dialer::default();
+        self.dial(dialer, &|_| None, client_name, connect_timeout, deadline)
     }
 
     /// Connects on this thread, retrying until the deadline or an interrupt.

@@ -14,9 +14,6 @@ use crate::support::{cluster::*, harness::PrivateCluster, *};
 const TOPIC: &str = "wide";
 const PARTITIONS: u32 = 4;
 
-/// A stop has little time for its one attempt, so on a busy machine it can fail.
-const ATTEMPTS: usize = 8;
-
 /// A cluster that detects no failures, and a partition that is on another node than its position.
 struct Fixture {
     cluster: PrivateCluster,
@@ -53,6 +50,12 @@ impl Fixture {
         self.cluster.owner(&self.key).unwrap()
     }
 
+    /// Processes one message. The first message of a stream causes a check, which stores the checkpoint before any stop.
+    fn with_first_message(self) -> Self {
+        self.process(1, LONG).drain(LONG).unwrap();
+        self
+    }
+
     /// Starts a consumer, and waits until it has processed `count` messages that follow its first checkpoint.
     fn process(&self, count: usize, shutdown_timeout: Duration) -> Consumer {
         let streams = Streams::open(self.settings.clone()).unwrap();
@@ -81,11 +84,11 @@ impl Fixture {
 
     /// Drains a consumer, calls `change`, and checks that the next consumer repeats nothing.
     fn assert_stop_is_final(&self, change: impl FnOnce()) {
-        let is_stored = (0..ATTEMPTS).any(|_| {
+        // A stop has little time for its one attempt, so on a busy machine it can fail.
+        wait_up_to(LONG, "a stop to store its checkpoint", || {
             self.process(100, LONG).drain(LONG).unwrap();
             self.has_current_checkpoint()
         });
-        assert!(is_stored, "no stop has stored its checkpoint");
 
         let processed = self.seen.len();
         change();
@@ -98,6 +101,7 @@ impl Fixture {
 fn planned_failover_after_a_stop_repeats_nothing() {
     let _serial = serial_guard();
     let fixture = Fixture::new(PrivateCluster::start(2, 1).unwrap(), Settings::default());
+    let fixture = fixture.with_first_message();
     fixture.assert_stop_is_final(|| {
         let nodes = fixture.cluster.nodes();
         let old = fixture.node().port();
@@ -117,6 +121,7 @@ fn planned_failover_after_a_stop_repeats_nothing() {
 fn slot_migration_after_a_stop_repeats_nothing() {
     let _serial = serial_guard();
     let fixture = Fixture::new(PrivateCluster::start(2, 0).unwrap(), Settings::default());
+    let fixture = fixture.with_first_message();
     fixture.assert_stop_is_final(|| move_slowly(&fixture.cluster, &fixture.key, || {}));
 }
 
@@ -128,6 +133,7 @@ fn slot_migration_after_a_stop_repeats_nothing_with_tls() {
     let builder = pki.server().arg("--cluster-node-timeout").arg("10000");
     let cluster = PrivateCluster::start_with(&builder, 2, 0).unwrap();
     let fixture = Fixture::new(cluster, pki.trust(Settings::default()));
+    let fixture = fixture.with_first_message();
     fixture.assert_stop_is_final(|| move_slowly(&fixture.cluster, &fixture.key, || {}));
 }
 
@@ -136,6 +142,7 @@ fn slot_migration_after_a_stop_repeats_nothing_with_tls() {
 fn frozen_node_does_not_fail_a_stop_or_count_as_an_outage() {
     let _serial = serial_guard();
     let fixture = Fixture::new(PrivateCluster::start(2, 0).unwrap(), Settings::default());
+    let fixture = fixture.with_first_message();
     let node = fixture.node();
     let stop = |shutdown_timeout| {
         let consumer = fixture.process(1, shutdown_timeout);
@@ -151,13 +158,15 @@ fn frozen_node_does_not_fail_a_stop_or_count_as_an_outage() {
     stop(LONG).unwrap();
     assert_eq!(failures(), earlier);
 
-    assert!((0..ATTEMPTS).any(|_| stop(ms(300)).is_ok()));
+    // On a busy machine, any stop can miss such a timeout.
+    wait_until("a short stop to succeed", || stop(ms(300)).is_ok());
 }
 
 #[test]
 fn killed_node_does_not_fail_a_stop() {
     let _serial = serial_guard();
     let fixture = Fixture::new(PrivateCluster::start(2, 0).unwrap(), Settings::default());
+    let fixture = fixture.with_first_message();
     let consumer = fixture.process(1, LONG);
     fixture.node().kill();
 

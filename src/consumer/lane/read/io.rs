@@ -10,7 +10,7 @@ use crate::{
     consumer::lane::signals::{PAUSE, WAKE},
     error::{Error, ErrorKind, Result},
     message::Arena,
-    net::{Connection, DialTicket, Dialer, Interrupt, Target, commands},
+    net::{Connection, DialTicket, Interrupt, Target, commands},
     services::ConsumerEnv,
 };
 
@@ -155,13 +155,10 @@ impl LaneIo {
         self.target.connect(&self.client_name, None, timeout)
     }
 
-    /// Like [`Self::dial_separate`], for a request that is not worth a long wait. An attempt that outlasts a short
-    /// `deadline` does not count as an outage, which would affect every user of the server in this process.
+    /// Like [`Self::dial_separate`]; see [`Target::dial_optional`].
     pub(crate) fn dial_optional(&self, deadline: Deadline) -> Result<Connection> {
-        let dialer = &mut Dialer::default();
-        let name = &self.client_name;
         self.target
-            .dial(dialer, &|_| None, name, self.env.timeout, deadline)
+            .dial_optional(&self.client_name, self.env.timeout, deadline)
     }
 
     /// Closes the connection, so that a late reply cannot be matched to a later request.
