@@ -2,9 +2,9 @@
 #![allow(clippy::print_stdout)] // The transcript explains a failure.
 
 mod backup;
-mod dead_letters;
 mod ledger;
 pub(crate) mod page;
+mod rebuild;
 mod restarts;
 pub(crate) mod servers;
 mod service;

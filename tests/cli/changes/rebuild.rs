@@ -1,4 +1,4 @@
-//! Rebuilds the state of a consumer whose bug has dead-lettered some messages.
+//! Rebuilds the state of a consumer whose bug has dead-lettered some messages, and undoes a rebuild after a trim.
 
 use streamlane::{Streams, state::KeyedState};
 
@@ -56,4 +56,38 @@ fn rebuild_counts_each_dead_letter_once_also_after_a_restart() {
 
     server.restart().unwrap();
     assert_eq!(query(&server, "GET re:kv:{credit}:all").text(), "100");
+}
+
+#[test]
+fn rebuild_that_is_undone_after_a_trim_counts_each_message_once() {
+    let server = start_server();
+    let streams = seed_topic(&server, "usage", 2, 100);
+    let mut page = Procedure::new("Rebuild state", &server);
+    consume(&streams, false);
+
+    page.run();
+    let preview = page.apply("--repeat");
+    page.skip_rest();
+
+    // Only partition 0 keeps processed messages. Both then get a backlog.
+    assert!(number(&server, "XTRIM re:s:{usage}:0 MAXLEN 5") > 0);
+    assert!(number(&server, "XTRIM re:s:{usage}:1 MAXLEN 0") > 0);
+    seed_topic(&server, "usage", 2, 20);
+
+    let example = page.code_spans().find(|s| s.contains("--partition 0"));
+    let example = example.unwrap().replace("--dry-run", "--discard --yes");
+    page.follow("its `current` ID in that preview, with `--discard`", || ());
+    for partition in 0..2 {
+        let label = format!("p{partition}  current ");
+        let (_, rest) = preview.split_once(&label).unwrap();
+        let (current, _) = rest.split_once(' ').unwrap();
+
+        let undo = example
+            .replace("--partition 0", &format!("--partition {partition}"))
+            .replace("1726000000000-0", current);
+        page.shell(&undo).stdout(0);
+    }
+
+    consume(&streams, false);
+    assert_eq!(query(&server, "GET re:kv:{credit}:all").text(), "120");
 }
