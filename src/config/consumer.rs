@@ -554,7 +554,7 @@ choices! {
         /// After each message, before the next is delivered. Batch handlers receive one message at
         /// a time.
         Message = "message",
-        /// Never. After a restart, reading starts at `start_from`.
+        /// Never. After a restart, or when a partition moves to another instance, reading starts at `start_from`.
         Never = "never",
     }
 }

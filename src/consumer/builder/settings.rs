@@ -59,6 +59,9 @@ impl ConsumerBuilder {
     ///
     /// Together with [`max_partitions`](Self::max_partitions), a partition can stay unassigned although a swap between two
     /// instances would make room for it.
+    ///
+    /// In a leased queue, [`drain`](crate::Consumer::drain) also waits for the retries of a stopped instance, and can time
+    /// out if the filter rejects their partitions.
     pub fn partition_filter(
         mut self,
         accepts: impl Fn(u32) -> bool + Send + Sync + 'static,
