@@ -1,4 +1,5 @@
 """Fails if an image, a link or an anchor is missing. Links to other sites are not checked.
+Also fails if a label of the guide lacks one of its two definitions, or if one of them does not match the label.
 
 Usage: python3 .ci/check_links.py target/doc/streamlane
 Checks the pages in that directory, and the repository's Markdown files.
@@ -22,14 +23,21 @@ def read(page):
     return re.sub(r"(?s)<script>.*?</script>", "", text)
 
 
+def prose(page):
+    return re.sub(r"`[^`]*`", "", read(page))
+
+
+def definitions(page):
+    """Returns the label and the target of each link definition."""
+    return re.findall(r"(?m)^\[([^]]*)\]: (\S+)", read(page))
+
+
 def links(page):
-    text = read(page)
     if page.suffix == ".md":
-        prose = re.sub(r"`[^`]*`", "", text)
-        return re.findall(r"\]\(([^)\s]+)", prose) + re.findall(r"(?m)^\[[^]]*\]: (\S+)", prose)
+        return re.findall(r"\]\(([^)\s]+)", prose(page)) + [target for _, target in definitions(page)]
 
     # Blanket implementations show the documentation of other crates.
-    text = text.partition('id="blanket-implementations"')[0]
+    text = read(page).partition('id="blanket-implementations"')[0]
     return map(unescape, re.findall(r'<(?:a|img)\b[^>]* (?:href|src)="([^"]*)"', text))
 
 
@@ -56,7 +64,29 @@ def is_broken(page, link):
     return unquote(url.fragment) not in anchors(target)
 
 
+def label_problems(page):
+    """Checks that each label of a guide's page leads to the same place in the repository and in rustdoc."""
+    guide = page.with_name("guide.rs")
+    names = {other.stem.replace("-", " ") for other in page.parent.glob("*.md")}
+    labels = re.findall(r"\[([^][]+)\](?![\[(:])", prose(page))
+
+    for label in sorted({" ".join(label.lower().split()) for label in labels}):
+        name, mark, section = label.partition("#")
+        if not mark and name not in names:
+            continue
+
+        path = f"{name.replace(' ', '-')}.md{mark}{section}"
+        item = f"crate::guide::{name.replace(' ', '_')}{mark}{section}"
+        for file, expected in [(page, path), (guide, item)]:
+            targets = [target for defined, target in definitions(file) if defined.lower() == label]
+            if set(targets) != {expected}:
+                yield f"{file}: define the label only as `[{label}]: {expected}`"
+
+
 def problems(source, doc):
+    for page in source.glob("src/docs/*.md"):
+        yield from label_problems(page)
+
     patterns = ["*.md", ".github/*.md", "fuzz/*.md", "src/**/*.md"]
     markdown = [page for pattern in patterns for page in source.glob(pattern)]
     for page in [*markdown, *doc.rglob("*.html")]:

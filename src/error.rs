@@ -42,7 +42,7 @@ pub enum ErrorKind {
     BufferFull,
     /// The backlog of the partition has reached `max_backlog` or `max_backlog_bytes`, or the server is nearly full and
     /// the partition or the delayed messages have used up their reserve. Nothing was sent. Publishing usually succeeds
-    /// again once the slowest consumer has made progress; see [retention](crate::guide::retention).
+    /// again once the slowest consumer has made progress; see [retention](crate::guide::retention#the-backlog).
     TopicFull,
     /// The handle, consumer or partition was stopped.
     Stopped,

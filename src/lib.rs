@@ -65,7 +65,7 @@
 //! | Feature | Adds |
 //! |---|---|
 //! | `admin` | `Streams::admin`, which inspects and changes topics, consumers, dead letters and state |
-//! | `tls` | [TLS connections](guide::security) (`rediss://`), with rustls |
+//! | `tls` | [TLS connections](guide::security#tls) (`rediss://`), with rustls |
 //! | `prometheus` | Metrics as Prometheus text, or as a collector for your `prometheus-client` registry |
 //! | `http` | `Streams::serve_http`, for Prometheus metrics and health probes |
 //! | `msgpack` | The MessagePack [codec](guide::codecs), with LZ4 compression |

@@ -17,7 +17,7 @@ macro_rules! roles {
     ($($role:ident, $description:literal: $commands:literal;)*) => {
         /// A kind of client, or a feature that adds ACL permissions to those of a client.
         ///
-        /// The [security guide](crate::guide::security) lists the commands and key patterns.
+        /// The [security guide](crate::guide::security#acl) lists the commands and key patterns.
         #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
         #[non_exhaustive]
         pub enum AclRole {

@@ -208,7 +208,7 @@ section! {
         /// `work_queue`. Unset: 6 s, or `lease_ttl` with RedisEvents settings.
         ///
         /// The calls of a silent instance are [cancelled](crate::Message::check_cancelled) before its partitions move.
-        /// See [deployment](crate::guide::deployment).
+        /// See [deployment](crate::guide::deployment#silent-instances-and-outages).
         ///
         /// No call starts after this time without a renewal, even if no other instance exists. A lower value needs more
         /// renewals, and gives each a third of it to complete. Below 1 s, mild packet loss moves partitions. Below 2 s,
@@ -498,14 +498,14 @@ choices! {
         Immediate = "immediate",
         /// Entries are deleted a second or two after every known consumer of the topic has processed
         /// them: those of this library, `RedisEvents` consumers, and all groups. On a
-        /// [shared topic](crate::guide::interoperability), a periodic `SCAN` finds the `RedisEvents` consumers.
+        /// [shared topic](crate::guide::interoperability#sharing-a-topic), a periodic `SCAN` finds the `RedisEvents` consumers.
         AllGroups = "all_groups",
     }
 }
 
 /// Where a consumer starts reading if no progress is stored.
 ///
-/// Later starts resume at the stored position, which only a [reset](crate::guide::operations) moves. With
+/// Later starts resume at the stored position, which only a [reset](crate::guide::runbooks#replay-from-a-date) moves. With
 /// [`Commit::Never`], nothing is stored, so the value applies at every start.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
@@ -571,7 +571,7 @@ choices! {
     ///
     /// By default, an ordered consumer dead-letters a failed message without retrying, and a queue uses
     /// [`Retry`](Self::Retry). No policy applies to an error of this library that the message has not caused,
-    /// which blocks the message instead. See [error handling](crate::guide::error_handling).
+    /// which blocks the message instead. See [error handling](crate::guide::error_handling#error-policies).
     pub enum OnError {
         /// The message is logged and skipped without a dead letter, and is therefore lost to this consumer.
         Discard = "discard",

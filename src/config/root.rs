@@ -173,7 +173,7 @@ impl Settings {
     /// used until that expires. Its errors are logged, so they must not contain secrets.
     ///
     /// Opening the client fails if a fixed password is set too, or if this is called twice. See the
-    /// [security guide](crate::guide::security).
+    /// [security guide](crate::guide::security#credentials).
     ///
     /// Sentinels do not use the callback.
     #[must_use]

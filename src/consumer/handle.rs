@@ -205,7 +205,7 @@ impl Consumer {
         self.state().lanes.pause();
     }
 
-    /// Resumes all partitions, except those that an operator has [paused](crate::guide::operations).
+    /// Resumes all partitions, except those that an operator has [paused](crate::guide::runbooks#pause-a-consumer).
     pub fn resume(&self) {
         self.state().lanes.resume();
     }

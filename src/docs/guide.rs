@@ -2,7 +2,7 @@
 //!
 //! Start with the [tutorial], which builds a complete service, and the [production checklist](checklist). Read the
 //! other pages when you need them. Each gives the normal way, and ends with the limits that most users meet. The details
-//! of a method or setting are in its reference entry, and [guarantees] lists every way to lose a message.
+//! of a method or setting are in its reference entry, and [guarantees](guarantees#messages-can-be-lost) lists every way to lose a message.
 //!
 //! - **Start:** [tutorial], [concepts], [coming from another system](coming_from), [testing],
 //!   [guarantees and limits](guarantees).
@@ -24,6 +24,9 @@
 ///
 /// The pages define their links as file paths, which work in the repository. Markdown uses the
 /// first definition of a label, so the definitions below replace those paths in rustdoc.
+///
+/// A label is the name of a page, followed by any section, as in `[repair it][changes#repair-the-aof]`. Define it both
+/// in the page and here. `.ci/check_links.py` checks that both definitions match the label, and that the section exists.
 macro_rules! pages {
     ($($(#[$title:meta])* $name:ident: $file:literal,)*) => {$(
         $(#[$title])*
@@ -74,6 +77,87 @@ macro_rules! pages {
 [tool]: crate::guide::tool
 [tutorial]: crate::guide::tutorial
 [work queues]: crate::guide::work_queues
+
+[changes#add-a-message-type]: crate::guide::changes#add-a-message-type
+[changes#add-partitions]: crate::guide::changes#add-partitions
+[changes#back-up-and-restore]: crate::guide::changes#back-up-and-restore
+[changes#change-a-state-type]: crate::guide::changes#change-a-state-type
+[changes#clone-a-site]: crate::guide::changes#clone-a-site
+[changes#fail-over]: crate::guide::changes#fail-over
+[changes#move-to-another-server]: crate::guide::changes#move-to-another-server
+[changes#rebuild-state]: crate::guide::changes#rebuild-state
+[changes#rename-a-consumer]: crate::guide::changes#rename-a-consumer
+[changes#repair-the-aof]: crate::guide::changes#repair-the-aof
+[changes#store-a-server-setting]: crate::guide::changes#store-a-server-setting
+[changes#turn-on-the-aof]: crate::guide::changes#turn-on-the-aof
+[changes#without-sentinel]: crate::guide::changes#without-sentinel
+[cluster#limits]: crate::guide::cluster#limits
+[cluster#resharding]: crate::guide::cluster#resharding
+[cluster#spreading-a-topic]: crate::guide::cluster#spreading-a-topic
+[concurrency#rate-limit]: crate::guide::concurrency#rate-limit
+[consuming#exactly-once-into-sql]: crate::guide::consuming#exactly-once-into-sql
+[consuming#limits]: crate::guide::consuming#limits
+[deployment#autoscaling]: crate::guide::deployment#autoscaling
+[deployment#graceful-shutdown]: crate::guide::deployment#graceful-shutdown
+[deployment#health-probes]: crate::guide::deployment#health-probes
+[deployment#instances]: crate::guide::deployment#instances
+[deployment#known-server-bugs]: crate::guide::deployment#known-server-bugs
+[deployment#limits]: crate::guide::deployment#limits
+[deployment#managed-servers]: crate::guide::deployment#managed-servers
+[deployment#silent-instances-and-outages]: crate::guide::deployment#silent-instances-and-outages
+[error handling#dead-letters]: crate::guide::error_handling#dead-letters
+[error handling#error-policies]: crate::guide::error_handling#error-policies
+[error handling#outages]: crate::guide::error_handling#outages
+[exactly once#limits]: crate::guide::exactly_once#limits
+[exactly once#on-a-cluster]: crate::guide::exactly_once#on-a-cluster
+[exactly once#rejected-commands]: crate::guide::exactly_once#rejected-commands
+[failover#planned-failover]: crate::guide::failover#planned-failover
+[failover#sentinel]: crate::guide::failover#sentinel
+[failover#two-primaries]: crate::guide::failover#two-primaries
+[forwarding#limits]: crate::guide::forwarding#limits
+[guarantees#durability]: crate::guide::guarantees#durability
+[guarantees#fault-testing]: crate::guide::guarantees#fault-testing
+[guarantees#messages-can-be-lost]: crate::guide::guarantees#messages-can-be-lost
+[guarantees#messages-can-repeat]: crate::guide::guarantees#messages-can-repeat
+[guarantees#positions-without-a-count]: crate::guide::guarantees#positions-without-a-count
+[guarantees#rare-cases]: crate::guide::guarantees#rare-cases
+[interoperability#importing-settings]: crate::guide::interoperability#importing-settings
+[interoperability#sharing-a-topic]: crate::guide::interoperability#sharing-a-topic
+[operations#alerts]: crate::guide::operations#alerts
+[operations#dashboard]: crate::guide::operations#dashboard
+[operations#logs]: crate::guide::operations#logs
+[other languages#java-clients]: crate::guide::other_languages#java-clients
+[performance#other-results]: crate::guide::performance#other-results
+[performance#packed-topics]: crate::guide::performance#packed-topics
+[performance#running-the-benchmarks]: crate::guide::performance#running-the-benchmarks
+[performance#tuning]: crate::guide::performance#tuning
+[publishing#buffered-publishing]: crate::guide::publishing#buffered-publishing
+[publishing#durable-publishing]: crate::guide::publishing#durable-publishing
+[publishing#reliable-publishing]: crate::guide::publishing#reliable-publishing
+[publishing#sharing-a-handle]: crate::guide::publishing#sharing-a-handle
+[recipes#the-latest-value-per-key]: crate::guide::recipes#the-latest-value-per-key
+[recipes#totals-per-time-window]: crate::guide::recipes#totals-per-time-window
+[retention#changing-the-limits]: crate::guide::retention#changing-the-limits
+[retention#server-memory]: crate::guide::retention#server-memory
+[retention#the-backlog]: crate::guide::retention#the-backlog
+[retention#what-is-deleted]: crate::guide::retention#what-is-deleted
+[runbooks#find-the-cause]: crate::guide::runbooks#find-the-cause
+[runbooks#replay-dead-letters]: crate::guide::runbooks#replay-dead-letters
+[runbooks#replay-from-a-date]: crate::guide::runbooks#replay-from-a-date
+[runbooks#unblock-a-partition]: crate::guide::runbooks#unblock-a-partition
+[security#acl]: crate::guide::security#acl
+[security#credentials]: crate::guide::security#credentials
+[security#the-default-user]: crate::guide::security#the-default-user
+[security#tls]: crate::guide::security#tls
+[security#what-the-roles-protect]: crate::guide::security#what-the-roles-protect
+[sizing#many-instances]: crate::guide::sizing#many-instances
+[sizing#server-memory]: crate::guide::sizing#server-memory
+[sizing#threads-and-connections]: crate::guide::sizing#threads-and-connections
+[state#expiry]: crate::guide::state#expiry
+[state#repair-a-value]: crate::guide::state#repair-a-value
+[state#transactional-handlers]: crate::guide::state#transactional-handlers
+[work queues#retries]: crate::guide::work_queues#retries
+[work queues#worker-pool]: crate::guide::work_queues#worker-pool
 
 "]
         #[doc = include_str!($file)]

@@ -262,7 +262,7 @@ impl Publisher {
     ///   type, an error is logged and it is retried every minute. Other messages are unaffected.
     ///
     /// The process that publishes the due message needs the
-    /// [ACL permissions](crate::guide::security) for delayed messages. This process logs a warning if it lacks them.
+    /// [ACL permissions](crate::guide::security#acl) for delayed messages. This process logs a warning if it lacks them.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {

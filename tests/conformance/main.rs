@@ -103,7 +103,7 @@ exceptions! { $
     UNORDERED: work_queue pool polling_queue batch_queue retry_lane pool_retry_lane leased_retry_lane double_pool,
         "docs/guarantees.md", "In a `work_queue`, or for scheduled retries in a `leased_queue`.";
     NEEDS_MEMORY: transactional,
-        "docs/exactly-once.md", "Redis is low on [memory][retention] | The partition waits";
+        "docs/exactly-once.md", "Redis is low on [memory][retention#server-memory] | The partition waits";
     REPEATS_CALLS: transactional,
         "docs/exactly-once.md", "because the handler is called again after a conflict or a lost connection";
     ONE_OWNER: ordered keyed leased_queue transactional polling batch packed leased_retry_lane,

@@ -217,7 +217,7 @@ impl Admin {
         })
     }
 
-    /// Marks a topic as [shared with RedisEvents](crate::guide::interoperability), whose consumers do not register.
+    /// Marks a topic as [shared with RedisEvents](crate::guide::interoperability#sharing-a-topic), whose consumers do not register.
     ///
     /// Services then look for those consumers with a periodic `SCAN`, and keep the messages that they have not processed.
     /// A topic that RedisEvents has created needs no mark. Blocks for a few round trips, at most the

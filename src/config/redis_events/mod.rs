@@ -25,7 +25,7 @@ impl Settings {
     /// Imports a JSON settings file of RedisEvents, and that library's environment variables, which override it.
     ///
     /// The result has most defaults of RedisEvents, which **can lose messages**: a failed message is skipped, and a full
-    /// topic drops its oldest messages. See [interoperability](crate::guide::interoperability).
+    /// topic drops its oldest messages. See [interoperability](crate::guide::interoperability#importing-settings).
     ///
     /// - The variables are `Streams__*` in any case, `STREAMS_KEY_PREFIX`, `STREAMS_INSTANCE_COUNT` and
     ///   `STREAMS_INSTANCE_INDEX`. A topic name in a variable matches a topic of the file regardless of case.

@@ -198,7 +198,7 @@ impl ConsumerBuilder {
     }
 
     /// Sets a handler whose state changes and outputs take effect exactly once. See [state](crate::guide::state) for
-    /// an example, and [exactly once](crate::guide::exactly_once) for the limits.
+    /// an example, and [exactly once](crate::guide::exactly_once#limits) for the limits.
     ///
     /// In a cluster, the source and all keys and topics that the handler uses must share a slot. A hash tag in
     /// [`key_prefix`](crate::Settings::key_prefix) does that. On one server, the handler can use any keys and topics.
@@ -208,7 +208,7 @@ impl ConsumerBuilder {
     ///
     /// [`start`](Self::start) fails for a queue, and with `concurrency` or `Commit::Never`. It also
     /// fails if the topic is spread over a cluster, or if neither [`name`](Self::name) nor the settings name the consumer.
-    /// Under a new name every retained message takes effect again, so [copy](crate::guide::changes) the
+    /// Under a new name every retained message takes effect again, so [copy](crate::guide::changes#rename-a-consumer) the
     /// progress before a rename.
     ///
     /// All instances of the consumer must use a transactional handler.
