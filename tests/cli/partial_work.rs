@@ -8,7 +8,8 @@ use streamlane::{
 };
 
 use crate::{
-    proxy::{has_arg, intercepting_proxy, is_command},
+    harness::StubResponse,
+    proxy::{forward, has_arg, intercepting_proxy, is_command},
     support::*,
 };
 
@@ -129,6 +130,43 @@ fn all_timers_are_listed_once_while_others_change() {
         let ids = lines.iter().map(|line| line["id"].as_str().unwrap());
         let ids: Vec<_> = ids.filter(|id| !id.starts_with("other")).collect();
         assert_eq!((ids.len(), BTreeSet::from_iter(&ids).len()), (1100, 1100));
+    }
+}
+
+#[test]
+fn short_listing_of_a_busy_schedule_reads_only_its_start() {
+    const DELAYED: [&str; 4] = ["delayed list t", "add(n, n)", "re:dl:{t}", "re:di:{t}"];
+    const RETRIES: [&str; 4] = ["retries list t c", "defer(n)", "re:r:{t}:c", "re:ri:{t}:c"];
+
+    // Up to `due` entries leave between the reads of their IDs and their items. The slower the link, the more leave.
+    for ([line, add, queue, items], total, due, rows) in [
+        (DELAYED, 1000, 50, 100),
+        (DELAYED, 8000, 1500, 100),
+        (RETRIES, 8000, 1500, 100),
+        (DELAYED, 25_000, usize::MAX, 0),
+    ] {
+        let server = prepare(&format!("for n = 1, {total} do {add} end"));
+        let proxy = intercepting_proxy(&server, move |args, client| {
+            if !is_command(args, "ZRANGE") || !has_arg(args, queue) {
+                return None;
+            }
+
+            let reply = forward(client, args);
+            let count = due.min(reply.items().len() / 2);
+            let remove = format!(
+                "for n = 1, {count} do redis.call('HDEL', '{items}', redis.call('ZPOPMIN', '{queue}')[1]) end"
+            );
+            eval(client, &remove);
+            Some(StubResponse::Reply(reply))
+        });
+
+        let line = format!("{line} --json --url {}", proxy.url());
+        let output = CliOutput::of(&program(&words(&line)).output().unwrap());
+        let result = (output.status, output.out.lines().count());
+        assert_eq!((result, proxy.count("ZSCAN")), ((0, rows), 0), "{line}");
+
+        let note = if rows == 100 { "after 100" } else { "only 0" };
+        assert!(output.err.contains(note), "{line}: {}", output.err);
     }
 }
 

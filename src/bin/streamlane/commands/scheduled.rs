@@ -263,7 +263,13 @@ impl<S: Source> List<S> {
             .left("key", |row| &row.key)
             .left("body", |row| &row.body);
         out.lines(table)?;
-        if has_more {
+        if has_more && rows.len() < self.limit.get() && !out.is_closed() {
+            out.flush()?;
+            print_err(format_args!(
+                "only {} listed, because messages fall due faster than they can be read; try again later",
+                rows.len()
+            ));
+        } else if has_more {
             out.report_truncation(&self.limit)?;
         }
         Ok(Exit::Success)
