@@ -109,14 +109,16 @@ fn publishing_continues_and_a_burst_is_stopped() {
 
 #[test]
 fn publishing_continues_after_a_reset_that_is_too_far_to_count() {
-    let server = server();
-    let admin = connect_admin(&server);
-    admin.create("t", limited().max_backlog(11_000)).unwrap();
-    add_many(&server, &stream_key("t", 0), 0..12_000);
+    for (count_limit, is_counted) in [(HISTORY, true), (BATCH, false)] {
+        let server = server_with_history();
+        let to = ResetTo::Id(old_id(POSITION).parse().unwrap());
+        let reset = connect_admin(&server).reset("t", "c", to).create();
+        reset.count_limit(count_limit).apply().unwrap();
 
-    let to = ResetTo::Id(old_id(1500).parse().unwrap());
-    admin.reset("t", "c", to).create().apply().unwrap();
-    send(&Streams::connect(server.url()).unwrap(), 0, 1).unwrap();
+        let stored = command_int(&server, &["HEXISTS", "re:p:{t}:c:meta", "0:ordinal"]);
+        assert_eq!(stored == 1, is_counted);
+        fill(&Settings::default().url(server.url()), 0, "reset");
+    }
 }
 
 /// The history is years older than the new messages, so the time of a position says nothing about its backlog.
