@@ -13,7 +13,7 @@ Exit status:
   2   the server is unreachable or the operation failed
   3   aborted without confirmation
   64  invalid arguments or settings
-  130 interrupted; partial results were printed";
+  130 interrupted by Ctrl-C; any partial results were printed";
 
 /// The status of a command that ran without an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

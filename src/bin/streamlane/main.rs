@@ -3,7 +3,7 @@
 //! `commands` has one module per subcommand. They share the options in `args`, the formatting in
 //! `output` and the exit statuses in `exit`. `overview` gathers the state of all consumers.
 //! `suggestion` builds suggested commands, `topic_keys` reads a topic's metadata with a publisher's
-//! permissions, and `clock` has the clocks.
+//! permissions, `interrupt` handles Ctrl-C, and `clock` has the clocks.
 #![allow(
     clippy::doc_markdown,
     reason = "doc comments are rendered as terminal help"
@@ -13,6 +13,7 @@ mod args;
 mod clock;
 mod commands;
 mod exit;
+mod interrupt;
 mod output;
 mod overview;
 mod suggestion;
@@ -22,7 +23,11 @@ use std::process::ExitCode;
 
 use clap::{Parser, error::ErrorKind};
 
-use self::{commands::Cli, exit::CliError, output::stderr};
+use self::{
+    commands::Cli,
+    exit::{CliError, Result},
+    output::stderr,
+};
 
 fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
@@ -38,7 +43,7 @@ fn main() -> ExitCode {
     };
 
     stderr::install_logger(cli.is_verbose());
-    match cli.run() {
+    let code = match run(&cli) {
         Ok(exit) => exit.code(),
         Err(e) => {
             for line in format!("streamlane: {e}").lines() {
@@ -46,5 +51,16 @@ fn main() -> ExitCode {
             }
             e.code()
         }
+    };
+
+    interrupt::exit_if_received();
+    code
+}
+
+fn run(cli: &Cli) -> Result {
+    // Other processes keep the action that they inherit: a script starts a background command with `SIGINT` ignored.
+    if interrupt::is_init_process() {
+        interrupt::install_handler()?;
     }
+    cli.run()
 }

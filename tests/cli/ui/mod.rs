@@ -6,6 +6,7 @@ mod metrics;
 use std::{
     io::{BufRead, BufReader, Read, Write},
     net::TcpStream,
+    os::unix::process::ExitStatusExt,
     process::{Child, Command, Stdio},
     thread,
     time::Duration,
@@ -114,7 +115,8 @@ impl Drop for Dashboard {
     fn drop(&mut self) {
         interrupt(&self.child);
         let status = self.child.wait().unwrap();
-        assert!(status.success() || thread::panicking(), "{status}");
+        let is_interrupted = status.signal() == Some(libc::SIGINT);
+        assert!(is_interrupted || thread::panicking(), "{status}");
     }
 }
 

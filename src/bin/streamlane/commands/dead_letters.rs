@@ -20,7 +20,7 @@ use crate::{
         Output, entry,
         format::{escape, format_duration, format_time, truncate},
         json,
-        progress::Job,
+        progress::{self, Job},
         stderr::print_err,
         table::Table,
     },
@@ -404,7 +404,7 @@ impl ReplayArgs {
         });
         out.show(&object, text)?;
         let succeeded = done.malformed + done.payload_missing + not_found == 0;
-        Ok(job.exit_status(Exit::success_if(succeeded)))
+        Ok(progress::exit_status(Exit::success_if(succeeded)))
     }
 
     fn count_replayable(&self, query: &DeadLetterQuery) -> streamlane::Result<u64> {
@@ -473,7 +473,8 @@ impl Delete {
         };
         out.object(&serde_json::json!({ "deleted": deleted, "applied": true }))?;
         out.line(format_args!("deleted {deleted}"))?;
-        Ok(job.exit_status(Exit::success_if(self.selection.all || deleted == n)))
+        let succeeded = self.selection.all || deleted == n;
+        Ok(progress::exit_status(Exit::success_if(succeeded)))
     }
 
     fn refuse_unreplayed(&self, query: &DeadLetterQuery) -> Result<()> {

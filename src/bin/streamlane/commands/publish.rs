@@ -11,10 +11,11 @@ use streamlane::{Outcome, Publisher, Record, Streams, publisher::DeliveryTime};
 use crate::{
     args::{BuilderExt, GlobalArgs, parse_header, time::parse_duration},
     exit::{CliError, Exit, Result},
+    interrupt,
     output::{
         Output, entry,
         format::{escape, format_time, truncate},
-        progress::{self, Job},
+        progress,
         stderr::print_err,
     },
     topic_keys,
@@ -170,12 +171,12 @@ impl Publish {
     }
 
     fn publish_lines(&self, publisher: &Publisher, out: &mut Output) -> Result {
-        let job = Job::new()?;
+        interrupt::install_handler()?;
         let published = progress::counter("published");
         let mut input = BufReader::with_capacity(INPUT_BUFFER_BYTES, io::stdin());
 
         // Ctrl-C ends a wait for input at once, because all IDs have been printed.
-        while job.allow_exit() {
+        while interrupt::allow_exit() {
             let lines = read_lines(&mut input)?;
             let done = published.position();
             if lines.is_empty() {
@@ -194,7 +195,7 @@ impl Publish {
                 .map(parse)
                 .collect::<Result<Vec<_>>>()?;
 
-            if !job.report_progress(done) {
+            if !interrupt::defer() {
                 break;
             }
 

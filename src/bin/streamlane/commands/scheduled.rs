@@ -14,7 +14,7 @@ use crate::{
     output::{
         Output, entry,
         format::{escape, format_time, truncate},
-        progress::Job,
+        progress::{self, Job},
         stderr::print_err,
         table::Table,
     },
@@ -321,7 +321,7 @@ impl<S: Source> Selection<S> {
         out.show(&json!({ "count": count, "applied": true }), text)?;
         out.flush()?;
 
-        let exit = job.exit_status(Exit::success_if(self.all || count == selected));
+        let exit = progress::exit_status(Exit::success_if(self.all || count == selected));
         if exit == Exit::Success && count < selected {
             print_err(format_args!(
                 "{} message(s) were delivered, cancelled or rescheduled in the meantime; `list` shows those that remain",

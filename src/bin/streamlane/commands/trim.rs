@@ -122,7 +122,7 @@ impl Trim {
         ))?;
         out.flush()?;
 
-        let exit = job.exit_status(Exit::Success);
+        let exit = progress::exit_status(Exit::Success);
         if exit == Exit::Success && deleted < total {
             print_err(format_args!(
                 "{} of the previewed messages were kept or already gone; --dry-run shows those that remain",

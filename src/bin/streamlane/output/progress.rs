@@ -1,24 +1,14 @@
-//! Progress display and Ctrl-C handling for long operations.
+//! Progress display and cancellation of long operations.
 
-use std::{
-    io,
-    sync::{
-        Arc,
-        atomic::{
-            AtomicBool,
-            Ordering::{Relaxed, SeqCst},
-        },
-    },
-    time::Duration,
-};
+use std::{io, time::Duration};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use signal_hook::{consts::SIGINT, flag};
 use streamlane::admin::Admin;
 
 use super::stderr::BARS;
 use crate::{
     exit::{CliError, Exit, Result},
+    interrupt,
     output::{format::with_commas, stderr::print_err},
 };
 
@@ -62,22 +52,14 @@ pub(crate) fn with_spinner<T>(action: &str, work: impl FnOnce() -> T) -> T {
 #[derive(Clone)]
 pub(crate) struct Job {
     bar: ProgressBar,
-    is_interrupted: Arc<AtomicBool>,
-    exit_on_sigint: Arc<AtomicBool>,
 }
 
 impl Job {
     pub(crate) fn new() -> io::Result<Self> {
-        let job = Self {
+        interrupt::install_handler()?;
+        Ok(Self {
             bar: ProgressBar::hidden(),
-            is_interrupted: Arc::default(),
-            exit_on_sigint: Arc::new(AtomicBool::new(true)),
-        };
-        // Signal handlers run in registration order.
-        flag::register_conditional_default(SIGINT, Arc::clone(&job.exit_on_sigint))?;
-        flag::register(SIGINT, Arc::clone(&job.is_interrupted))?;
-        flag::register(SIGINT, Arc::clone(&job.exit_on_sigint))?;
-        Ok(job)
+        })
     }
 
     /// Returns an `Admin` that reports its progress to this job.
@@ -87,18 +69,9 @@ impl Job {
     }
 
     /// Records progress. Returns `false` if the job was interrupted.
-    pub(crate) fn report_progress(&self, done: u64) -> bool {
+    fn report_progress(&self, done: u64) -> bool {
         self.bar.set_position(done);
-        let is_interrupted = self.is_interrupted.load(Relaxed);
-        self.exit_on_sigint.store(is_interrupted, Relaxed);
-        !is_interrupted
-    }
-
-    /// Lets Ctrl-C exit immediately until the next progress report. Returns `false` if the job was interrupted.
-    pub(crate) fn allow_exit(&self) -> bool {
-        // In the other order, a signal between the two steps would be missed.
-        self.exit_on_sigint.store(true, SeqCst);
-        !self.is_interrupted.load(SeqCst)
+        interrupt::defer()
     }
 
     /// Runs `work` while showing progress, as in `deleting: 5 of 10 messages`.
@@ -123,13 +96,13 @@ impl Job {
             )),
         })
     }
+}
 
-    /// Overrides the exit status if the job was interrupted.
-    pub(crate) fn exit_status(&self, exit: Exit) -> Exit {
-        if !self.is_interrupted.load(Relaxed) {
-            return exit;
-        }
-        print_err(format_args!("interrupted: the operation is incomplete"));
-        Exit::Interrupted
+/// Overrides the exit status if a [`Job`] was interrupted.
+pub(crate) fn exit_status(exit: Exit) -> Exit {
+    if !interrupt::is_received() {
+        return exit;
     }
+    print_err(format_args!("interrupted: the operation is incomplete"));
+    Exit::Interrupted
 }

@@ -350,7 +350,7 @@ impl ChangeArgs {
             "values": values,
             "applied": applied,
         }))?;
-        Ok(job.exit_status(Exit::Success))
+        Ok(progress::exit_status(Exit::Success))
     }
 }
 
@@ -403,7 +403,7 @@ impl Delete {
         }
 
         out.object(&json!({ "table": table, "values": values, "applied": applied }))?;
-        Ok(job.exit_status(Exit::Success))
+        Ok(progress::exit_status(Exit::Success))
     }
 }
 

@@ -41,6 +41,7 @@ use self::{
 use crate::{
     args::{GlobalArgs, time::parse_duration},
     exit::{CliError, Exit, Result},
+    interrupt,
     output::Output,
 };
 
@@ -142,7 +143,12 @@ pub(super) fn serve(
         lists: Lists::default(),
         requests,
     };
+
+    // After Ctrl-C, the caller cleans up before the process dies of the signal.
+    interrupt::install_handler()?;
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
+    interrupt::defer();
+
     let failed = |e| CliError::failed(format!("cannot listen on {listen}: {e}"));
 
     // The server does not report which port it was assigned.
