@@ -16,7 +16,9 @@ impl Admin {
     /// handler calls after about a second, keep their leases, and report [`Cause::Paused`](crate::health::Cause::Paused).
     /// Instances of other libraries ignore it. Pausing one partition of a work queue does not pause its retries.
     ///
-    /// Does not wait for the instances. [`progress`](Self::progress) shows when they have paused.
+    /// Does not wait for the instances. [`progress`](Self::progress) shows the pause while handler calls still run, and a
+    /// batch is one call. To know that work has ended, wait 2 s, and then until the consumer's metric `streams_in_flight`
+    /// is 0 in every instance.
     ///
     /// # Errors
     ///

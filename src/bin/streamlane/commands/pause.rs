@@ -14,10 +14,13 @@ use crate::{
 ///   streamlane pause orders billing
 ///   streamlane pause orders billing --partition 3
 ///
-/// Instances start no more handler calls after about a second; `status` shows when
-/// they have paused. The pause is stored in Redis and survives restarts. Pausing
-/// one partition of a work queue does not pause its retries. RedisEvents services
-/// ignore a pause.
+/// Instances start no more handler calls after about a second. Running calls
+/// continue, even when `status` shows `paused`, and a batch is one call. To know
+/// that work has ended, wait 2 seconds, and then until the consumer's metric
+/// `streams_in_flight` is 0 in every instance.
+///
+/// The pause is stored in Redis and survives restarts. Pausing one partition of a
+/// work queue does not pause its retries. RedisEvents services ignore a pause.
 ///
 /// JSON output: one object with "topic", "consumer", "partition", "paused".
 #[derive(Debug, clap::Args)]
