@@ -57,7 +57,8 @@ use crate::{
 /// topic, a consumer with nothing to report takes one line.
 ///
 /// Exits with status 1 for an unknown topic or an error, which is a problem that
-/// keeps messages from being processed or published. Warnings exit with 0. Exits
+/// keeps messages from being processed or published. `failing` is also an error,
+/// and so is a timed-out handler call for a minute. Warnings exit with 0. Exits
 /// with status 2 if a topic or consumer could not be read, after showing the others.
 ///
 /// If a running consumer has a partition without an owner, the last sample waits
