@@ -266,7 +266,7 @@ fn check_existing_streams(
     ];
     validator.no_effect(&keys, "stream_keys", "with stream_keys; remove it");
     let keys = ["max_len", "trim", "retention", "clamp_release_threshold"];
-    let text = "with stream_keys; remove it, and set limits with `streamlane topics alter`";
+    let text = "with stream_keys; remove it, and run `streamlane trim` regularly, or set ack_delete on a queue";
     validator.no_effect(&keys, "stream_keys", text);
 
     for (key, problem) in wire::invalid_stream_keys(own, name, &topic.stream_keys) {

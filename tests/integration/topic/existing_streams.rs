@@ -267,7 +267,7 @@ fn invalid_layouts_are_refused_with_the_fix() {
         ("new", mapped(&["a}"]), "no hash tag"),
         ("new", mapped(&[]), "without stream_keys"),
         ("new", mapped(&["a"]).partitions(2), "with stream_keys"),
-        ("new", mapped(&["a"]).max_len(5), "topics alter"),
+        ("new", mapped(&["a"]).max_len(5), "streamlane trim"),
         ("new", raw(&["a"]), "has no type_field"),
     ] {
         let settings = Settings::default().url(server.url());
@@ -478,8 +478,7 @@ fn group_on_the_first_stream_counts_as_a_reader_of_all() {
         (trimmed[1].trimmed, &trimmed[1].held_by[..]),
         (0, &["app".into()][..])
     );
-    let alter = admin.alter("t").trim(config::Trim::Exact);
-    assert_refused(alter.max_len(1).apply(), "unprocessed");
+    assert_refused(admin.alter("t").max_len(1).apply(), "streamlane trim");
 
     let by_age = admin.trim("t", TrimTo::Age(SECOND)).apply().unwrap();
     assert_eq!(by_age[1].trimmed, 0);

@@ -25,7 +25,7 @@ use crate::{
 ///
 /// Shows what the new limits would delete and prompts for confirmation. Without
 /// options, shows the current limits. Running services apply the change within
-/// 5 seconds.
+/// 5 seconds. Existing streams cannot have limits; run `trim` regularly instead.
 ///
 /// JSON output: one object with "topic", "before" and "after" (each with
 /// "max_len", "trim", "retention_seconds", "clamp_release_threshold",
