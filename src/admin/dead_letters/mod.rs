@@ -226,6 +226,12 @@ impl DeadLetter {
         self.field(b"k")
     }
 
+    /// Returns `true` if the topic consists of [existing streams](crate::guide::existing_streams). Returns `false`
+    /// once the topic is deleted.
+    pub fn is_from_existing_stream(&self) -> bool {
+        self.existing.is_some()
+    }
+
     /// Returns the value that consumers use for a standard field.
     fn field(&self, name: &[u8]) -> Option<&[u8]> {
         FieldMap::find(

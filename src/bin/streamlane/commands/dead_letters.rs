@@ -183,7 +183,8 @@ impl Selection {
 /// "retries", "deliveries", "reason", "error", "type", "key", "headers" (objects
 /// with "name" and "value"), "body" ("body_hex" if not UTF-8), "payload" (fetched
 /// or missing for an external payload, otherwise null), "replayed" (the new ID,
-/// or null).
+/// or null). For an existing stream or an entry without a body, "fields" has all
+/// raw fields in the same form as headers.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct List {
@@ -535,7 +536,7 @@ fn table(letters: &[DeadLetter]) -> Table<'_, DeadLetter> {
 
 fn details(letter: &DeadLetter) -> Vec<(&'static str, String)> {
     let text = |bytes: Option<&[u8]>| bytes.map_or("(none)".into(), escape);
-    vec![
+    let mut details = vec![
         ("id", letter.id.to_string()),
         ("partition", letter.partition.to_string()),
         ("first id", letter.first_id.to_string()),
@@ -565,7 +566,12 @@ fn details(letter: &DeadLetter) -> Vec<(&'static str, String)> {
                 _ => text(letter.body()),
             },
         ),
-    ]
+    ];
+
+    if let Some(fields) = entry::raw_fields(letter) {
+        details.push(("fields", entry::fields_text(fields)));
+    }
+    details
 }
 
 fn headers(letter: &DeadLetter) -> String {
@@ -601,5 +607,8 @@ fn to_json(letter: &DeadLetter) -> serde_json::Value {
     json::insert(&mut object, "type", letter.message_type());
     json::insert(&mut object, "key", letter.key());
     json::insert(&mut object, "body", letter.body());
+    if let Some(fields) = entry::raw_fields(letter) {
+        object["fields"] = fields.map(|(n, v)| entry::pair(n, v)).collect();
+    }
     object
 }

@@ -246,7 +246,7 @@ impl<S: Source> List<S> {
                 partition: message.partition(),
                 message_type: shorten(message.message_type().as_bytes()),
                 key: shorten(message.key().as_bytes()),
-                body: shorten(message.body()),
+                body: truncate(&entry::body_text(message), 40),
             });
             written.is_ok() && !out.is_closed()
         })?;

@@ -3,7 +3,10 @@
 use serde_json::{Value, json};
 use streamlane::{
     Record,
-    admin::entries::{PayloadState, StoredEntry},
+    admin::{
+        dead_letters::DeadLetter,
+        entries::{PayloadState, StoredEntry},
+    },
     message::Text,
 };
 
@@ -119,12 +122,22 @@ pub(crate) fn body_text(entry: &StoredEntry) -> String {
     match (entry.has_body().then(|| entry.body()), entry.payload()) {
         (Some(body), _) => escape(body),
         (None, Some(payload)) => format!("({payload})"),
-        (None, None) if entry.is_from_existing_stream() => {
-            let fields = entry
-                .fields()
-                .map(|(n, v)| format!("{}={}", escape(n), escape(v)));
-            fields.collect::<Vec<_>>().join(" ")
-        }
+        (None, None) if entry.is_from_existing_stream() => fields_text(entry.fields()),
         (None, None) => "(none)".into(),
     }
+}
+
+/// Formats raw fields as one escaped line.
+pub(crate) fn fields_text<'a>(fields: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> String {
+    let fields = fields.map(|(n, v)| format!("{}={}", escape(n), escape(v)));
+    fields.collect::<Vec<_>>().join(" ")
+}
+
+/// Returns the raw fields of a dead letter, unless it is a message in the standard format.
+pub(crate) fn raw_fields(letter: &DeadLetter) -> Option<impl Iterator<Item = (&[u8], &[u8])>> {
+    // The entry is malformed, or its topic of existing streams was deleted.
+    let lacks_body = letter.body().is_none() && letter.payload().is_none();
+
+    let fields = letter.fields.iter().map(|(n, v)| (&n[..], &v[..]));
+    (letter.is_from_existing_stream() || lacks_body).then_some(fields)
 }

@@ -241,12 +241,16 @@ fn dead_letter(letter: &DeadLetter, topic: &str, consumer: &str) -> Row {
         consumer,
     );
     let replayed = letter.replayed.map_or("", |_| ", replayed");
+    let body = match (letter.body(), entry::raw_fields(letter)) {
+        (None, Some(fields)) => text(entry::fields_text(fields)),
+        (body, _) => text(body.unwrap_or_default()),
+    };
 
     Row {
         at: letter.id.checked_timestamp(),
         message_type: text(letter.message_type().unwrap_or_default()),
         key: text(letter.key().unwrap_or_default()),
-        body: text(letter.body().unwrap_or_default()),
+        body,
         note: format!(
             "message {} of partition {}, retries {}{replayed}",
             letter.first_id, letter.partition, letter.attempts
