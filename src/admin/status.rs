@@ -97,7 +97,7 @@ pub struct TopicReader<'a> {
 }
 
 impl TopicReader<'_> {
-    /// Returns the result of [`Admin::describe`]. Does not block.
+    /// Returns the result of [`Admin::describe`], with `None` for `listed`. Does not block.
     pub fn description(&self) -> &TopicDescription {
         &self.description
     }

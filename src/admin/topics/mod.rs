@@ -49,8 +49,11 @@ pub struct TopicDescription {
     /// Whether the topic's metadata exists. If it was deleted, the partition count is inferred from
     /// the streams.
     pub has_metadata: bool,
-    /// Whether the topic is in the registry that [`Admin::topics`] lists.
-    pub listed: bool,
+    /// Whether the topic is in the registry that [`Admin::topics`] lists. `None` if the registry cannot be read, as
+    /// when its cluster node is down.
+    pub listed: Option<bool>,
+    /// Whether the partitions are [existing streams](crate::guide::existing_streams).
+    pub has_existing_streams: bool,
     /// Whether all partitions share a hash slot.
     pub co_located: bool,
     /// How messages are stored. In a packed topic, all lengths count messages instead of stream entries.
@@ -154,7 +157,13 @@ impl Admin {
     pub fn describe(&self, topic: impl AsRef<str>) -> Result<Option<TopicDescription>> {
         Operation::new(self, topic.as_ref()).run("describe a topic", |client| {
             let layout = client.layout()?;
-            describe(client, &layout, &MemoryCache::default())
+            let Some(mut description) = describe(client, &layout, &MemoryCache::default())? else {
+                return Ok(None);
+            };
+
+            // This is last, because a silent node can use up the timeout.
+            description.listed = is_listed(client)?;
+            Ok(Some(description))
         })
     }
 
@@ -314,6 +323,20 @@ fn partition_memory(
     with_payload_bytes(client.connection, client.keys, &locations, sizes, by)
 }
 
+/// Returns whether the topic is in the registry, if that can be read. Fails only if the client's connection is unusable.
+fn is_listed(client: &mut TopicClient<'_>) -> Result<Option<bool>> {
+    let is_on_other_node = !client
+        .context
+        .target
+        .is_served_by(client.connection.address());
+    let score = commands::zscore(client.keys.topics(), client.topic);
+    match client.run_on_registry(&score) {
+        Err(e) if is_on_other_node || e.is_connection_reusable() => Ok(None),
+        score => Ok(Some(score?.is_some())),
+    }
+}
+
+/// Describes a topic without reading the registry, which can be on another cluster node.
 pub(super) fn describe(
     client: &mut TopicClient<'_>,
     layout: &StoredLayout,
@@ -346,11 +369,6 @@ pub(super) fn describe(
         }
     });
 
-    let score = commands::zscore(client.keys.topics(), client.topic);
-    let listed = match client.run_on_registry(&score) {
-        Err(e) if e.is_connection_reusable() => false, // this field is only informational
-        score => score?.is_some(),
-    };
     let server = client.server_memory(&layout.streams[0], servers)?;
 
     Ok(Some(TopicDescription {
@@ -364,7 +382,8 @@ pub(super) fn describe(
         partitions: partitions.collect(),
         delayed: unprocessed::delayed(client, layout)?,
         has_metadata: layout.has_metadata,
-        listed,
+        listed: None,
+        has_existing_streams: layout.has_existing_streams(),
         co_located: layout.co_located,
         format: layout.format,
         created: layout.created,

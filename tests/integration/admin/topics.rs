@@ -194,7 +194,8 @@ fn describe_matches_server_state() {
         (description.partitions.len(), description.entries()),
         (3, 3)
     );
-    assert!(description.has_metadata && description.listed && description.co_located);
+    assert!(description.has_metadata && description.co_located);
+    assert_eq!(description.listed, Some(true));
     assert_eq!(
         (description.delayed, description.max_len),
         (2, Some(1_000_000))
