@@ -13,6 +13,7 @@ mod default_user;
 mod demo;
 mod doctor;
 mod errors;
+mod existing_streams;
 mod help;
 mod incidents;
 mod partial_work;

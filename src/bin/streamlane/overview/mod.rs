@@ -139,6 +139,12 @@ impl Overview {
 }
 
 impl TopicStatus {
+    fn has_existing_streams(&self) -> bool {
+        self.description
+            .as_ref()
+            .is_some_and(|d| d.has_existing_streams)
+    }
+
     /// Adds the errors that affect only a part of the topic to `problems`.
     fn read(
         &mut self,
