@@ -142,7 +142,10 @@ pub mod __private {
     #[cfg(feature = "admin")]
     pub use crate::{
         admin::{
-            session::{Session, check_aof_replay, current_endpoint, primary_conflict, try_commit},
+            session::{
+                Session, check_aof_replay, current_endpoint, primary_conflict, session_for_key,
+                try_commit,
+            },
             status::{StatusReader, TopicReader},
             write_rejection::WriteRejection,
         },

@@ -12,7 +12,7 @@ use streamlane::{
 
 use crate::{
     harness::PrivateCluster,
-    support::{CliOutput, eventually, program},
+    support::{CliOutput, eventually, program, query},
     ui::Dashboard,
 };
 
@@ -141,6 +141,111 @@ fn node_that_rejects_writes_affects_only_its_topics() {
     let partitions: Vec<_> = json.lines().filter(is_of_payments).collect();
     assert!(!partitions.is_empty(), "{json}");
     assert!(!partitions.concat().contains("rejected"), "{json}");
+}
+
+#[test]
+fn doctor_names_an_unreachable_primary_and_checks_the_others() {
+    let builder = PrivateServer::builder()
+        .config("cluster-require-full-coverage no")
+        .config("user limited on >pw ~* &* +@all -acl|dryrun");
+    let cluster = PrivateCluster::start_with(&builder, 3, 0).unwrap();
+    run(&cluster, "topics create orders").stdout(0);
+
+    // Without `ACL DRYRUN`, permissions are probed with real commands.
+    let limited = cluster.url().replace("//", "//limited:pw@");
+    let doctor = program(&["doctor", "--url", &limited]).output().unwrap();
+    let text = CliOutput::of(&doctor).stdout(1);
+    assert_eq!(text.matches("permissions for queues").count(), 3, "{text}");
+
+    let check = |down: &PrivateServer, url: &str, more: &[&str]| {
+        let mut doctor = program(&["doctor", "--json", "--url", url]);
+        let found = CliOutput::of(&doctor.args(more).output().unwrap()).objects(2);
+        let servers = |check: &str| -> Vec<_> {
+            let of_check = found.iter().filter(|f| f["check"] == check);
+            of_check.map(|f| f["server"].as_str().unwrap()).collect()
+        };
+
+        assert_eq!(servers("node"), [format!("127.0.0.1:{}", down.port())]);
+        assert_eq!(servers("version").len(), 2, "{found:?}");
+        assert!(servers("blocking").is_empty(), "{found:?}");
+    };
+
+    // One of these nodes is the first in the URL, one has the topic, and one has the list of topics.
+    for node in cluster.nodes() {
+        node.kill();
+        check(node, &cluster.url(), &[]);
+        node.restart().unwrap();
+        cluster.wait_healthy().unwrap();
+    }
+
+    let [silent, other, last] = cluster.nodes() else {
+        unreachable!()
+    };
+    silent.pause().unwrap();
+    let has_noticed = || {
+        query(other, "CLUSTER NODES")
+            .text()
+            .contains("master,fail ")
+    };
+    assert!(eventually(TIMEOUT, has_noticed));
+    check(silent, &cluster.url(), &["orders", "--timeout", "3s"]);
+
+    silent.kill();
+    check(silent, &limited, &[]);
+    let text = run(&cluster, "doctor").stdout(2);
+    let heading = format!("127.0.0.1:{}:\nerror   node ", silent.port());
+    assert!(text.contains(&heading), "{text}");
+
+    // Without most primaries, the whole cluster is down, and no client can start.
+    last.kill();
+    let has_remedy = || run(&cluster, "doctor").err.contains("`CLUSTER NODES`");
+    assert!(eventually(TIMEOUT, has_remedy));
+}
+
+#[test]
+fn commands_on_a_topic_work_without_the_node_that_lists_the_topics() {
+    let builder = PrivateServer::builder().config("cluster-require-full-coverage no");
+    let cluster = PrivateCluster::start_with(&builder, 3, 0).unwrap();
+    run(&cluster, "publish orders --create --type T x").stdout(0);
+    let streams = Streams::connect(cluster.url()).unwrap();
+    let builder = streams.consumer("orders").name("billing");
+    let _consumer = builder.handler(|_| Ok(())).start().unwrap();
+
+    let describe = "topics describe orders --json";
+    assert_eq!(run(&cluster, describe).object(0)["registered"], true);
+    let unregister = ["ZREM", "re:topics", "orders"];
+    let is_unlisted = || {
+        cluster.command("re:topics", &unregister).unwrap();
+        run(&cluster, describe).object(0)["registered"] == false
+    };
+    assert!(eventually(TIMEOUT, is_unlisted));
+
+    let registry = cluster.owner("re:topics").unwrap();
+    registry.pause().unwrap();
+    run(&cluster, "status orders --timeout 3s").stdout(0);
+    let topic = run(&cluster, &format!("{describe} --timeout 3s")).object(0);
+    assert!(topic["registered"].is_null(), "{topic}");
+
+    registry.kill();
+    for line in [
+        "status orders",
+        "topics describe orders",
+        "consumers list orders",
+        "publish orders --type T x",
+        "tail orders",
+        "delayed list orders",
+        "dead-letters list orders billing",
+        "reset orders billing --to start --dry-run",
+        "trim orders --max-len 1 --dry-run",
+        "topics alter orders --max-backlog 5000 --yes",
+        "pause orders billing",
+    ] {
+        let text = run(&cluster, line).stdout(0);
+        assert!(!text.contains("not registered"), "{line}: {text}");
+    }
+
+    // An empty list would look like a healthy server.
+    run(&cluster, "status").stderr(2);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use streamlane::{Streams, state::Command};
+use streamlane::{__private::session_for_key, Streams, state::Command};
 
 use crate::exit::Result;
 
@@ -17,8 +17,9 @@ pub(crate) struct RecordedTopic {
 /// Reads a topic's properties. Unlike `Admin::describe`, needs only a publisher's permissions.
 pub(crate) fn read(streams: &Streams, topic: &str, timeout: Duration) -> Result<RecordedTopic> {
     let prefix = &streams.settings().key_prefix;
-    let mut session = streams.admin().session()?;
-    let hget = Command::new("HGET").key(format!("{prefix}m:{{{topic}}}"));
+    let metadata = format!("{prefix}m:{{{topic}}}");
+    let mut session = session_for_key(&streams.admin(), &metadata)?;
+    let hget = Command::new("HGET").key(metadata);
     let partitions = session.call(&hget.clone().arg("partitions"), timeout)?;
     let layout = session.call(&hget.clone().arg("coLocated"), timeout)?;
     let name = session.call(&hget.arg("partitioner"), timeout)?;

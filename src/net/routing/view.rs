@@ -125,7 +125,9 @@ impl View {
         }
 
         if best.is_down {
-            return Err(cluster_down(&best.source, "cluster_state:fail"));
+            let state =
+                "cluster_state:fail; run `CLUSTER NODES` there to find the failed primaries";
+            return Err(cluster_down(&best.source, state));
         }
         Ok((best, most))
     }

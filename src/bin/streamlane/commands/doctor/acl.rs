@@ -189,14 +189,27 @@ fn probe(
         }
     }
 
+    // The commands without keys are too few to show that the user has a role.
+    if scope.skips_keys {
+        return Ok(Access::Unknown);
+    }
+
     // `HSETNX` writes with any arguments, and a transaction would include the following commands.
     if scope.user.is_some() || matches!(name, "hsetnx" | "multi" | "exec") {
         return Ok(Access::Unknown);
     }
 
-    let command = words[1..]
-        .iter()
-        .fold(Command::new(&words[0]), Command::arg);
+    // In a cluster, only the node of a key accepts the command.
+    let keys = [probe_key(scope, "s"), probe_key(scope, key_kind)];
+    let mut command = Command::new(&words[0]);
+    for word in &words[1..] {
+        command = if keys.contains(word) {
+            command.key(word)
+        } else {
+            command.arg(word)
+        };
+    }
+
     match session.call(&command, scope.timeout) {
         Ok(_) => Ok(Access::Allowed),
         Err(e) if e.server_code() == Some("NOPERM") => Ok(Access::Denied(e.to_string())),
