@@ -43,7 +43,11 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
 }
 
 /// Enqueues at full speed. A full queue blocks the caller, so this measures the sender thread.
-fn saturate(bench: &Bench, size: usize, publisher: &BufferedPublisher) -> BenchResult<Vec<f64>> {
+pub(crate) fn saturate(
+    bench: &Bench,
+    size: usize,
+    publisher: &BufferedPublisher,
+) -> BenchResult<Vec<f64>> {
     let body = drain::body(size);
     let message = Record::new(TYPE, &body).key(KEY);
     let results = run_single(bench, 1, || Ok(publisher.enqueue(&message)?))?;

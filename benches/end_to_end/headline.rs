@@ -9,7 +9,7 @@ use crate::{
 /// About evenly spaced on the logarithmic axis of `chart.py`.
 const PERCENTILES: [f64; 7] = [50.0, 75.0, 90.0, 97.0, 99.0, 99.7, 99.9];
 /// The interval of the library's housekeeping, so that every run includes one round of it.
-const RUN_SECONDS: u32 = 5;
+pub(crate) const RUN_SECONDS: u32 = 5;
 /// The number of publishing threads, and whether a busy thread runs beside them.
 const LOADS: [(usize, bool); 4] = [(1, false), (4, false), (1, true), (4, true)];
 
@@ -38,6 +38,8 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
             partitions: PARTITIONS,
             is_busy,
             duration: bench.options.event_second * RUN_SECONDS,
+            rate: RATE,
+            event: None,
         };
         eprintln!("\nstep {step} of {}: {}", LOADS.len(), load.label());
 

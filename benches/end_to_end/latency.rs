@@ -79,6 +79,8 @@ fn compare_with_defaults(
             partitions,
             is_busy,
             duration: bench.options.event_second,
+            rate: RATE,
+            event: None,
         };
         let mut cases = vec![Case::baseline("defaults", move || {
             round(bench, load, &Client::default())

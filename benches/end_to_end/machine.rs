@@ -44,6 +44,7 @@ impl FromStr for Cores {
 }
 
 /// The cores of the server and client. New threads and processes inherit their parent's affinity.
+#[derive(Clone)]
 pub(crate) struct Placement {
     server: Vec<usize>,
     client: Vec<usize>,

@@ -33,6 +33,7 @@ mod overhead;
 mod paced;
 mod packed;
 mod pauses;
+mod persistence;
 mod publish;
 mod renewals;
 mod report;
@@ -48,12 +49,12 @@ mod timers;
 mod tls;
 mod transactions;
 
-use std::{error::Error, io, process::ExitCode, time::Duration};
+use std::{error::Error, fs::File, io, process::ExitCode, time::Duration};
 
 use streamlane::{
     Settings, Streams,
     config::{BufferedPublisherSettings, TopicSettings, WhenFull},
-    testing::PrivateServer,
+    testing::{PrivateServer, ServerBuilder},
 };
 
 use self::{machine::Placement, options::Options};
@@ -92,6 +93,7 @@ const GROUPS: &[fn(&Bench) -> BenchResult<()>] = &[
     latency::measure,
     outage::measure,
     holds::measure,
+    persistence::measure,
 ];
 
 pub(crate) struct Bench {
@@ -99,33 +101,52 @@ pub(crate) struct Bench {
     pub(crate) placement: Placement,
     pub(crate) server: PrivateServer,
     pub(crate) streams: Streams,
+    /// The directory of the server's AOF and snapshots, if it has any.
+    pub(crate) data_dir: Option<File>,
 }
 
 impl Bench {
     fn open(options: Options) -> BenchResult<Self> {
         let placement = Placement::new(options.cores)?;
-        placement.for_server()?;
-        let pki = options.tls.then(tls::Pki::new);
-        let builder = pki.as_ref().map(tls::Pki::server);
-        let server = builder.unwrap_or_default().tcp().start()?;
-        placement.for_client()?;
+        let bench = Self::start(options, placement, &[])?;
 
-        let (url, transport) = if options.unix {
-            (server.url(), "Unix socket")
-        } else if options.tls {
-            (server.tcp_url(), "loopback TLS")
+        let transport = if bench.options.unix {
+            "Unix socket"
+        } else if bench.options.tls {
+            "loopback TLS"
         } else {
-            (server.tcp_url(), "loopback TCP")
+            "loopback TCP"
         };
 
         let version = env!("CARGO_PKG_VERSION");
-        let engine = harness::Engine::of(&server)?;
+        let engine = harness::Engine::of(&bench.server)?;
         println!("streamlane {version} on {engine}, {transport}");
         println!(
             "{}",
-            machine::describe_environment(options.rounds, &placement)
+            machine::describe_environment(bench.options.rounds, &bench.placement)
         );
         println!("x: ratio to a baseline");
+        Ok(bench)
+    }
+
+    /// Starts a server with these lines of configuration, and opens a client for it.
+    pub(crate) fn start(
+        options: Options,
+        placement: Placement,
+        config: &[&str],
+    ) -> BenchResult<Self> {
+        placement.for_server()?;
+        let pki = options.tls.then(tls::Pki::new);
+        let builder = pki.as_ref().map(tls::Pki::server).unwrap_or_default();
+        let builder = config.iter().copied().fold(builder, ServerBuilder::config);
+        let server = builder.tcp().start()?;
+        placement.for_client()?;
+
+        let url = if options.unix {
+            server.url()
+        } else {
+            server.tcp_url()
+        };
 
         // The baselines trim with each `XADD`, and most topics have no consumer.
         let dropping = || TopicSettings::default().when_full(WhenFull::DropOldest);
@@ -160,6 +181,7 @@ impl Bench {
             placement,
             server,
             streams,
+            data_dir: None,
         })
     }
 
@@ -183,6 +205,14 @@ impl Bench {
         let server = PrivateServer::builder().tcp().start()?;
         self.placement.for_client()?;
         Ok(server)
+    }
+
+    /// Writes the server's files to the disk, so that a run does not wait for the writes before it.
+    pub(crate) fn sync_disk(&self) -> BenchResult<()> {
+        if let Some(dir) = &self.data_dir {
+            rustix::fs::syncfs(dir)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn server_pid(&self) -> BenchResult<u32> {

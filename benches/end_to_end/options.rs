@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{BenchResult, machine::Cores};
+use crate::{BenchResult, machine::Cores, persistence};
 
 pub(crate) const HELP: &str = "\
 Compares streamlane with a bare socket on one private server. Usage: cargo bench -- [OPTIONS]
@@ -17,7 +17,7 @@ It repeats the runs that the host of a virtual machine disturbs, which can take 
   --unix           over a Unix socket instead of loopback TCP
   --tls            over TLS, compared with a bare rustls socket (needs --features tls)
   --cores 1|1+1|2  server and client together on one core, on one each (default, if there are two), or together on two
-  --rounds N       interleaved rounds (default 3, or 5 with --only or --all)
+  --rounds N       interleaved rounds (default 3, or 5 with --all or --only, except --only persistence:)
   --entries N      messages in a drained stream of 100 B bodies (default 300000)
 
 With --only or --all:
@@ -33,12 +33,12 @@ Groups for --only:
   publishing       'one publisher:' 'shared publisher:' buffered: enqueue: outage: 'full topics:' packed:
   consuming        drain: group: polling: JSON: read-ahead: lanes: large: workers: spin: 'slow jobs:'
   state            transactions: wallet timers: positions:
-  operations       pauses: holds: 'round trips:' scale: fleet: idle: renewals: cluster:
+  operations       pauses: holds: persistence: 'round trips:' scale: fleet: idle: renewals: cluster:
 
 Set STREAMLANE_TEST_SERVER to use a server other than `redis-server`.";
 
-/// A round takes about a minute. With three, each client runs first once, and the median is a measured value.
-const HEADLINE_ROUNDS: usize = 3;
+/// For the benchmarks whose rounds take a minute or more. With three, each client runs first once, and the median is a measured value.
+const FEW_ROUNDS: usize = 3;
 
 #[derive(Clone, Debug)]
 #[allow(clippy::struct_excessive_bools, reason = "each is a flag")]
@@ -129,8 +129,10 @@ impl Options {
         } else {
             Self::smoke()
         };
-        if measures && !given("--all") && !given("--only") {
-            options.rounds = HEADLINE_ROUNDS;
+        let is_headline = !given("--all") && !given("--only");
+        let is_persistence = args.iter().any(|a| a.starts_with(persistence::GROUP));
+        if measures && (is_headline || is_persistence) {
+            options.rounds = FEW_ROUNDS;
         }
 
         let mut args = args.iter().cloned();

@@ -19,7 +19,7 @@ use streamlane::{
     MessageType, Record, Streams,
     config::{BufferedPublisherSettings, ConsumerSettings, StartFrom, TopicSettings},
     consumer::LaneState,
-    testing::eventually,
+    testing::{PrivateServer, eventually},
 };
 
 use crate::{
@@ -30,7 +30,7 @@ use crate::{
     setup,
 };
 
-/// Messages per second, of all threads together.
+/// The usual [`Load::rate`].
 pub(crate) const RATE: u64 = 5000;
 pub(crate) const PARTITIONS: u32 = 16;
 /// The approximate size of an [`OrderPlaced`] as JSON.
@@ -54,6 +54,9 @@ impl MessageType for OrderPlaced {
     const MESSAGE_TYPE: &'static str = "OrderPlaced";
 }
 
+/// Starts work on the server, and returns when it has ended.
+pub(crate) type Event = fn(&PrivateServer) -> BenchResult<()>;
+
 /// The conditions of a run, which are the same for each client.
 #[derive(Clone, Copy)]
 pub(crate) struct Load {
@@ -63,6 +66,10 @@ pub(crate) struct Load {
     pub(crate) is_busy: bool,
     /// Excludes the warm-up.
     pub(crate) duration: Duration,
+    /// Messages per second, of all threads together.
+    pub(crate) rate: u64,
+    /// Starts after the warm-up, and must end before the last message is due.
+    pub(crate) event: Option<Event>,
 }
 
 impl Load {
@@ -73,7 +80,7 @@ impl Load {
     }
 
     fn measured(self) -> usize {
-        (self.duration.as_millis() as u64 * RATE / 1000) as usize
+        (self.duration.as_millis() as u64 * self.rate / 1000) as usize
     }
 
     /// The first round of housekeeping starts after 5 s. With this warm-up, a run of 5 s includes all of it.
@@ -83,6 +90,10 @@ impl Load {
 
     fn messages(self) -> usize {
         self.warm_up() + self.measured()
+    }
+
+    fn due(self, start: u64, number: usize) -> u64 {
+        start + number as u64 * 1_000_000_000 / self.rate
     }
 }
 
@@ -135,14 +146,10 @@ impl Timestamps {
     fn since_due(&self, load: Load, start: u64) -> BenchResult<Histogram<u64>> {
         let mut times = Histogram::new(3)?;
         for (number, at) in self.0.iter().enumerate().skip(load.warm_up()) {
-            times.record(at.load(Relaxed).saturating_sub(due(start, number)))?;
+            times.record(at.load(Relaxed).saturating_sub(load.due(start, number)))?;
         }
         Ok(times)
     }
-}
-
-fn due(start: u64, number: usize) -> u64 {
-    start + number as u64 * 1_000_000_000 / RATE
 }
 
 /// Runs the load through the library. The threads share one publisher.
@@ -321,6 +328,7 @@ fn with_full_topic(
         )?;
     }
 
+    bench.sync_disk()?;
     let latencies = run()?;
 
     // Unlike `UNLINK`, `DEL` leaves no work that the server would do during the next run.
@@ -358,7 +366,7 @@ where
         };
         for number in (first..load.messages()).step_by(load.threads) {
             order.number = number;
-            sleep_until(due(start, number));
+            sleep_until(load.due(start, number));
             send(&keys[number % KEYS], &order)?;
             published.set(number);
         }
@@ -369,6 +377,7 @@ where
         thread::scope(|scope| -> BenchResult<()> {
             let spawn = |(first, send)| scope.spawn(move || publish(first, send));
             let threads: Vec<_> = senders.into_iter().enumerate().map(spawn).collect();
+            run_event(bench, load, start)?;
             for thread in threads {
                 thread.join().map_err(|_| "a publisher panicked")??;
             }
@@ -386,4 +395,19 @@ where
         handler: handled.since_due(load, start)?,
         cpu_us: (after.client - before.client) as f64 / 1e3 / load.messages() as f64,
     })
+}
+
+fn run_event(bench: &Bench, load: Load, start: u64) -> BenchResult<()> {
+    let Some(event) = load.event else {
+        return Ok(());
+    };
+
+    sleep_until(load.due(start, load.warm_up()));
+    event(&bench.server)?;
+
+    // The runs of a smoke test are shorter than any event.
+    if now_ns() > load.due(start, load.messages()) && !bench.options.is_smoke {
+        return Err("the server's work outlasted the run; use an idle machine".into());
+    }
+    Ok(())
 }

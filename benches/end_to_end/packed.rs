@@ -25,7 +25,7 @@ const TICK_BYTES: usize = 100;
 const TICKS: usize = 20 * BATCH;
 
 /// The key and body of a message.
-type Tick = (String, Vec<u8>);
+pub(crate) type Tick = (String, Vec<u8>);
 type Round = fn(&Bench, &Streams, &str, &[Tick]) -> BenchResult<Vec<f64>>;
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
@@ -73,7 +73,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
 }
 
 /// Returns quotes of 50 symbols, whose prices follow a random walk.
-fn ticks() -> Vec<Tick> {
+pub(crate) fn ticks() -> Vec<Tick> {
     let mut rng = fastrand::Rng::with_seed(1);
     let symbol = |_| (0..4).map(|_| rng.uppercase()).collect::<String>();
     let symbols: Vec<_> = (0..50).map(symbol).collect();
@@ -99,7 +99,7 @@ fn ticks() -> Vec<Tick> {
     (0..TICKS).map(tick).collect()
 }
 
-fn records(ticks: &[Tick]) -> Vec<Record<'_>> {
+pub(crate) fn records(ticks: &[Tick]) -> Vec<Record<'_>> {
     let records = ticks
         .iter()
         .map(|(key, body)| Record::new(TYPE, body).key(key));
