@@ -59,7 +59,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
             println!("\n**percentiles: {path}; {}**\n", load.label());
             print_percentiles(&cases, &results, first);
         }
-        print_steal(load, &results);
+        print_steal(&load.label(), &column(&results.concat(), STEAL_COLUMN));
     }
     Ok(())
 }
@@ -90,12 +90,8 @@ fn calmest_run(bench: &Bench, run: impl Fn() -> BenchResult<Latencies>) -> Bench
 }
 
 /// Prints the steal time of the reported runs, and a warning if any of them was disturbed.
-fn print_steal(load: Load, results: &[Samples]) {
-    let steals = column(&results.concat(), STEAL_COLUMN);
-    println!(
-        "\nsteal time per run: {} ms",
-        spread_with_digits(&steals, 0)
-    );
+pub(crate) fn print_steal(label: &str, steals: &[f64]) {
+    println!("\nsteal time per run: {} ms", spread_with_digits(steals, 0));
 
     let disturbed = steals
         .iter()
@@ -103,9 +99,8 @@ fn print_steal(load: Load, results: &[Samples]) {
         .count();
     if disturbed > 0 {
         println!(
-            "warning: {disturbed} of {} runs had no calm attempt, so the high percentiles for \"{}\" are unreliable",
-            steals.len(),
-            load.label()
+            "warning: {disturbed} of {} runs had no calm attempt, so the high percentiles for \"{label}\" are unreliable",
+            steals.len()
         );
     }
 }

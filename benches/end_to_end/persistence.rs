@@ -4,6 +4,7 @@
 //! The server never starts a rewrite or snapshot by itself, so each run contains only those of its row.
 
 use std::{
+    cell::RefCell,
     fs::{self, File},
     path::Path,
 };
@@ -18,7 +19,7 @@ use tempfile::TempDir;
 
 use crate::{
     Bench, BenchResult, TIMEOUT, buffered,
-    headline::RUN_SECONDS,
+    headline::{RUN_SECONDS, print_steal},
     load,
     options::Options,
     paced::{self, BODY_BYTES, Client, Event, Latencies, Load, PARTITIONS, RATE},
@@ -162,27 +163,36 @@ fn compare_latency(bench: &Bench, condition: &Condition) -> BenchResult<()> {
         rate: condition.rate,
         event: condition.event,
     };
-    let prepare = || {
+    let steals = RefCell::new(Vec::new());
+    let run = |client: &dyn Fn() -> BenchResult<Latencies>| {
         condition.apply(&bench.server)?;
 
         // A rewrite deletes the old file, whose size must not depend on the earlier runs.
         if condition.event.is_some() {
             REWRITE.run(&bench.server)?;
         }
-        BenchResult::Ok(())
+
+        let before_ms = bench.placement.steal_ms()?;
+        let latencies = client()?;
+        let steal_ms = bench.placement.steal_ms()?.saturating_sub(before_ms);
+        steals.borrow_mut().push(steal_ms as f64);
+        Ok(columns(&latencies))
     };
 
+    let bare = || paced::bare(bench, load);
+    let library = || paced::library(bench, load, &Client::default());
     let cases = vec![
-        Case::baseline(BARE, || {
-            prepare()?;
-            Ok(columns(&paced::bare(bench, load)?))
-        }),
-        Case::new(LIBRARY, || {
-            prepare()?;
-            Ok(columns(&paced::library(bench, load, &Client::default())?))
-        }),
+        Case::baseline(BARE, || run(&bare)),
+        Case::new(LIBRARY, || run(&library)),
     ];
-    compare(&bench.options, &condition.title(), &COLUMNS, cases)
+    compare(&bench.options, &condition.title(), &COLUMNS, cases)?;
+
+    // It is empty if `--only` excludes both rows.
+    let steals = steals.into_inner();
+    if !steals.is_empty() {
+        print_steal(condition.label, &steals);
+    }
+    Ok(())
 }
 
 /// Returns the [`COLUMNS`].
