@@ -3,8 +3,8 @@
 //! streamlane provides partitioned topics with per-key ordering and at-least-once delivery, and
 //! work queues with retries and dead letters. It requires Redis 7.0 or later, or Valkey.
 //!
-//! In a benchmark over loopback, the median blocking publish takes 61 to 87 µs, at most 23 µs longer than on a bare socket.
-//! The [performance](guide::performance) page has the method, and the pauses during deployments and failovers.
+//! In a benchmark over loopback without persistence, the median blocking publish takes 61 to 87 µs, at most 23 µs longer than on a bare socket.
+//! The [performance](guide::performance) page has the method, and the pauses that the AOF, deployments and failovers add.
 //!
 //! # Example
 //!

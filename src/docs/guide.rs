@@ -91,6 +91,7 @@ macro_rules! pages {
 [changes#store-a-server-setting]: crate::guide::changes#store-a-server-setting
 [changes#turn-on-the-aof]: crate::guide::changes#turn-on-the-aof
 [changes#without-sentinel]: crate::guide::changes#without-sentinel
+[checklist#redis]: crate::guide::checklist#redis
 [cluster#limits]: crate::guide::cluster#limits
 [cluster#resharding]: crate::guide::cluster#resharding
 [cluster#spreading-a-topic]: crate::guide::cluster#spreading-a-topic
@@ -123,12 +124,14 @@ macro_rules! pages {
 [guarantees#rare-cases]: crate::guide::guarantees#rare-cases
 [interoperability#importing-settings]: crate::guide::interoperability#importing-settings
 [interoperability#sharing-a-topic]: crate::guide::interoperability#sharing-a-topic
+[low latency#the-server]: crate::guide::low_latency#the-server
 [operations#alerts]: crate::guide::operations#alerts
 [operations#dashboard]: crate::guide::operations#dashboard
 [operations#logs]: crate::guide::operations#logs
 [other languages#java-clients]: crate::guide::other_languages#java-clients
 [performance#other-results]: crate::guide::performance#other-results
 [performance#packed-topics]: crate::guide::performance#packed-topics
+[performance#persistence]: crate::guide::performance#persistence
 [performance#running-the-benchmarks]: crate::guide::performance#running-the-benchmarks
 [performance#tuning]: crate::guide::performance#tuning
 [publishing#buffered-publishing]: crate::guide::publishing#buffered-publishing
