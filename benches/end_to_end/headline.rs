@@ -91,7 +91,8 @@ fn calmest_run(bench: &Bench, run: impl Fn() -> BenchResult<Latencies>) -> Bench
 
 /// Prints the steal time of the reported runs, and a warning if any of them was disturbed.
 pub(crate) fn print_steal(label: &str, steals: &[f64]) {
-    println!("\nsteal time per run: {} ms", spread_with_digits(steals, 0));
+    let times = spread_with_digits(steals, 0);
+    println!("\nsteal time per run: {times} ms ({label})");
 
     let disturbed = steals
         .iter()
@@ -99,7 +100,7 @@ pub(crate) fn print_steal(label: &str, steals: &[f64]) {
         .count();
     if disturbed > 0 {
         println!(
-            "warning: {disturbed} of {} runs had no calm attempt, so the high percentiles for \"{label}\" are unreliable",
+            "warning: {disturbed} of {} runs were disturbed, so the high percentiles for \"{label}\" are unreliable",
             steals.len()
         );
     }

@@ -5,6 +5,7 @@
 
 use std::{
     cell::RefCell,
+    collections::BTreeMap,
     fs::{self, File},
     path::Path,
 };
@@ -163,8 +164,8 @@ fn compare_latency(bench: &Bench, condition: &Condition) -> BenchResult<()> {
         rate: condition.rate,
         event: condition.event,
     };
-    let steals = RefCell::new(Vec::new());
-    let run = |client: &dyn Fn() -> BenchResult<Latencies>| {
+    let steals = RefCell::new(BTreeMap::<_, Vec<_>>::new());
+    let run = |row: &'static str, client: &dyn Fn() -> BenchResult<Latencies>| {
         condition.apply(&bench.server)?;
 
         // A rewrite deletes the old file, whose size must not depend on the earlier runs.
@@ -175,22 +176,24 @@ fn compare_latency(bench: &Bench, condition: &Condition) -> BenchResult<()> {
         let before_ms = bench.placement.steal_ms()?;
         let latencies = client()?;
         let steal_ms = bench.placement.steal_ms()?.saturating_sub(before_ms);
-        steals.borrow_mut().push(steal_ms as f64);
+        steals
+            .borrow_mut()
+            .entry(row)
+            .or_default()
+            .push(steal_ms as f64);
         Ok(columns(&latencies))
     };
 
     let bare = || paced::bare(bench, load);
     let library = || paced::library(bench, load, &Client::default());
     let cases = vec![
-        Case::baseline(BARE, || run(&bare)),
-        Case::new(LIBRARY, || run(&library)),
+        Case::baseline(BARE, || run(BARE, &bare)),
+        Case::new(LIBRARY, || run(LIBRARY, &library)),
     ];
     compare(&bench.options, &condition.title(), &COLUMNS, cases)?;
 
-    // It is empty if `--only` excludes both rows.
-    let steals = steals.into_inner();
-    if !steals.is_empty() {
-        print_steal(condition.label, &steals);
+    for (row, steals) in steals.into_inner() {
+        print_steal(row, &steals);
     }
     Ok(())
 }
