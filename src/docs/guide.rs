@@ -124,6 +124,7 @@ macro_rules! pages {
 [guarantees#rare-cases]: crate::guide::guarantees#rare-cases
 [interoperability#importing-settings]: crate::guide::interoperability#importing-settings
 [interoperability#sharing-a-topic]: crate::guide::interoperability#sharing-a-topic
+[low latency#rules]: crate::guide::low_latency#rules
 [low latency#the-server]: crate::guide::low_latency#the-server
 [operations#alerts]: crate::guide::operations#alerts
 [operations#dashboard]: crate::guide::operations#dashboard
