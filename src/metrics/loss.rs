@@ -114,8 +114,8 @@ pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: imp
         ),
         Loss::BeforeStart(count) => log::warn!(
             "messages were trimmed or deleted before the consumer first started \
-             (event=trimmed_before_start {context} count={count}); raise the topic's max_len, or \
-             start consumers before publishing"
+             (event=trimmed_before_start {context} count={count}); start consumers before \
+             publishing, or keep more messages in the stream"
         ),
     }
 }

@@ -56,6 +56,10 @@ fn limits_are_refused_but_can_be_removed() {
     }
     assert_eq!((metadata(), number(&server, "XLEN s")), (before, 2));
 
+    let text = cli(&server, "topics describe t").stdout(0);
+    let has_no_limit = text.contains("max length none") && text.contains("limits: none");
+    assert!(has_no_limit, "{text}");
+
     query(&server, "HSET re:m:{t} trim Exact retentionSeconds 60");
     cli(&server, "topics alter t --trim none --retention none -y").stdout(0);
     let limits = &cli(&server, "topics alter t --json").object(0)["before"];

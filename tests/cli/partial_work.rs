@@ -171,6 +171,18 @@ fn short_listing_of_a_busy_schedule_reads_only_its_start() {
 }
 
 #[test]
+fn short_listing_passes_deleted_messages_in_few_rounds() {
+    let deleted = "for n = 1, 500 do add(n, n) end redis.call('DEL', 're:di:{t}')";
+    let server = prepare(&format!("{deleted} add('kept', 501)"));
+    let proxy = intercepting_proxy(&server, |_, _| None);
+
+    let line = format!("delayed list t --limit 1 --json --url {}", proxy.url());
+    let output = CliOutput::of(&program(&words(&line)).output().unwrap());
+    assert_eq!(output.out.lines().count(), 1, "{output:?}");
+    assert!(proxy.count("ZRANGE") < 20);
+}
+
+#[test]
 fn messages_scheduled_during_the_prompt_stay() {
     let timers = "add('a', 9) add('new', 9)";
     let retries = "redis.call('ZREM', 're:r:{t}:c', 'a') defer('again') defer('new')";

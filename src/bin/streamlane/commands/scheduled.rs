@@ -266,7 +266,7 @@ impl<S: Source> List<S> {
         if has_more && rows.len() < self.limit.get() && !out.is_closed() {
             out.flush()?;
             print_err(format_args!(
-                "only {} listed, because messages fall due faster than they can be read; try again later",
+                "only {} listed, because messages fall due faster than they can be read or were deleted; try again, or pass a --limit above 1000",
                 rows.len()
             ));
         } else if has_more {

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use indicatif::{HumanBytes, HumanCount};
 use jiff::Timestamp;
-use streamlane::{__private::Escaped, StreamId};
+use streamlane::{__private::Escaped, StreamId, admin::topics::TopicDescription};
 
 /// Formats a number with thousands separators.
 pub(crate) fn with_commas(n: u64) -> String {
@@ -14,6 +14,14 @@ pub(crate) fn with_commas(n: u64) -> String {
 /// Formats a number that may be unknown.
 pub(crate) fn format_count(n: Option<u64>) -> String {
     n.map_or("?".into(), with_commas)
+}
+
+/// Formats the retention limits of a topic. Existing streams have recorded ones, which have no effect.
+pub(crate) fn format_limits(topic: &TopicDescription) -> String {
+    if topic.has_existing_streams {
+        return "none (existing streams)".into();
+    }
+    topic.limits.to_string()
 }
 
 /// Formats a size that may be unknown, as in `1.50 MiB`.
