@@ -162,10 +162,15 @@ fn short_listing_of_a_busy_schedule_reads_only_its_start() {
 
         let line = format!("{line} --json --url {}", proxy.url());
         let output = CliOutput::of(&program(&words(&line)).output().unwrap());
-        let result = (output.status, output.out.lines().count());
-        assert_eq!((result, proxy.count("ZSCAN")), ((0, rows), 0), "{line}");
+        let listed = output.out.lines().count();
+        assert_eq!((listed, proxy.count("ZSCAN")), (rows, 0), "{line}");
 
-        let note = if rows == 100 { "after 100" } else { "only 0" };
+        let (status, note) = if rows == 100 {
+            (0, "after 100")
+        } else {
+            (2, "only 0")
+        };
+        assert_eq!(output.status, status, "{line}");
         assert!(output.err.contains(note), "{line}: {}", output.err);
     }
 }

@@ -266,10 +266,14 @@ impl<S: Source> List<S> {
         if has_more && rows.len() < self.limit.get() && !out.is_closed() {
             out.flush()?;
             print_err(format_args!(
-                "only {} listed, because messages fall due faster than they can be read or were deleted; try again, or pass a --limit above 1000",
+                "only {} listed, because the others fell due or were deleted before they could be read; \
+                 try again later, or closer to the server",
                 rows.len()
             ));
-        } else if has_more {
+            return Ok(Exit::Incomplete);
+        }
+
+        if has_more {
             out.report_truncation(&self.limit)?;
         }
         Ok(Exit::Success)
