@@ -479,6 +479,7 @@ mod trim {
         trim_after_a_reset_is_reported_during_a_pause: ordered, keyed, transactional;
         reset_before_the_oldest_message_counts_only_later_trims: ordered, transactional, packed, pool;
         trim_during_a_call_is_reported_without_a_count: ordered, transactional;
+        trim_during_a_call_is_counted_after_a_read_to_the_end: ordered, transactional;
     }
 }
 

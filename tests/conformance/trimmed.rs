@@ -445,11 +445,15 @@ fn uncounted_start(case: &Case) -> StartFrom {
 pub fn trim_during_a_call_is_reported_without_a_count(mode: Mode) {
     let case = Case::new(mode, 1);
     let from = uncounted_start(&case);
-    case.publish(0, &["hold"]);
-    let (instance, gaps) = start(&case, |b| b.start_from(from));
+
+    // A read that reached the end of the stream would give the lane a count.
+    case.publish(0, &["hold", "trimmed"]);
+    let (instance, gaps) = start(&case, |b| {
+        b.start_from(from).batch_size(1).read_ahead(false)
+    });
     case.gate.wait_for(0);
 
-    case.publish(0, &["trimmed", "a"]);
+    case.publish(0, &["a"]);
     trim_to(&case, 1);
     thread::sleep(ms(200));
     case.gate.open();
@@ -457,6 +461,20 @@ pub fn trim_during_a_call_is_reported_without_a_count(mode: Mode) {
     instance.finish();
     assert_eq!(gaps.all(), [(GapCause::Uncounted, None)]);
     case.only_line(&["WARN", "event=gap_possible"]);
+}
+
+pub fn trim_during_a_call_is_counted_after_a_read_to_the_end(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let from = uncounted_start(&case);
+    case.publish(0, &["hold"]);
+    let (_instance, gaps) = start(&case, |b| b.start_from(from));
+    case.gate.wait_for(0);
+
+    case.publish(0, &["trimmed", "a"]);
+    trim_to(&case, 1);
+    case.gate.open();
+
+    assert_eq!(gaps.wait_for(1), [(GapCause::Removed, Some(1))]);
 }
 
 #[test]
