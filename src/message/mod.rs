@@ -43,8 +43,8 @@ pub(crate) use self::{
     arena::{Arena, ArenaPool},
     cancellation::{Cancellation, SeenCancellation},
     index::{
-        BodyLocation, Filter, Index, IndexEntry, MAX_LOGGED_TYPE_BYTES, ParseProgress, SkipReason,
-        UnpackOptions,
+        BodyLocation, Filter, Index, IndexEntry, MAX_LOGGED_TYPE_BYTES, ParseProgress, Prefix,
+        SkipReason, UnpackOptions,
     },
     message_type::MessageType,
     scratch::{decode_owned, recycle_vec},

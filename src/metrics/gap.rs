@@ -17,7 +17,7 @@ pub struct Gap {
     pub consumer: Arc<str>,
     /// The partition, or [`LaneId::Retry`] for the retry stream of a queue.
     pub partition: LaneId,
-    /// The last ID read before the gap.
+    /// The last ID read when the gap was detected. The gap follows it, unless the consumer had already read past the gap.
     pub position: StreamId,
     /// The first remaining message after the gap. `None` if there is none, or if the gap was
     /// detected after the consumer had read past it.
@@ -85,6 +85,10 @@ impl fmt::Display for Gap {
             _ => ("are", "were", "they"),
         };
         match self.cause {
+            // The consumer may have read past the gap.
+            GapCause::Removed if self.first.is_none() && self.resumes_after == *position => {
+                write!(f, " {were} trimmed or deleted before {they} {were} read")?;
+            }
             GapCause::Removed => write!(
                 f,
                 " after {position} {were} trimmed or deleted before {they} {were} read"

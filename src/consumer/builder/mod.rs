@@ -404,7 +404,7 @@ impl ConsumerBuilder {
     /// Lanes check for gaps at startup, after connecting and every two seconds between reads. Queue
     /// members also check about once a second while they are blocked, and only one member reports
     /// each gap. An ordered consumer reports a gap again if it restarts before processing a later
-    /// message.
+    /// message. If it has read past a gap, the report can be [delayed](crate::guide::guarantees#limits-of-detection).
     ///
     /// # Examples
     ///
@@ -414,7 +414,7 @@ impl ConsumerBuilder {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
     /// let consumer = streams
     ///     .consumer("orders")
-    ///     .on_gap(|gap| eprintln!("{}[{}] after {}: {gap}", gap.topic, gap.partition, gap.position))
+    ///     .on_gap(|gap| eprintln!("{}[{}]: {gap}", gap.topic, gap.partition))
     ///     .handler(|_| Ok(()))
     ///     .start()?;
     /// # drop(consumer); Ok(()) }

@@ -2,8 +2,13 @@
 //!
 //! Stream IDs are not consecutive, and `XREAD` does not report trimmed entries. A position therefore includes the
 //! number of entries up to it, where known.
+//!
+//! The counters give that number only for the two ends of the stream, and no check finds a busy lane at either. A lane
+//! therefore keeps the end that a check has seen, and compares its count when it has read that far.
 
-use crate::{consumer::lane::GapCause, net::commands::StreamInfo, wire::StreamId};
+use std::mem;
+
+use crate::{consumer::lane::GapCause, message::Prefix, net::commands::StreamInfo, wire::StreamId};
 
 /// A read position and its ordinal.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -47,7 +52,7 @@ pub(crate) enum GapCheck {
 ///
 /// Compares the server's count of added entries with the lane's count of read entries. The
 /// difference is exact if the position is before the first remaining entry or at the end of the
-/// stream. Otherwise a gap is only detected by a later check.
+/// stream. Otherwise a gap is only detected later, by a check or at the [`CheckedEnd`].
 pub(crate) fn check_gap(
     position: ReadPosition,
     now: &StreamInfo,
@@ -166,6 +171,55 @@ pub(crate) fn check_gap(
             },
             _ => GapCheck::NoGap(ordinal),
         },
+    }
+}
+
+/// The end of the stream at an earlier check, while it is ahead of the lane.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct CheckedEnd {
+    /// The last ID and its ordinal.
+    end: Option<(StreamId, u64)>,
+    /// Whether the previous end was removed before the lane read it.
+    follows_removed_end: bool,
+}
+
+impl CheckedEnd {
+    /// Records a check that has left the lane at `cursor`. An earlier end is kept, or a lane that stays behind would
+    /// never reach one.
+    pub(crate) fn record_check(&mut self, found: GapCheck, now: &StreamInfo, cursor: StreamId) {
+        // The check has replaced the lane's count, which may now belong to another stream.
+        if matches!(found, GapCheck::Gap { .. }) {
+            *self = Self::default();
+        }
+        if now.last > cursor {
+            self.end.get_or_insert((now.last, now.added));
+        }
+    }
+
+    /// Returns the ID of the end, if a read up to `cursor` has reached it.
+    #[inline]
+    pub(crate) fn reached_at(&self, cursor: StreamId) -> Option<StreamId> {
+        self.end.map(|(id, _)| id).filter(|id| *id <= cursor)
+    }
+
+    /// Forgets the end, and compares it with the read that has reached it. `base` is the lane's ordinal before that read,
+    /// and `read` is its part up to the end.
+    ///
+    /// Returns the correct base, if the lane's is unknown or too low. The difference is the number of lost entries.
+    pub(crate) fn compare(&mut self, base: Option<u64>, read: Prefix) -> Option<u64> {
+        let (id, ordinal) = self.end.take()?;
+
+        // Without the entry, the stream may have been replaced, or the gap may extend beyond the end. A later check
+        // reveals the first, and a later end gives the whole count. However, frequent trims can remove every end.
+        let is_removed = read.last != Some(id);
+        let follows_removed_end = mem::replace(&mut self.follows_removed_end, is_removed);
+        if is_removed && !follows_removed_end {
+            return None;
+        }
+
+        // The lane's base is higher if a check has already counted a deletion beyond the end.
+        let correct = ordinal.checked_sub(read.entries.into());
+        correct.filter(|_| correct > base)
     }
 }
 
@@ -531,6 +585,15 @@ mod tests {
         assert!(text.contains("unknown number"), "{text}");
         assert!(text.ends_with("reading resumes after 95-0"), "{text}");
 
+        let passed = Gap {
+            position: id(95),
+            ..gap(Some(85), None, GapCause::Removed)
+        };
+        assert_eq!(
+            passed.to_string(),
+            "85 messages were trimmed or deleted before they were read; reading resumes after 95-0"
+        );
+
         for (cause, singular) in [
             (GapCause::Removed, "deleted before it was read"),
             (GapCause::TailLost, "1 message is missing"),
@@ -552,6 +615,7 @@ mod tests {
         unread_lost: u64,
         reported: u64,
         previous: Option<StreamInfo>,
+        end: CheckedEnd,
     }
 
     #[derive(Clone, Copy, Debug)]
@@ -574,6 +638,60 @@ mod tests {
     }
 
     impl Model {
+        fn counted() -> Self {
+            Self {
+                counted: Some(0),
+                ..Self::default()
+            }
+        }
+
+        fn add(&mut self, step: u64) {
+            self.last += step;
+            self.added += 1;
+            self.entries.insert(self.last);
+        }
+
+        fn trim(&mut self, entries: usize) {
+            let gone: Vec<u64> = self.entries.iter().take(entries).copied().collect();
+            for n in gone {
+                self.remove(n);
+            }
+        }
+
+        fn read(&mut self, count: usize) {
+            let next = self.entries.range(self.reader + 1..).take(count);
+            let next: Vec<_> = next.map(|n| id(*n)).collect();
+            let Some(cursor) = next.last() else {
+                return;
+            };
+
+            if let Some(end) = self.end.reached_at(*cursor) {
+                let prefix = &next[..next.partition_point(|id| *id <= end)];
+                let read = Prefix {
+                    entries: prefix.len() as u32,
+                    last: prefix.last().copied(),
+                };
+                if let Some(base) = self.end.compare(self.counted, read) {
+                    self.reported += base - self.counted.unwrap_or(base);
+                    self.counted = Some(base);
+                }
+            }
+
+            self.reader = cursor.ms();
+            self.counted = self.counted.map(|n| n + next.len() as u64);
+        }
+
+        /// Reads one entry while another is added, so that the lane stays as far behind. Checks after every third read.
+        fn follow(&mut self, entries: usize) {
+            for n in 1..=entries {
+                self.add(1);
+                self.read(1);
+                if n % 3 == 0 {
+                    self.check();
+                }
+            }
+        }
+
         fn remove(&mut self, n: u64) {
             if self.entries.remove(&n) && n > self.reader {
                 self.unread_lost += 1;
@@ -611,7 +729,8 @@ mod tests {
             }
 
             self.previous = Some(now);
-            let at = match check_gap(position, &now, &observed) {
+            let found = check_gap(position, &now, &observed);
+            let at = match found {
                 GapCheck::NoGap(ordinal) => ReadPosition {
                     ordinal,
                     ..position
@@ -628,6 +747,7 @@ mod tests {
 
             self.reader = at.id.ms();
             self.counted = at.ordinal;
+            self.end.record_check(found, &now, at.id);
             assert_eq!(
                 check_gap(at, &now, &observed),
                 GapCheck::NoGap(at.ordinal),
@@ -637,44 +757,95 @@ mod tests {
         }
     }
 
+    /// Returns a model whose lane has read one entry, and was `backlog` entries behind at a check.
+    fn behind(backlog: u64) -> Model {
+        let mut w = Model::counted();
+        (0..=backlog).for_each(|_| w.add(1));
+        w.read(1);
+        w.check();
+        w
+    }
+
+    #[test]
+    fn trim_past_the_checked_end_is_reported_in_one_piece() {
+        let mut w = behind(10);
+        (0..20).for_each(|_| w.add(1));
+        w.trim(16);
+
+        while w.reported == 0 && w.added < 100 {
+            w.follow(3);
+        }
+        assert_eq!(w.reported, 15);
+    }
+
+    #[test]
+    fn trims_are_reported_although_they_remove_every_checked_end() {
+        let mut w = behind(10);
+        for _ in 0..10 {
+            let earlier = w.unread_lost;
+            (0..20).for_each(|_| w.add(1));
+            w.trim(w.entries.len() - 10);
+            w.follow(3);
+
+            assert!((earlier..w.unread_lost).contains(&w.reported));
+        }
+    }
+
+    #[test]
+    fn end_of_a_replaced_stream_reports_nothing() {
+        let mut end = CheckedEnd::default();
+        end.record_check(GapCheck::NoGap(Some(40)), &info(1, 100, 100, 100), id(40));
+        let mut checked = end;
+
+        // A read finds the new stream first.
+        assert_eq!(end.reached_at(id(200)), Some(id(100)));
+        assert_eq!(end.compare(Some(40), Prefix::default()), None);
+
+        // A check finds it first.
+        let recreated = gap(GapCause::Recreated, None, 200, position(40, 0));
+        checked.record_check(recreated, &info(200, 209, 10, 10), id(40));
+        assert_eq!(checked.reached_at(id(208)), None);
+    }
+
+    #[test]
+    fn lane_that_stays_behind_gets_its_ordinal() {
+        let mut w = behind(10);
+        w.counted = None;
+
+        w.follow(10);
+        assert_eq!((w.counted, w.reported), (Some(11), 0));
+    }
+
     proptest! {
         /// Reported losses never exceed actual losses, and equal them whenever an exact count is
-        /// possible.
+        /// possible. A lane that never catches up gets that count too.
         #[test]
         fn reported_losses_match_actual_losses(acts in prop::collection::vec(act(), 0..60)) {
-            let mut w = Model { counted: Some(0), ..Model::default() };
+            let mut w = Model::counted();
             for act in acts {
                 match act {
-                    Op::Add(step) => {
-                        w.last += step;
-                        w.added += 1;
-                        w.entries.insert(w.last);
-                    }
-                    Op::Trim(n) => {
-                        let gone: Vec<u64> = w.entries.iter().take(n).copied().collect();
-                        for n in gone {
-                            w.remove(n);
-                        }
-                    }
+                    Op::Add(step) => w.add(step),
+                    Op::Trim(n) => w.trim(n),
                     Op::Delete(n) => {
                         if let Some(n) = w.entries.iter().nth(n).copied() {
                             w.remove(n);
                         }
                     }
-                    Op::Read(n) => {
-                        let next = w.entries.range(w.reader + 1..).take(n);
-                        let next: Vec<u64> = next.copied().collect();
-                        w.reader = next.last().copied().unwrap_or(w.reader);
-                        w.counted = w.counted.map(|c| c + next.len() as u64);
-                    }
+                    Op::Read(n) => w.read(n),
                     Op::Check => {
                         let certain = w.check();
-                        prop_assert!(w.reported <= w.unread_lost);
                         prop_assert!(!certain || w.reported == w.unread_lost,
                             "reported {} of {}", w.reported, w.unread_lost);
                     }
                 }
+                prop_assert!(w.reported <= w.unread_lost);
             }
+
+            // Each of two ends takes one backlog, and the wait for a check.
+            w.add(1);
+            let backlog = w.entries.range(w.reader + 1..).count();
+            w.follow(2 * (backlog + 3));
+            prop_assert_eq!(w.reported, w.unread_lost);
         }
     }
 }

@@ -374,6 +374,29 @@ fn filter_keeps_listed_types_and_counts_others() {
 }
 
 #[test]
+fn prefix_counts_delivered_and_filtered_entries() {
+    let other = |id| entry(id, &["b", "B", "t", "Other"]);
+    let bytes = nested(&[
+        other("2-0"),
+        good("4-0"),
+        other("6-0"),
+        other("8-0"),
+        good("10-0"),
+    ]);
+    let mut index = Index::with_capacity(4).tracking_skipped();
+    index.advance(&bytes, AFTER, &Filter::new(["T"])).unwrap();
+
+    for ms in 1..=11 {
+        let entries = ms / 2;
+        let expected = Prefix {
+            entries: entries as u32,
+            last: (entries > 0).then(|| StreamId::new(2 * entries, 0)),
+        };
+        assert_eq!(index.prefix(StreamId::new(ms, 0)), expected);
+    }
+}
+
+#[test]
 fn error_replies_are_detected() {
     let rejection = b"-LOADING wait\r\n";
     match Index::default().advance(rejection, AFTER, &Filter::default()) {

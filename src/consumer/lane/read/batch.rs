@@ -30,7 +30,7 @@ pub(crate) struct FetchedBatch {
 impl FetchedBatch {
     pub(crate) fn new(env: &Arc<ConsumerEnv>, pool: &ArenaPool) -> Self {
         let mut index = Index::with_capacity(env.settings.batch_size.min(4096) as usize);
-        if env.group().is_some() {
+        if env.group().is_some() || !env.filter.selects_all() {
             index = index.tracking_skipped();
         }
 
