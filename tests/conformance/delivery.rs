@@ -447,6 +447,7 @@ pub fn trimmed_messages_are_reported_as_a_gap(mode: Mode) {
         stream_key(&case.topic, 0)
     ));
 
+    let traffic = case.start_traffic();
     let record = gaps.clone();
     let instance = case.start(|b| {
         b.on_gap(move |gap| {
@@ -456,7 +457,9 @@ pub fn trimmed_messages_are_reported_as_a_gap(mode: Mode) {
     });
     gaps.wait_for(1);
     instance.wait_for_cause(Cause::Lost);
+    case.wait_until_backlog_is_committed();
 
+    drop(traffic);
     instance.finish();
     assert_eq!(gaps.all(), [(0.into(), Some(3), GapCause::Removed)]);
     assert_eq!(
@@ -480,6 +483,7 @@ pub fn message_that_is_trimmed_during_its_call_is_still_retried(mode: Mode) {
         case.gate.wait_for(0);
 
         case.redis(&format!("XTRIM {} MAXLEN 0", stream_key(&case.topic, 0)));
+        let _traffic = case.start_traffic();
         case.gate.open();
         case.processed.wait_for(1);
         instance.wait_for_all(LaneState::Running);

@@ -39,6 +39,7 @@ pub fn blocked_start_is_not_ready(mode: Mode) {
 /// moves away and returns. `losses` is the number of its `lost` problems.
 fn assert_outlasts_a_move(case: &Case, counters: &[(&str, u64)], losses: usize) {
     let configure = |b: ConsumerBuilder| b.lease_renew(SHORT).on_error(OnError::Discard);
+    let _traffic = case.start_traffic();
     let first = case.start(configure);
     let has_counts = || counters.iter().all(|(name, n)| first.metric(name) == *n);
     let lost = || {
@@ -46,7 +47,7 @@ fn assert_outlasts_a_move(case: &Case, counters: &[(&str, u64)], losses: usize) 
         problems.iter().filter(|p| p.cause == Cause::Lost).count()
     };
     wait_until("the events", || has_counts() && lost() == losses);
-    first.wait_until_committed();
+    case.wait_until_backlog_is_committed();
 
     let check = || {
         for (name, count) in counters {
@@ -415,7 +416,14 @@ pub fn start_time_causes_no_gap_and_hides_no_trim(mode: Mode) {
     case.publish(0, &["a"]);
     case.publish(1, &["a"]);
     case.publish(3, &["a"]);
+    let traffic = case.start_traffic();
     assert_eq!([run(), run()], [[0, 0]; 2]);
+    drop(traffic);
+
+    // A queue counts the early message as lost until a check finds no unread job, as the second run's first does.
+    if mode.distance.is_some() {
+        assert_eq!([run(), run()], [[0, 0]; 2]);
+    }
 
     for partition in 0..3 {
         case.publish(partition, &["trimmed"]);
@@ -423,6 +431,7 @@ pub fn start_time_causes_no_gap_and_hides_no_trim(mode: Mode) {
         let key = stream_key(&case.topic, partition);
         case.redis(&format!("XTRIM {key} MINID {kept}"));
     }
+    let _traffic = case.start_traffic();
     assert_eq!(run(), [3, 0]);
 }
 
@@ -432,6 +441,7 @@ pub fn start_before_the_first_message_is_a_gap_only_after_a_trim(mode: Mode) {
     case.publish(1, &["trimmed"]);
     case.publish(1, &["a"]);
     case.redis(&format!("XTRIM {} MAXLEN 1", stream_key(&case.topic, 1)));
+    let _traffic = case.start_traffic();
 
     let gaps = Seen::default();
     let record = gaps.clone();

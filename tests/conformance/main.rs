@@ -14,6 +14,7 @@
 )]
 
 mod batches;
+mod busy;
 mod crashes;
 mod dead_letters;
 mod delivery;
@@ -480,6 +481,7 @@ mod trim {
         reset_before_the_oldest_message_counts_only_later_trims: ordered, transactional, packed, pool;
         trim_during_a_call_is_reported_without_a_count: ordered, transactional;
         trim_during_a_call_is_counted_after_a_read_to_the_end: ordered, transactional;
+        trim_that_a_short_job_has_passed_is_reported_once: ordered, transactional;
     }
 }
 
@@ -502,6 +504,75 @@ mod trimmed_topic {
         health::gap_outlasts_a_move_of_its_partition: ordered, leased_queue;
         health::start_time_causes_no_gap_and_hides_no_trim: ordered, pool;
         progress::messages_trimmed_after_a_reset_are_counted_as_lost: ordered, pool;
+    }
+}
+
+/// The rows about losses, counts and lag, beside a publisher that continues until their assertions have passed.
+///
+/// A row runs near the end of the stream and far from it. The modes before the bar are in the default tests.
+mod traffic {
+    use super::{busy, delivery, health, outages, progress, trimmed};
+    use crate::support::{FAR, NEAR, mode};
+
+    macro_rules! rows {
+        ($($module:ident::$row:ident: $($mode:ident),* | $($extra:ident),+;)+) => {$(
+            mod $row {
+                use super::*;
+
+                $(rows!(@cells $module::$row $mode);)*
+                #[cfg(feature = "slow-tests")]
+                mod extra {
+                    use super::*;
+
+                    $(rows!(@cells $module::$row $extra);)+
+                }
+            }
+        )+};
+        (@cells $module:ident::$row:ident $mode:ident) => {
+            mod $mode {
+                use super::*;
+
+                #[test]
+                fn near() {
+                    $module::$row(mode!($mode).behind(NEAR));
+                }
+
+                #[test]
+                fn far() {
+                    $module::$row(mode!($mode).behind(FAR));
+                }
+            }
+        };
+    }
+
+    rows! {
+        busy::trim_between_checks_is_counted_once: ordered | keyed, transactional, polling, batch, packed, live;
+        busy::deleted_message_is_counted_once: | ordered, keyed;
+        busy::burst_that_drops_the_oldest_messages_is_counted: | ordered;
+        busy::lost_messages_leave_the_backlog: | ordered;
+        busy::lane_that_starts_at_a_time_gets_a_count_before_it_catches_up: ordered | keyed, transactional;
+        busy::retention_pauses_and_handovers_are_no_gap: ordered | keyed, transactional, packed, pool;
+        busy::resets_are_no_gap: | ordered, keyed, transactional, packed;
+        busy::clean_failover_is_no_gap: | ordered, transactional;
+        delivery::trimmed_messages_are_reported_as_a_gap: | ordered, keyed, transactional, polling, packed, pool, leased_queue;
+        delivery::message_that_is_trimmed_during_its_call_is_still_retried: | ordered, pool;
+        health::gap_outlasts_a_move_of_its_partition: | ordered, leased_queue;
+        health::start_time_causes_no_gap_and_hides_no_trim: | ordered, pool;
+        health::start_before_the_first_message_is_a_gap_only_after_a_trim: | ordered, live;
+        outages::lag_is_sampled_when_xinfo_exceeds_the_output_limit: | ordered, pool;
+        progress::messages_trimmed_after_a_reset_are_counted_as_lost: | ordered, pool;
+        trimmed::backlog_is_counted: | ordered, pool;
+        trimmed::rewind_reports_a_recreation_only_if_there_was_one: | ordered;
+        trimmed::trim_after_a_long_rewind_is_reported: | ordered, pool;
+        trimmed::start_before_the_oldest_message_is_no_warning: | ordered, pool;
+        trimmed::trim_after_a_future_start_is_reported: | ordered, pool;
+        trimmed::gap_is_reported_after_the_member_was_removed: | pool;
+        trimmed::restart_reports_only_lost_messages_of_an_emptied_partition: | ordered, pool;
+        trimmed::trim_of_skipped_messages_is_no_loss: | ordered;
+        trimmed::trim_after_a_reset_is_reported_during_a_pause: | ordered;
+        trimmed::reset_before_the_oldest_message_counts_only_later_trims: | ordered, pool;
+        trimmed::trim_during_a_call_is_reported_without_a_count: | ordered;
+        trimmed::trim_during_a_call_is_counted_after_a_read_to_the_end: | ordered, transactional;
     }
 }
 

@@ -232,9 +232,11 @@ pub fn lag_is_sampled_when_xinfo_exceeds_the_output_limit(mode: Mode) {
     let case = Case::new(mode, 1);
     publish_to(&case.streams, &case.topic, 0, &[&"x".repeat(400_000)]);
     limit_replies(&case, "200kb");
+    let _traffic = case.start_traffic();
     let instance = case.start(|b| b.start_from(StartFrom::Now));
     wait_until("a sample", || {
-        instance.streams.partitions()[0].stream_length == Some(1)
+        let length = instance.streams.partitions()[0].stream_length;
+        length.is_some_and(|n| (1..=1 + case.pace.published()).contains(&n))
     });
 }
 

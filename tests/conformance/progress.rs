@@ -247,6 +247,7 @@ pub fn messages_trimmed_after_a_reset_are_counted_as_lost(mode: Mode) {
                 ));
             }
 
+            let _traffic = case.start_traffic();
             let instance = case.start(|b| b);
             if is_trimmed {
                 instance.wait_for_cause(health::Cause::Lost);
@@ -255,7 +256,7 @@ pub fn messages_trimmed_after_a_reset_are_counted_as_lost(mode: Mode) {
 
             let lost = if is_trimmed { unread - 1 } else { 0 };
             assert_eq!(instance.total(|p| p.lost), lost, "{earlier:?} {to:?}");
-            assert_eq!(instance.total(|p| p.handled), unread - lost);
+            assert_eq!(case.processed.len() as u64, unread - lost);
             assert_eq!(instance.total(|p| p.gaps), u64::from(is_trimmed));
         }
     }

@@ -17,9 +17,9 @@ use super::{Case, Instance, health::cut_off};
 use crate::support::*;
 
 /// The cause and the size of each gap.
-type Gaps = Seen<(GapCause, Option<u64>)>;
+pub type Gaps = Seen<(GapCause, Option<u64>)>;
 
-fn start(
+pub fn start(
     case: &Case,
     configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
 ) -> (Instance, Gaps) {
@@ -41,7 +41,7 @@ fn trim_to(case: &Case, entries: u64) {
     case.redis(&format!("XTRIM {key} MAXLEN {entries}"));
 }
 
-fn pause(case: &Case, instance: &Instance) {
+pub fn pause(case: &Case, instance: &Instance) {
     instance.with(Consumer::pause);
     instance.wait_for_all(LaneState::Paused);
     wait_until("the reads to end", || {
@@ -49,10 +49,17 @@ fn pause(case: &Case, instance: &Instance) {
     });
 }
 
+/// Returns the number of messages in the topic.
+fn stored_length(case: &Case) -> u64 {
+    let description = case.streams.admin().describe(&case.topic).unwrap();
+    description.unwrap().entries()
+}
+
 pub fn backlog_is_counted(mode: Mode) {
     let case = with_fast_sampling(mode);
     case.publish(0, &["a"; 5]);
     case.publish(0, &["block"; 60]);
+    let _traffic = case.start_traffic();
 
     // The second instance has never seen the consumer at either end of the stream.
     let first = case.start(|b| b.batch_size(1));
@@ -60,11 +67,24 @@ pub fn backlog_is_counted(mode: Mode) {
     drop(first);
     let instance = case.start(|b| b.batch_size(1));
 
-    wait_until("the count of the admin", || {
+    // Traffic adds to the lag after the sample, but not to the messages before the position.
+    let admin_lag = || {
         let progress = case.streams.admin().progress(&case.topic, "c").unwrap();
+        progress.partitions[0].lag
+    };
+    wait_until("the count of the admin", || {
+        let length = stored_length(&case);
+        let lag = admin_lag();
+        let lengths = length..=stored_length(&case);
         let lane = partition_status(&instance.streams, &case.topic, 0).unwrap();
+        let read = lane
+            .stream_length
+            .zip(lane.lag_entries)
+            .map(|(length, lag)| length - lag);
         lane.lag_entries > Some(0)
-            && lane.lag_entries == progress.partitions[0].lag
+            && read
+                .zip(lag)
+                .is_some_and(|(read, lag)| lengths.contains(&(read + lag)))
             && lane.unread == lane.lag_entries.filter(|_| mode.is_queue())
     });
 }
@@ -110,8 +130,7 @@ pub fn busy_lane_that_starts_at_a_time_gets_an_exact_count(mode: Mode) {
 
     case.gate.open();
     instance.finish();
-    let description = case.streams.admin().describe(&case.topic).unwrap();
-    let total = description.unwrap().entries() + if mode.is_trimmed { 7 } else { 0 };
+    let total = stored_length(&case) + if mode.is_trimmed { 7 } else { 0 };
     assert_eq!(stored_ordinal(), format!("{last} {total}"));
     assert_eq!(case.unexpected_warnings(), [""; 0]);
 }
@@ -159,6 +178,7 @@ pub fn rewind_reports_a_recreation_only_if_there_was_one(mode: Mode) {
                 case.publish(0, &["a"; 5]);
             }
 
+            let _traffic = case.start_traffic();
             let (instance, gaps) = start(&case, |b| b.filter(["a"]));
             instance.finish();
             let expected = Vec::from_iter(is_recreated.then_some((GapCause::Recreated, None)));
@@ -221,6 +241,7 @@ pub fn trim_after_a_long_rewind_is_reported(mode: Mode) {
     ] {
         let case = rewound(mode, length, limit);
         trim_to(&case, 3);
+        let _traffic = case.start_traffic();
 
         let (instance, gaps) = start(&case, |b| b);
         instance.finish();
@@ -248,10 +269,16 @@ pub fn start_before_the_oldest_message_is_no_warning(mode: Mode) {
         let case = Case::new(mode, 1);
         case.publish(0, &["trimmed", "a"]);
         trim_to(&case, 1);
+        let _traffic = case.start_traffic();
         case.start(|b| b.start_from(from)).finish();
 
         for to in [ResetTo::Start, ResetTo::Date(SystemTime::now() - HOUR)] {
             let reset = case.streams.admin().reset(&case.topic, "c", to);
+            let reset = if mode.is_queue() {
+                reset.keep_pending()
+            } else {
+                reset
+            };
             reset.repeat().apply().unwrap();
             case.start(|b| b).finish();
         }
@@ -273,6 +300,7 @@ pub fn trim_after_a_future_start_is_reported(mode: Mode) {
 
     // A new connection starts with a gap check.
     case.redis("CLIENT KILL TYPE normal");
+    let _traffic = case.start_traffic();
     instance.with(Consumer::resume);
     gaps.wait_for(1);
     case.only_line(&["event=gap_"]);
@@ -287,10 +315,12 @@ pub fn gap_is_reported_after_the_member_was_removed(mode: Mode) {
         pause(&case, &instance);
         case.publish(0, &vec!["a"; lost + 1]);
         trim_to(&case, 1);
+        let traffic = case.start_traffic();
         wait_until("the gap", || instance.total(|p| p.gaps) == round as u64);
 
         instance.with(Consumer::resume);
         assert_eq!(gaps.wait_for(round)[round - 1].1, Some(lost as u64));
+        drop(traffic);
         instance.wait_until_committed();
 
         // Another member deletes this counter after `lease_ttl` without a heartbeat.
@@ -320,6 +350,7 @@ pub fn restart_reports_only_lost_messages_of_an_emptied_partition(mode: Mode) {
 
         // A newer message makes the lost ones look trimmed.
         case.publish(0, &["new"]);
+        let _traffic = case.start_traffic();
         relay.refuse_new(false).unwrap();
         case.processed.wait_for(3 + lost + 1);
 
@@ -343,14 +374,18 @@ pub fn trim_of_skipped_messages_is_no_loss(mode: Mode) {
     wait_for_log(&[&case.topic, "event=position_reset"]);
     trim_to(&case, 0);
 
+    let traffic = case.start_traffic();
     assert_eq!(fresh_sample(&instance.streams, &case.topic, 0).missing, 0);
     assert_eq!(case.logged(&["event=unread_trimmed"]), [""; 0]);
+    drop(traffic);
 
-    // A later message still counts.
+    // Later messages still count.
     case.publish(0, &["lost"]);
     trim_to(&case, 0);
+    let lost = 1 + case.pace.published();
+    let _traffic = case.start_traffic();
     instance.with(Consumer::resume);
-    assert_eq!(gaps.wait_for(1), [(GapCause::Removed, Some(1))]);
+    assert_eq!(gaps.wait_for(1), [(GapCause::Removed, Some(lost))]);
 }
 
 pub fn trim_after_a_reset_is_reported_during_a_pause(mode: Mode) {
@@ -373,6 +408,7 @@ pub fn trim_after_a_reset_is_reported_during_a_pause(mode: Mode) {
 
         case.publish(0, &["lost"; 10]);
         trim_to(&case, 0);
+        let _traffic = case.start_traffic();
         let sample = fresh_sample(&instance.streams, &case.topic, 0);
         assert_eq!(sample.missing, unread + 10, "{target} {repeats}");
         wait_for_log(&[&case.topic, "event=unread_trimmed"]);
@@ -398,6 +434,7 @@ pub fn reset_before_the_oldest_message_counts_only_later_trims(mode: Mode) {
             trim_to(&case, after);
 
             case.publish(0, &["new"]);
+            let _traffic = case.start_traffic();
             let (instance, gaps) = start(&case, |b| b);
             instance.finish();
             let gap = (after < before).then_some((GapCause::Removed, Some(before - after)));
@@ -437,7 +474,7 @@ fn consumer_that_a_reset_creates_reports_earlier_trims_once() {
 }
 
 /// Returns a start between an old message and those that are published next, where a consumer has no count.
-fn uncounted_start(case: &Case) -> StartFrom {
+pub fn uncounted_start(case: &Case) -> StartFrom {
     add_many(&case.server, &stream_key(&case.topic, 0), 0..1);
     StartFrom::Timestamp(SystemTime::UNIX_EPOCH + ms(PAST_MS + 1))
 }
@@ -455,6 +492,7 @@ pub fn trim_during_a_call_is_reported_without_a_count(mode: Mode) {
 
     case.publish(0, &["a"]);
     trim_to(&case, 1);
+    let _traffic = case.start_traffic();
     thread::sleep(ms(200));
     case.gate.open();
 
@@ -472,9 +510,38 @@ pub fn trim_during_a_call_is_counted_after_a_read_to_the_end(mode: Mode) {
 
     case.publish(0, &["trimmed", "a"]);
     trim_to(&case, 1);
+    let _traffic = case.start_traffic();
     case.gate.open();
 
     assert_eq!(gaps.wait_for(1), [(GapCause::Removed, Some(1))]);
+}
+
+/// The first run ends before its next check.
+pub fn trim_that_a_short_job_has_passed_is_reported_once(mode: Mode) {
+    for later in [&["a"][..], &[]] {
+        let case = Case::new(mode, 1);
+        let from = uncounted_start(&case);
+        case.publish(0, &["hold"]);
+        let (instance, gaps) = start(&case, |b| b.start_from(from));
+        case.gate.wait_for(0);
+
+        case.publish(0, &["trimmed", "a"]);
+        trim_to(&case, 1);
+        case.gate.open();
+        instance.finish();
+        drop(instance);
+
+        let mut reported = gaps.all();
+        for _ in 0..2 {
+            case.publish(0, later);
+            let (instance, gaps) = start(&case, |b| b);
+            wait_until_idle(&instance.streams);
+            instance.finish();
+
+            reported.extend(gaps.all());
+            assert_eq!(reported, [(GapCause::Removed, Some(1))], "{later:?}");
+        }
+    }
 }
 
 #[test]

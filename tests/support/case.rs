@@ -17,7 +17,10 @@ use streamlane::{
     *,
 };
 
-use super::instance::Instance;
+use super::{
+    instance::Instance,
+    traffic::{Pace, Traffic},
+};
 use crate::support::*;
 
 /// The fixture of one cell. Its consumer is named `c`.
@@ -36,6 +39,8 @@ pub struct Case {
     pub processed: Seen<Call>,
     /// Holds the calls for `hold` messages.
     pub gate: HandlerGate,
+    /// Holds the calls for traffic, which are not recorded.
+    pub pace: Pace,
     published: Seen<TestMessage>,
     /// A restarted live reader continues after the last of these positions.
     stopped_at: Seen<Vec<StreamId>>,
@@ -144,6 +149,7 @@ impl Case {
             calls: Seen::default(),
             processed: Seen::default(),
             gate: HandlerGate::default(),
+            pace: Pace::default(),
             published: Seen::default(),
             stopped_at: Seen::default(),
             reports: Seen::default(),
@@ -255,6 +261,27 @@ impl Case {
         id
     }
 
+    /// If the mode has a distance, keeps the consumer that far behind in partition 0 until the result is dropped.
+    #[must_use]
+    pub fn start_traffic(&self) -> Option<Traffic> {
+        let distance = self.mode.distance?;
+        let publisher = self.streams.publisher(&self.topic).unwrap();
+        Some(Traffic::start(publisher, &self.pace, distance))
+    }
+
+    /// Waits until the messages that are stored now are committed. Unlike `Instance::wait_until_committed`, it returns
+    /// under traffic.
+    #[track_caller]
+    pub fn wait_until_backlog_is_committed(&self) {
+        let admin = self.streams.admin();
+        let partitions = || admin.progress(&self.topic, "c").unwrap().partitions;
+        let before = partitions();
+        wait_until("the backlog to be committed", || {
+            let mut pairs = partitions().into_iter().zip(&before);
+            pairs.all(|(now, before)| now.is_caught_up() || now.oldest > before.tail)
+        });
+    }
+
     /// Runs a command whose arguments are separated by spaces.
     pub fn redis(&self, command: &str) -> Reply {
         run_command(&self.server, &command.split(' ').collect::<Vec<_>>())
@@ -298,7 +325,12 @@ impl Case {
         let pod = pod.to_owned();
         let calls = self.calls.clone();
         let processed = self.processed.clone();
+        let pace = self.pace.clone();
         move |m| {
+            if let Some(result) = pace.handle(m) {
+                return result;
+            }
+
             let call = Call::new(&pod, m);
             calls.push(call.clone());
             handler(m)?;

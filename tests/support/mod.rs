@@ -40,6 +40,7 @@ pub mod timers;
 pub mod tls;
 #[cfg(feature = "tls")]
 pub mod tls_keys;
+pub mod traffic;
 
 #[allow(unused_imports)]
 pub use self::{

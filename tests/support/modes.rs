@@ -81,6 +81,9 @@ macro_rules! mode {
     (leased_retry_lane) => {
         $crate::support::Mode::LEASED_RETRY_LANE
     };
+    (live) => {
+        $crate::support::Mode::LIVE
+    };
     (ordered) => {
         $crate::support::Mode::ORDERED
     };
@@ -158,9 +161,19 @@ pub struct Mode {
     pub has_timeout: bool,
     /// Whether each partition has had messages, which were all trimmed.
     pub is_trimmed: bool,
+    /// The number of messages by which the handler trails `Case::start_traffic`. With `None`, that publishes nothing.
+    pub distance: Option<u64>,
 }
 
 pub const WORKERS: u32 = 4;
+
+/// The `batch_size` under traffic.
+const SMALL_BATCH: u32 = 4;
+/// A [distance](Mode::distance) within one read of the end of the stream.
+pub const NEAR: u64 = 2;
+/// A [distance](Mode::distance) beyond the 32 reads by which a lane with workers looks ahead, even if it filters out
+/// every third message.
+pub const FAR: u64 = 60 * SMALL_BATCH as u64;
 
 impl Mode {
     pub const ORDERED: Self = Self {
@@ -175,6 +188,7 @@ impl Mode {
         is_packed: false,
         has_timeout: false,
         is_trimmed: false,
+        distance: None,
     };
     pub const LEASED_QUEUE: Self = Self {
         delivery: LeasedQueue,
@@ -306,6 +320,7 @@ impl Mode {
                 .name("c")
                 .block_timeout(SHORT)
                 .start_from(StartFrom::Beginning);
+            let reader = self.limit_reads(reader);
             if self.has_pool {
                 return reader.concurrency(WORKERS);
             }
@@ -322,7 +337,8 @@ impl Mode {
     /// Selects this mode for consumer `c`, with short intervals.
     pub fn configure(self, builder: ConsumerBuilder) -> ConsumerBuilder {
         let builder = builder.name("c").delivery(self.delivery);
-        let mut builder = builder.block_timeout(SHORT).commit_interval(SOON);
+        let builder = builder.block_timeout(SHORT).commit_interval(SOON);
+        let mut builder = self.limit_reads(builder);
         if self.has_timeout {
             builder = builder.handler_timeout(HOUR);
         }
@@ -330,6 +346,22 @@ impl Mode {
             return builder.concurrency(WORKERS);
         }
         builder
+    }
+
+    /// Returns this mode with traffic at that [distance](Self::distance).
+    pub fn behind(self, distance: u64) -> Self {
+        Self {
+            distance: Some(distance),
+            ..self
+        }
+    }
+
+    /// With small reads, little traffic keeps a lane far behind.
+    fn limit_reads(self, builder: ConsumerBuilder) -> ConsumerBuilder {
+        match self.distance {
+            Some(_) => builder.batch_size(SMALL_BATCH),
+            None => builder,
+        }
     }
 
     pub fn set_handler(
