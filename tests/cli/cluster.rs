@@ -203,6 +203,42 @@ fn doctor_names_an_unreachable_primary_and_checks_the_others() {
 }
 
 #[test]
+fn doctor_names_a_slot_that_has_no_node() {
+    let builder = PrivateServer::builder().config("cluster-require-full-coverage no");
+    for key in ["re:topics", "{orders}"] {
+        let cluster = PrivateCluster::start_with(&builder, 3, 0).unwrap();
+        run(&cluster, "topics create orders").stdout(0);
+
+        let lost = cluster.owner(key).unwrap();
+        let id = query(lost, "CLUSTER MYID").text();
+        let slot = query(lost, &format!("CLUSTER KEYSLOT {key}")).text();
+        let others = || cluster.nodes().iter().filter(|n| n.port() != lost.port());
+        let check = || {
+            let output = run(&cluster, "doctor --timeout 3s");
+            let reason = format!("no cluster node serves slot {slot}");
+            assert!(output.err.contains(&reason), "{key}: {output:?}");
+            assert_eq!(output.status, 2, "{key}: {output:?}");
+        };
+
+        // The node has a new ID and no slots, as after a start without its cluster file.
+        query(lost, "FLUSHALL");
+        query(lost, "CLUSTER RESET HARD");
+        for node in others() {
+            let has_noticed = || query(node, "CLUSTER NODES").text().contains("noaddr");
+            assert!(eventually(TIMEOUT, has_noticed));
+        }
+        check();
+
+        lost.kill();
+        for node in others() {
+            // Some servers pass the command on, so the node may already be unknown.
+            let _ = node.command(&["CLUSTER", "FORGET", &id]);
+        }
+        check();
+    }
+}
+
+#[test]
 fn commands_on_a_topic_work_without_the_node_that_lists_the_topics() {
     let builder = PrivateServer::builder().config("cluster-require-full-coverage no");
     let cluster = PrivateCluster::start_with(&builder, 3, 0).unwrap();
