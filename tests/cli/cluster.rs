@@ -1,6 +1,6 @@
 //! Runs the commands against a Redis Cluster.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use streamlane::{
     Message, Record, Settings, Streams,
@@ -235,6 +235,36 @@ fn doctor_names_a_slot_that_has_no_node() {
             let _ = node.command(&["CLUSTER", "FORGET", &id]);
         }
         check();
+    }
+}
+
+#[test]
+fn doctor_names_the_primary_that_denies_a_command() {
+    let builder = PrivateServer::builder()
+        .config("user limited on >pw ~* &* +@all -acl|dryrun")
+        .config("user full on >pw ~* &* +@all");
+    let cluster = PrivateCluster::start_with(&builder, 3, 0).unwrap();
+    let denials = || cluster.nodes().iter().zip(["xadd", "xack", "zadd"]);
+
+    // Without `ACL DRYRUN`, permissions are probed with real commands.
+    for user in ["limited", "full"] {
+        for (node, command) in denials() {
+            query(node, &format!("ACL SETUSER {user} -{command}"));
+        }
+
+        let url = cluster.url().replace("//", &format!("//{user}:pw@"));
+        let mut doctor = program(&["doctor", "--json", "--url", &url]);
+        let found = CliOutput::of(&doctor.output().unwrap()).objects(1);
+        for (node, command) in denials() {
+            let remedy = format!("+{command} ");
+            let named: BTreeSet<_> = found
+                .iter()
+                .filter(|f| f["fix"].as_str().is_some_and(|fix| fix.contains(&remedy)))
+                .map(|f| f["server"].as_str().unwrap())
+                .collect();
+            let server = format!("127.0.0.1:{}", node.port());
+            assert_eq!(named, [&*server].into(), "{user}, {command}");
+        }
     }
 }
 

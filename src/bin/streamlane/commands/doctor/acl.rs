@@ -199,18 +199,11 @@ fn probe(
         return Ok(Access::Unknown);
     }
 
-    // In a cluster, only the node of a key accepts the command.
-    let keys = [probe_key(scope, "s"), probe_key(scope, key_kind)];
-    let mut command = Command::new(&words[0]);
-    for word in &words[1..] {
-        command = if keys.contains(word) {
-            command.key(word)
-        } else {
-            command.arg(word)
-        };
-    }
-
-    match session.call(&command, scope.timeout) {
+    // Each cluster node has its own rules, and checks them before it redirects a command.
+    let command = words[1..]
+        .iter()
+        .fold(Command::new(&words[0]), Command::arg);
+    match session.call_own_node(&command, scope.timeout) {
         Ok(_) => Ok(Access::Allowed),
         Err(e) if e.server_code() == Some("NOPERM") => Ok(Access::Denied(e.to_string())),
         // These probes are valid, so the server or a proxy has disabled the command.
