@@ -1,10 +1,12 @@
 //! Progress display and Ctrl-C handling.
 
 use std::{
-    io::{BufRead, BufReader, Write},
+    fs::{self, File},
+    io::{self, BufRead, BufReader, Write},
     os::unix::process::{CommandExt, ExitStatusExt},
     process::{Child, Command, Output, Stdio},
     sync::{Arc, atomic::AtomicBool, mpsc},
+    thread,
     time::Duration,
 };
 
@@ -122,11 +124,11 @@ fn ctrl_c_finishes_a_batch_of_lines_and_ends_a_wait_for_input() {
         .unwrap();
         let mut input = child.stdin.take().unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        input.write_all(b"first\n").unwrap();
+        input.write_all(b"first\nincomplete").unwrap();
         let mut printed = vec![lines.next().unwrap().unwrap()];
 
         if is_sending {
-            input.write_all(b"second\nheld\nlast\n").unwrap();
+            input.write_all(b"\nheld\nlast\n").unwrap();
             held.recv_timeout(TIMEOUT).unwrap();
         }
         interrupt(&child);
@@ -140,6 +142,63 @@ fn ctrl_c_finishes_a_batch_of_lines_and_ends_a_wait_for_input() {
         if is_sending {
             assert!(note.contains("first 4 lines"), "{note}");
         }
+    }
+}
+
+#[test]
+fn ctrl_c_reports_the_published_lines_if_more_input_is_ready() {
+    const BATCH: usize = 512;
+
+    // The second batch takes long to read and parse. The proxy holds it until the signal is sent.
+    let json = |body, padding| {
+        let padding = " ".repeat(padding);
+        format!("{{\"type\":\"T\",\"body\":\"{body}\"{padding}}}\n")
+    };
+    let objects = json("x", 0).repeat(BATCH) + &json("held", 4 << 20);
+    let keyed = "k\tx\n".repeat(BATCH) + "k\theld\n";
+
+    for (options, input, is_file) in [
+        ("--from-json", &objects, true),
+        ("--type T --keyed", &keyed, true),
+        ("--type T --keyed", &keyed, false),
+    ] {
+        let server = PrivateServer::builder().tcp().start().unwrap();
+        topic(&server, "t", 1);
+        let (release, released) = mpsc::channel::<()>();
+        let proxy = cutting_proxy(&server, move |args| {
+            if has_arg(args, "held") {
+                let _ = released.recv_timeout(TIMEOUT);
+            }
+            false
+        });
+
+        let (pipe, mut writer) = io::pipe().unwrap();
+        let stdin = if is_file {
+            let path = server.dir().join("input");
+            fs::write(&path, input).unwrap();
+            Stdio::from(File::open(path).unwrap())
+        } else {
+            writer.write_all(input.as_bytes()).unwrap();
+            Stdio::from(pipe)
+        };
+
+        let line = format!("publish t {options} --url {}", proxy.url());
+        let mut command = program(&line.split(' ').collect::<Vec<_>>());
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.stdin(stdin).spawn().unwrap();
+        let stdout = BufReader::new(child.stdout.take().unwrap());
+        let mut lines = stdout.lines().map(Result::unwrap);
+        let mut printed: Vec<_> = lines.by_ref().take(BATCH).collect();
+
+        thread::sleep(Duration::from_millis(20)); // Lets the tool reach the second batch.
+        interrupt(&child);
+        drop(release);
+
+        printed.extend(lines);
+        assert_eq!(printed, ids(&server, "re:s:{t}:0"));
+        let note = interrupted(child.wait_with_output().unwrap()).err;
+        let count = format!("first {} lines", printed.len());
+        assert!(note.contains(&count), "{options}, {is_file}: {note}");
     }
 }
 

@@ -1,7 +1,9 @@
 //! `streamlane publish`: publishes messages from arguments or stdin.
 
 use std::{
+    fs::File,
     io::{self, BufRead, BufReader, Read},
+    os::fd::AsFd,
     time::Duration,
 };
 
@@ -174,10 +176,20 @@ impl Publish {
         interrupt::install_handler()?;
         let published = progress::counter("published");
         let mut input = BufReader::with_capacity(INPUT_BUFFER_BYTES, io::stdin());
+        let is_file = is_stdin_a_file();
 
-        // Ctrl-C ends a wait for input at once, because all IDs have been printed.
-        while interrupt::allow_exit() {
+        while interrupt::defer() {
+            // Ctrl-C ends a wait for input at once, because all IDs have been printed.
+            let may_wait = !is_file && !input.buffer().contains(&b'\n');
+            if may_wait && !interrupt::allow_exit() {
+                break;
+            }
+
             let lines = read_lines(&mut input)?;
+            if !interrupt::defer() {
+                break;
+            }
+
             let done = published.position();
             if lines.is_empty() {
                 return Ok(Exit::Success);
@@ -194,10 +206,6 @@ impl Publish {
                 .zip(lines.iter().map(Vec::as_slice))
                 .map(parse)
                 .collect::<Result<Vec<_>>>()?;
-
-            if !interrupt::defer() {
-                break;
-            }
 
             let results = publisher.send_batch(&messages);
             let mut failed = Vec::new();
@@ -265,6 +273,13 @@ fn describe_failures(failed: &[(u64, streamlane::Error)], sent: u64) -> CliError
     CliError::failed(format!(
         "{text}\nthe other lines up to {sent} were published, and later lines were not"
     ))
+}
+
+/// Returns whether stdin is a regular file, whose reads never wait for input.
+fn is_stdin_a_file() -> bool {
+    let file = io::stdin().as_fd().try_clone_to_owned().map(File::from);
+    let metadata = file.and_then(|file| file.metadata());
+    metadata.is_ok_and(|metadata| metadata.is_file())
 }
 
 /// Reads the next batch of lines without their line endings. Empty at end of input.
