@@ -15,7 +15,7 @@ use signal_hook::{consts::SIGINT, flag};
 use streamlane::testing::PrivateServer;
 
 use crate::{
-    proxy::{cutting_proxy, has_arg},
+    proxy::{cutting_proxy, has_arg, intercepting_proxy},
     support::*,
 };
 
@@ -472,5 +472,41 @@ fn reset_of_a_running_consumer_reports_a_trim_during_the_count() {
         assert!(first["owner"].is_string() && first["applied"] == true);
         let has_warning = warnings.contains("partition 0 was trimmed past the target");
         assert_eq!(has_warning, is_reported, "{progress}, {to}, {oldest}");
+    }
+}
+
+#[test]
+fn reset_reports_a_trim_while_the_preview_counts() {
+    for (progress, to, counted, oldest, is_reported) in [
+        (POSITIONS, "3-0", "3-1", 5, true),
+        (POSITIONS, "3-0", "3-1", 99, true),
+        (POSITIONS, "3-0", "3-1", 4, false),
+        (POSITIONS, "8-0", "6-1", 10, true),
+        (POSITIONS, "8-0", "6-1", 9, false),
+        (GROUPS, "3-0", "3-1", 5, true),
+        (GROUPS, "3-0", "3-1", 4, false),
+    ] {
+        let server = with_two_partitions(progress);
+        let proxy = intercepting_proxy(&server, move |args, client| {
+            let count = ["re:s:{t}:0", counted, to.max("6-0")];
+            if count.iter().all(|word| has_arg(args, word)) {
+                for key in ["re:s:{t}:0", "re:s:{t}:1"] {
+                    let trim = ["XTRIM", key, "MINID", &oldest.to_string()];
+                    client.command(&trim).unwrap();
+                }
+            }
+            None
+        });
+
+        let url = proxy.url();
+        let line = format!("reset t c --to {to} --repeat --discard -y --url {url}");
+        let mut command = program(&line.split(' ').collect::<Vec<_>>());
+        let output = CliOutput::of(&command.output().unwrap());
+        assert_eq!(output.status, 0, "{output:?}");
+        assert!(number(&server, "XLEN re:s:{t}:1") < 10);
+
+        let warnings = output.err.matches("was trimmed past the target").count();
+        let expected = if is_reported { 2 } else { 0 };
+        assert_eq!(warnings, expected, "{progress}, {to}, {oldest}");
     }
 }
