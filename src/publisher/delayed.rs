@@ -18,7 +18,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::scripts::EvalMode,
     topic::delay::{
-        CancelRequest, DelayQueueKeys, LOCK_TTL, SCHEDULE,
+        CancelRequest, DelayQueueKeys, INITIAL_LOCK_TTL, SCHEDULE,
         item::{self, Destination},
     },
     wire::{
@@ -321,7 +321,7 @@ pub(super) fn encode_item(out: &mut Vec<u8>, entry: &Entry<'_>, destination: Des
 /// Encodes the arguments with which a script takes the scheduler's lock.
 pub(super) fn encode_lock_args(encoder: &Encoder, out: &mut Vec<u8>) {
     resp::arg(out, encoder.context().scheduler_token.as_bytes());
-    resp::arg_number(out, clock::ceil_ms(LOCK_TTL));
+    resp::arg_number(out, clock::ceil_ms(INITIAL_LOCK_TTL));
 }
 
 /// A message that a publisher schedules.

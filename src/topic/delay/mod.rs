@@ -19,7 +19,7 @@ mod tests;
 pub(crate) use self::{
     cancel::{CANCEL_SCHEDULED, CancelRequest},
     queue::{
-        CHECK_DELAYS, DelayQueue, DelayQueueKeys, LOCK_TTL, SCHEDULE, Skip, UPDATE_DELAYS,
+        CHECK_DELAYS, DelayQueue, DelayQueueKeys, INITIAL_LOCK_TTL, SCHEDULE, Skip, UPDATE_DELAYS,
         first_due_ms,
     },
     scheduler::{DelayScheduler, WAKE_INTERVAL},

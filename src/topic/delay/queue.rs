@@ -27,7 +27,11 @@ scripts! {
 
 /// TTL of the scheduler lock.
 /// Must exceed the scheduler's poll interval. After a crash of the holder, due items wait until it expires.
-pub(crate) const LOCK_TTL: Duration = Duration::from_secs(3);
+pub(super) const LOCK_TTL: Duration = Duration::from_secs(3);
+
+/// TTL of the lock that a script takes with a new item. It only has to last until the woken scheduler renews it.
+/// Must be short, because a process that exits before that does not release the lock.
+pub(crate) const INITIAL_LOCK_TTL: Duration = Duration::from_millis(100);
 
 /// The Redis keys of one delay queue.
 #[derive(Debug)]

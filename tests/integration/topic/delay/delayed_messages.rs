@@ -14,7 +14,10 @@ use streamlane::{
     *,
 };
 
-use crate::support::*;
+use crate::support::{
+    proxy::{cutting_proxy, is_command},
+    *,
+};
 
 const SHORT_DELAY: Duration = Duration::from_millis(50);
 
@@ -618,6 +621,56 @@ fn scheduler_lease_always_expires_or_is_released() {
 
     drop((publisher, streams));
     assert_eq!(command_int(&server, &["EXISTS", lease]), 0);
+}
+
+#[test]
+fn publisher_that_never_polls_leaves_no_lasting_lease() {
+    let soon = DeliveryTime::After(ms(500));
+    for (is_co_located, is_transaction) in [(true, false), (true, true), (false, false)] {
+        let server = PrivateServer::builder().tcp().start().unwrap();
+
+        // The scheduler gets no further than that of a process that exits at once.
+        let proxy = cutting_proxy(&server, |args| {
+            is_command(args, "EXISTS") && args[1].starts_with(b"re:dl:")
+        });
+        let topic = TopicSettings::default().co_locate_partitions(is_co_located);
+        let streams = open_with_topic(&proxy.url(), "t", topic.clone());
+        let m = Record::new("T", "B");
+        if is_transaction {
+            let outbox = streams.outbox("t").unwrap();
+            let result = outbox.transaction().schedule(&m, soon).commit().unwrap();
+            assert!(result.committed().is_some());
+        } else {
+            streams.publisher("t").unwrap().schedule(&m, soon).unwrap();
+        }
+
+        for lease in run_command(&server, &["KEYS", "re:dl:*:mover"]).items() {
+            let ttl = command_int(&server, &["PTTL", &lease.text()]);
+            assert!(ttl <= 100, "{is_co_located}, {is_transaction}: {ttl}");
+        }
+
+        let seen = Seen::default();
+        let other = open_with_topic(&server.url(), "t", topic);
+        let consumer = recording(other.consumer("t").name("c"), &seen);
+        let _consumer = consumer.start().unwrap();
+        assert_eq!(seen.wait_for(1), ["B"]);
+    }
+}
+
+#[test]
+fn running_publisher_takes_over_the_lease_for_a_new_first_message() {
+    let server = server();
+    let lease = "re:dl:{t}:mover";
+    command_text(&server, &["SET", lease, "another", "PX", "3600000"]);
+
+    let streams = open(&server.url(), "t", 1);
+    let publisher = streams.publisher("t").unwrap();
+    let soon = DeliveryTime::After(ms(500));
+    publisher.schedule(&Record::new("T", "B"), soon).unwrap();
+    assert_ne!(command_text(&server, &["GET", lease]), "another");
+    wait_until("the message to be published", || {
+        stream_len(&server, "t", 0) == 1
+    });
 }
 
 #[test]
