@@ -46,6 +46,8 @@ pub(super) struct BatchSender {
     /// The incomplete messages of the current batch, in queue order within each partition.
     batch: Vec<BoxedMessage>,
     deferred: DeferredMessages,
+    /// Unless this is set, no message in `batch` or `deferred` is in doubt.
+    may_have_doubts: bool,
     pipeline: Pipeline,
     /// The partition and result of each message that was attempted. They are the first of the batch.
     results: Vec<RoutedResult>,
@@ -65,6 +67,7 @@ impl BatchSender {
             connection: TopicConnection::background(context, interrupt),
             batch: Vec::with_capacity(shared.settings.batch_size as usize),
             deferred: DeferredMessages::default(),
+            may_have_doubts: false,
             pipeline: Pipeline::default(),
             results: Vec::new(),
             retries: Vec::new(),
@@ -184,7 +187,7 @@ impl BatchSender {
                     }
                 }
 
-                if self.batch.iter().any(|message| message.doubt.is_some()) {
+                if self.check_for_doubts() {
                     self.resolve_doubts(&encoder);
                 } else {
                     self.fill_pipeline(&encoder, deadline);
@@ -217,6 +220,18 @@ impl BatchSender {
             self.shared.context.counts.record_error(&e);
             self.back_off(&e, is_connected);
         }
+    }
+
+    /// Returns whether a message of the batch is in doubt. Scans the batch only after a retry, because a large batch
+    /// has many chunks.
+    fn check_for_doubts(&mut self) -> bool {
+        if !self.may_have_doubts {
+            return false;
+        }
+
+        let has_doubts = self.batch.iter().any(|message| message.doubt.is_some());
+        self.may_have_doubts = has_doubts || self.deferred.is_active();
+        has_doubts
     }
 
     /// Records for each message of the batch that the attempt failed before anything was sent.
@@ -409,6 +424,7 @@ impl BatchSender {
 
         if !self.retries.is_empty() {
             self.batch.splice(0..0, self.retries.drain(..));
+            self.may_have_doubts = true;
         }
         if stored > 0 {
             self.backoff.reset();

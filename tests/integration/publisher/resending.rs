@@ -479,6 +479,37 @@ fn first_batch_that_is_cut_without_transactions_is_stored_once() {
 }
 
 #[test]
+fn buffered_batch_of_many_chunks_is_stored_once_if_replies_are_lost() {
+    const MESSAGES: u32 = 3000;
+
+    for format in [EntryFormat::Plain, EntryFormat::Packed] {
+        let server = server();
+        let relay = Relay::to(&server).unwrap();
+        let topic = TopicSettings::default().partitions(1).format(format);
+        let buffer = BufferedPublisherSettings::default()
+            .linger(HOUR)
+            .batch_size(MESSAGES);
+        let settings = settings(&relay.url(), "t", 1)
+            .with_topic("t", topic.max_len(100_000))
+            .with_buffered_publisher("t", buffer);
+        let streams = Streams::open(settings).unwrap();
+        let mut send = Api::Buffered.open(&streams, "t");
+
+        // The first batch opens the connection, and each later one loses a reply.
+        let bodies = numbers(0..3 * MESSAGES);
+        for batch in bodies.chunks(MESSAGES as usize) {
+            let batch: Vec<_> = batch.iter().map(|body| Record::new("T", body)).collect();
+            assert!(send(&batch).iter().all(Result::is_ok), "{format:?}");
+            relay.fault_existing(Direction::Replies, Fault::CutAfter(0));
+        }
+
+        relay.heal();
+        let found = stored(&streams, "t", 1).into_values();
+        assert!(found.eq(bodies.iter().map(String::as_bytes)), "{format:?}");
+    }
+}
+
+#[test]
 fn buffered_message_whose_payload_is_refused_is_not_overtaken() {
     let server = server();
     let topic = TopicSettings::default()
