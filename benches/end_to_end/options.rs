@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{BenchResult, machine::Cores, persistence};
+use crate::{BenchResult, machine::Cores};
 
 pub(crate) const HELP: &str = "\
 Compares streamlane with a bare socket on one private server. Usage: cargo bench -- [OPTIONS]
@@ -36,6 +36,8 @@ Groups for --only:
   operations       pauses: holds: persistence: 'round trips:' scale: fleet: idle: renewals: cluster:
 
 Set STREAMLANE_TEST_SERVER to use a server other than `redis-server`.";
+
+pub(crate) const PERSISTENCE_GROUP: &str = "persistence:";
 
 /// For the benchmarks whose rounds take a minute or more. With three, each client runs first once, and the median is a measured value.
 const FEW_ROUNDS: usize = 3;
@@ -130,7 +132,7 @@ impl Options {
             Self::smoke()
         };
         let is_headline = !given("--all") && !given("--only");
-        let is_persistence = args.iter().any(|a| a.starts_with(persistence::GROUP));
+        let is_persistence = args.iter().any(|a| a.starts_with(PERSISTENCE_GROUP));
         if measures && (is_headline || is_persistence) {
             options.rounds = FEW_ROUNDS;
         }

@@ -22,13 +22,11 @@ use crate::{
     Bench, BenchResult, TIMEOUT, buffered,
     headline::{RUN_SECONDS, print_steal},
     load,
-    options::Options,
+    options::{Options, PERSISTENCE_GROUP},
     paced::{self, BODY_BYTES, Client, Event, Latencies, Load, PARTITIONS, RATE},
     packed, publish,
     report::{Case, compare},
 };
-
-pub(crate) const GROUP: &str = "persistence:";
 
 const WINDOW_TOPIC: &str = "window";
 /// The length of the library's resend window.
@@ -116,7 +114,8 @@ const SNAPSHOT: Job = Job {
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let options = &bench.options;
-    let throughput_title = format!("{GROUP} throughput of a buffered publisher, {BODY_BYTES} B");
+    let throughput_title =
+        format!("{PERSISTENCE_GROUP} throughput of a buffered publisher, {BODY_BYTES} B");
     let is_wanted = |condition: &Condition| {
         let rows = [BARE, LIBRARY];
         rows.iter()
@@ -265,7 +264,10 @@ fn fill_window(bench: &Bench) -> BenchResult<u64> {
 
 impl Condition {
     fn title(&self) -> String {
-        format!("{GROUP} {}, {} messages/s", self.label, self.rate)
+        format!(
+            "{PERSISTENCE_GROUP} {}, {} messages/s",
+            self.label, self.rate
+        )
     }
 
     fn apply(&self, server: &PrivateServer) -> BenchResult<()> {
