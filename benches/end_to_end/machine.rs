@@ -1,6 +1,9 @@
 //! CPU affinity, clocks and CPU time accounting.
 
-use std::{fs, hint::black_box, num::NonZeroU64, str::FromStr, sync::Arc, thread};
+use std::{
+    fs, hint::black_box, num::NonZeroU64, path::Path, process::Command, str::FromStr, sync::Arc,
+    thread,
+};
 
 use rustix::{
     thread::{CpuSet, clock_nanosleep_absolute, sched_getaffinity, sched_setaffinity},
@@ -178,6 +181,20 @@ fn cpu_time(pid: u32) -> u64 {
         text.split(' ').next()?.parse().ok()
     };
     tasks.flatten().filter_map(used).sum()
+}
+
+/// Returns the type and mount options of the file system that contains `dir`, or `None` if `findmnt` is missing or fails.
+pub(crate) fn describe_file_system(dir: &Path) -> Option<String> {
+    let output = Command::new("findmnt")
+        .args(["-no", "FSTYPE,OPTIONS", "-T"])
+        .arg(dir)
+        .output()
+        .ok()?;
+
+    // Of several mounts on one directory, the last is visible.
+    let mounts = String::from_utf8_lossy(&output.stdout);
+    let columns: Vec<_> = mounts.lines().last()?.split_whitespace().collect();
+    Some(columns.join(" "))
 }
 
 /// Describes the machine and the benchmark setup.

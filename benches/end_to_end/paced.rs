@@ -120,6 +120,8 @@ impl Default for Client {
 pub(crate) struct Latencies {
     /// Until the publishing call returns.
     pub(crate) publish: Histogram<u64>,
+    /// The longest publishing call, from its own start. Unlike `publish`, it excludes the time to catch up after a pause.
+    pub(crate) longest_call_ns: u64,
     /// Until the handler has the decoded message.
     pub(crate) handler: Histogram<u64>,
     /// The CPU time of this process per message, including any busy thread.
@@ -137,6 +139,10 @@ impl Timestamps {
 
     fn set(&self, number: usize) {
         self.0[number].store(now_ns(), Relaxed);
+    }
+
+    fn get(&self, number: usize) -> u64 {
+        self.0[number].load(Relaxed)
     }
 
     fn is_complete(&self) -> bool {
@@ -354,6 +360,7 @@ where
 {
     let keys: Vec<_> = (0..KEYS).map(|n| format!("customer-{n}")).collect();
     let published = Timestamps::new(load);
+    let longest_call_ns = AtomicU64::new(0);
     let before = ClockSample::now(bench.server_pid()?);
     let start = before.at + HEAD_START_NS;
 
@@ -364,12 +371,18 @@ where
             item: "tea ".repeat(16),
             cents: 450,
         };
+        let mut longest_ns = 0;
         for number in (first..load.messages()).step_by(load.threads) {
             order.number = number;
             sleep_until(load.due(start, number));
+            let called = now_ns();
             send(&keys[number % KEYS], &order)?;
             published.set(number);
+            if number >= load.warm_up() {
+                longest_ns = longest_ns.max(published.get(number) - called);
+            }
         }
+        longest_call_ns.fetch_max(longest_ns, Relaxed);
         Ok(())
     };
 
@@ -392,6 +405,7 @@ where
     let after = ClockSample::now(bench.server_pid()?);
     Ok(Latencies {
         publish: published.since_due(load, start)?,
+        longest_call_ns: longest_call_ns.into_inner(),
         handler: handled.since_due(load, start)?,
         cpu_us: (after.client - before.client) as f64 / 1e3 / load.messages() as f64,
     })

@@ -22,10 +22,11 @@ use crate::{
     Bench, BenchResult, TIMEOUT, buffered,
     headline::{RUN_SECONDS, print_steal},
     load,
+    machine::describe_file_system,
     options::{Options, PERSISTENCE_GROUP},
     paced::{self, BODY_BYTES, Client, Event, Latencies, Load, PARTITIONS, RATE},
     packed, publish,
-    report::{Case, compare},
+    report::{Case, Samples, column, compare, print_table},
 };
 
 const WINDOW_TOPIC: &str = "window";
@@ -40,10 +41,11 @@ const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
 const BARE: &str = "bare socket";
 const LIBRARY: &str = "streamlane";
-const COLUMNS: [&str; 6] = [
+const COLUMNS: [&str; 7] = [
     "publish p50 us",
     "p99",
     "longest",
+    "longest call",
     "handler p50 us",
     "p99",
     "longest",
@@ -130,10 +132,12 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let dir = create_data_dir(options)?;
     let bench = &start_server(bench, dir.path())?;
     let messages = fill_window(bench)?;
+    let file_system = describe_file_system(dir.path()).unwrap_or_else(|| "unknown".into());
     println!(
         "\nOne thread publishes typed messages of {BODY_BYTES} B with keys to {PARTITIONS} partitions, beside a consumer.\n\
-         Each time starts when its message is due. Another topic holds a resend window of {messages} messages.\n\
-         A rewrite or snapshot runs on the server's cores."
+         Each time starts when its message is due, except the longest call. Another topic holds a resend window of {messages} messages.\n\
+         A rewrite or snapshot runs on the server's cores.\n\
+         file system: {file_system}"
     );
 
     for condition in &CONDITIONS {
@@ -163,7 +167,7 @@ fn compare_latency(bench: &Bench, condition: &Condition) -> BenchResult<()> {
         rate: condition.rate,
         event: condition.event,
     };
-    let steals = RefCell::new(BTreeMap::<_, Vec<_>>::new());
+    let runs = RefCell::new(BTreeMap::<_, Samples>::new());
     let run = |row: &'static str, client: &dyn Fn() -> BenchResult<Latencies>| {
         condition.apply(&bench.server)?;
 
@@ -175,12 +179,10 @@ fn compare_latency(bench: &Bench, condition: &Condition) -> BenchResult<()> {
         let before_ms = bench.placement.steal_ms()?;
         let latencies = client()?;
         let steal_ms = bench.placement.steal_ms()?.saturating_sub(before_ms);
-        steals
-            .borrow_mut()
-            .entry(row)
-            .or_default()
-            .push(steal_ms as f64);
-        Ok(columns(&latencies))
+        let columns = columns(&latencies);
+        let sample = [&[steal_ms as f64], &*columns].concat();
+        runs.borrow_mut().entry(row).or_default().push(sample);
+        Ok(columns)
     };
 
     let bare = || paced::bare(bench, load);
@@ -191,17 +193,36 @@ fn compare_latency(bench: &Bench, condition: &Condition) -> BenchResult<()> {
     ];
     compare(&bench.options, &condition.title(), &COLUMNS, cases)?;
 
-    for (row, steals) in steals.into_inner() {
-        print_steal(row, &steals);
+    for (row, samples) in runs.into_inner() {
+        print_rounds(row, &samples);
     }
     Ok(())
 }
 
+/// Prints each round, so that the disturbed ones can be excluded. A sample is the steal time and then the [`COLUMNS`].
+fn print_rounds(label: &str, samples: &Samples) {
+    let head = [label, "steal ms"].into_iter().chain(COLUMNS);
+    let mut rows = vec![head.map(String::from).collect()];
+    for (round, sample) in (1..).zip(samples) {
+        let mut row = vec![format!("round {round}")];
+        row.extend(sample.iter().map(|value| format!("{value:.0}")));
+        rows.push(row);
+    }
+
+    println!();
+    print_table(&rows);
+    print_steal(label, &column(samples, 0));
+}
+
 /// Returns the [`COLUMNS`].
 fn columns(latencies: &Latencies) -> Vec<f64> {
-    [&latencies.publish, &latencies.handler]
-        .map(|times| [0.5, 0.99, 1.0].map(|q| times.value_at_quantile(q) as f64 / 1e3))
-        .concat()
+    let [publish, handler] = [&latencies.publish, &latencies.handler]
+        .map(|times| [0.5, 0.99, 1.0].map(|q| times.value_at_quantile(q)));
+    let times = publish
+        .into_iter()
+        .chain([latencies.longest_call_ns])
+        .chain(handler);
+    times.map(|ns| ns as f64 / 1e3).collect()
 }
 
 /// Creates a directory on a disk. `TMPDIR` is often in memory, which is good enough only for a smoke test.
