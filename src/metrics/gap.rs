@@ -17,7 +17,8 @@ pub struct Gap {
     pub consumer: Arc<str>,
     /// The partition, or [`LaneId::Retry`] for the retry stream of a queue.
     pub partition: LaneId,
-    /// The last ID read when the gap was detected. The gap follows it, unless the consumer had already read past the gap.
+    /// The last ID read when the gap was detected. If `first` is `None` and `resumes_after` is this ID, the missing
+    /// messages can be before it. Otherwise they follow it.
     pub position: StreamId,
     /// The first remaining message after the gap. `None` if there is none, or if the gap was
     /// detected after the consumer had read past it.

@@ -249,9 +249,9 @@ impl Publisher {
     /// - Every process that runs a consumer of the topic, or keeps a publisher for it, polls for due
     ///   messages about once per second. A live reader does not. The holder
     ///   of a 3 s lock publishes them; scheduling the next due message takes the lock. Delivery
-    ///   is accurate to milliseconds while the scheduling process runs, to about 1 s if it drops its
-    ///   publishers and client, and to about 4 s if it crashes or exits without that. If no such process
-    ///   is running, the message waits until one starts.
+    ///   is accurate to milliseconds while the scheduling process runs. After that process drops its
+    ///   publishers and its client, another continues within about 1 s. After a crash or `process::exit`,
+    ///   that takes about 4 s. If no such process is running, the message waits until one starts.
     /// - The stream ID is assigned on delivery. Messages with the same key are ordered by [due time](DeliveryTime::At),
     ///   then by scheduling order.
     /// - If the topic grows, the message goes to its key's new partition. It keeps its partition if it has no key or an

@@ -403,7 +403,7 @@ impl ConsumerBuilder {
     ///
     /// Lanes check for gaps at startup, after connecting and every two seconds between reads. Queue
     /// members also check about once a second while they are blocked, and only one member reports
-    /// each gap. An ordered consumer reports a gap again if it restarts before processing a later
+    /// each gap. An ordered consumer can report a gap again if it restarts before processing a later
     /// message. If it has read past a gap, the report can be [delayed](crate::guide::guarantees#limits-of-detection).
     ///
     /// # Examples
