@@ -29,7 +29,10 @@ fn start_busy(case: &Case) -> (Traffic, Instance, Gaps) {
 /// Trims a burst before the lane can read it, and leaves the lane as far behind as it was.
 fn trim_unread(case: &Case, traffic: &Traffic) {
     traffic.hold(|publish| {
-        publish(BURST);
+        // One read could take a whole burst of few packed entries.
+        for _ in 0..BURST / 24 {
+            publish(24);
+        }
         let kept = publish(case.mode.distance.unwrap())[0];
         let key = stream_key(&case.topic, 0);
         case.redis(&format!("XTRIM {key} MINID {kept}"));
@@ -88,6 +91,23 @@ pub fn trim_between_checks_is_counted_once(mode: Mode) {
 
 pub fn deleted_message_is_counted_once(mode: Mode) {
     assert_counted_once(mode, delete_unread);
+}
+
+/// Far behind, the lane's count stays below that of the new stream.
+pub fn recreated_stream_is_reported_once(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let (traffic, instance, gaps) = start_busy(&case);
+    traffic.hold(|publish| {
+        case.redis(&format!("DEL {}", stream_key(&case.topic, 0)));
+        publish(mode.distance.unwrap());
+    });
+
+    gaps.wait_for(1);
+    instance.wait_for_cause(Cause::Lost);
+    wait_for_exact_count(&case);
+
+    finish(&case, traffic, &instance);
+    assert_eq!(gaps.all(), [(GapCause::Recreated, None)]);
 }
 
 pub fn burst_that_drops_the_oldest_messages_is_counted(mode: Mode) {

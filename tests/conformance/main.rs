@@ -548,6 +548,7 @@ mod traffic {
     rows! {
         busy::trim_between_checks_is_counted_once: ordered | keyed, transactional, polling, batch, packed, live;
         busy::deleted_message_is_counted_once: | ordered, keyed;
+        busy::recreated_stream_is_reported_once: | ordered, transactional;
         busy::burst_that_drops_the_oldest_messages_is_counted: | ordered;
         busy::lost_messages_leave_the_backlog: | ordered;
         busy::lane_that_starts_at_a_time_gets_a_count_before_it_catches_up: ordered | keyed, transactional;

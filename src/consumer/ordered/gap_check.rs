@@ -157,20 +157,20 @@ pub(crate) fn check_gap(
         return GapCheck::NoGap(Some(now.removed));
     }
 
+    // The count of a lane that is far behind can stay below that of a new stream.
+    let is_replaced = observed.read_here && earlier.is_some_and(|e| !now.is_same_stream(&e));
     match now.first {
         // The stream is empty.
         None => compare(now.added, None, now.last),
         Some(first) if id < first => compare(now.removed, now.first, id),
         // The position is in the middle of the stream.
-        Some(_) => match ordinal {
-            Some(n) if n > now.added => GapCheck::Gap {
-                cause: rollback_cause,
-                lost: None,
-                first: None,
-                at: ReadPosition { id, ordinal: None },
-            },
-            _ => GapCheck::NoGap(ordinal),
+        Some(_) if is_replaced || ordinal > Some(now.added) => GapCheck::Gap {
+            cause: rollback_cause,
+            lost: None,
+            first: None,
+            at: ReadPosition { id, ordinal: None },
         },
+        Some(_) => GapCheck::NoGap(ordinal),
     }
 }
 
@@ -528,6 +528,13 @@ mod tests {
                 info(200, 209, 10, 10),
                 read(hundred),
                 gap(Recreated, None, None, position(209, 10)),
+            ),
+            // The lane has read into the new stream, which is already longer than its count.
+            (
+                position(209, 110),
+                info(200, 499, 300, 300),
+                read(hundred),
+                gap(Recreated, None, None, position(209, None)),
             ),
             // Without evidence of recreation, an operator must decide.
             (
