@@ -537,6 +537,20 @@ impl Committer {
         Ok(())
     }
 
+    /// Commits the position in its own round trip. Before the first message of a read, it gets the ordinal of that
+    /// read's start, which includes the gaps reported since.
+    #[cold]
+    pub(super) fn commit_with_base(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
+        let position = self.position();
+        self.advance(position.id, position.ordinal.max(self.base));
+        if self.persist == Commit::Never {
+            return Ok(());
+        }
+
+        self.require_commit();
+        self.commit(io, control)
+    }
+
     /// Sends the commands of `first`, the pending commit and the next read in one write, unless a prefetch is
     /// outstanding. Returns the number of replies to the commit.
     #[inline]

@@ -239,6 +239,75 @@ fn message_trimmed_after_its_read_is_a_loss_and_no_dead_letter() {
     }
 }
 
+/// The trim follows the read that has revealed an earlier gap, and comes before its first call or during one.
+fn loss_before_a_trimmed_payload_is_counted_once(mode: Mode) {
+    for calls in [0, 3] {
+        let server = Arc::new(server());
+        let streams = open_with_topic(&server.url(), "t", external());
+        let publisher = streams.publisher("t").unwrap();
+        let first = publish_large(&publisher, 1).remove(0);
+
+        let trim = {
+            let server = Arc::clone(&server);
+            move || {
+                for key in keys(&server, "re:x:*") {
+                    run_command(&server, &["DEL", &key]);
+                }
+                run_command(&server, &["XTRIM", "re:s:{t}:0", "MAXLEN", "0"]);
+            }
+        };
+        let lost = Seen::default();
+        let on_gap = {
+            let lost = lost.clone();
+            let trim = trim.clone();
+            move |gap: &consumer::Gap| {
+                if calls == 0 {
+                    trim();
+                }
+                lost.push(gap.lost.unwrap());
+            }
+        };
+
+        let gate = HandlerGate::default();
+        let seen = Seen::default();
+        let handler = {
+            let gate = gate.clone();
+            let seen = seen.clone();
+            move |m: &Message<'_>| {
+                seen.push(m.id());
+                if m.id().to_string() == first {
+                    return gate.enter(m);
+                }
+                if seen.len() == 1 + calls {
+                    trim();
+                }
+                Ok(())
+            }
+        };
+
+        // Each fetch has room for one payload.
+        let builder = mode.builder(&streams, "t").batch_bytes(4096);
+        let mut builder = builder.on_gap(on_gap);
+        if !mode.is_live {
+            builder = builder.commit_interval(NEVER);
+        }
+        let _consumer = mode.set_handler(builder, handler).start().unwrap();
+        gate.wait_for(0);
+
+        // A new connection starts with a check, which finds the lane within the stream.
+        let ids = publish_large(&publisher, 10);
+        run_command(&server, &["XDEL", "re:s:{t}:0", &ids[0]]);
+        for id in connections(&server, "streams-rd") {
+            run_command(&server, &["CLIENT", "KILL", "ID", &id.to_string()]);
+        }
+        gate.open();
+
+        let lost = lost.wait_for(2);
+        assert_eq!(lost, [1, 10 - seen.len() as u64], "{calls}");
+    }
+}
+in_modes!(loss_before_a_trimmed_payload_is_counted_once: ordered, transactional, live);
+
 #[test]
 fn queue_passes_more_than_the_memory_of_its_server() {
     const JOBS: usize = 200;
