@@ -403,8 +403,9 @@ impl ConsumerBuilder {
     ///
     /// Lanes check for gaps at startup, after connecting and every two seconds between reads. Queue
     /// members also check about once a second while they are blocked, and only one member reports
-    /// each gap. An ordered consumer can report a gap again if it restarts before processing a later
-    /// message. If it has read past a gap, the report can be [delayed](crate::guide::guarantees#limits-of-detection).
+    /// each gap. An ordered consumer can report a gap again if it restarts before it commits a message
+    /// that it has read after the report. If it has read past a gap, the report
+    /// can be [delayed](crate::guide::guarantees#limits-of-detection).
     ///
     /// # Examples
     ///
