@@ -14,6 +14,7 @@
 )]
 
 mod batches;
+#[cfg_attr(not(feature = "slow-tests"), allow(dead_code))]
 mod busy;
 mod crashes;
 mod dead_letters;
@@ -510,6 +511,7 @@ mod trimmed_topic {
 /// The rows about losses, counts and lag, beside a publisher that continues until their assertions have passed.
 ///
 /// A row runs near the end of the stream and far from it. The modes before the bar are in the default tests.
+#[cfg_attr(not(feature = "slow-tests"), allow(unused_imports))]
 mod traffic {
     use super::{busy, delivery, health, outages, progress, trimmed};
     use crate::support::{FAR, NEAR, mode};
