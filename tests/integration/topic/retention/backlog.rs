@@ -82,6 +82,18 @@ impl Fixture {
         }
     }
 
+    /// Fills partition 0 after a commit has made room for at least `room` messages, and returns their number.
+    ///
+    /// A measurement from before the commit can end after a later one, and then rejects messages again for a moment.
+    fn refill(&self, body: &str, room: usize) -> usize {
+        let mut stored = 0;
+        wait_until("the room to be used", || {
+            stored += self.fill(body).0.len();
+            stored >= room
+        });
+        stored
+    }
+
     fn commit(&self, consumer: &str, id: StreamId) {
         let key = format!("re:p:{{{}}}:{consumer}", self.topic);
         let stream = stream_key(&self.topic, 0);
@@ -270,8 +282,8 @@ fn every_blocking_call_is_rejected_until_a_commit_makes_room() {
     wait_up_to(SECOND + SCHEDULING_SLACK, "room", || {
         fixture.publish(0, "x").is_ok()
     });
-    let (more, _) = fixture.fill("x");
-    assert_near(more.len() + 1 + ids.len() - 50, LIMIT);
+    let more = fixture.refill("x", 40);
+    assert_near(more + 1 + ids.len() - 50, LIMIT);
 }
 
 #[test]
@@ -358,12 +370,8 @@ fn processed_messages_do_not_count() {
 
             fixture.commit("c", ids[99]);
             wait_until("room", || fixture.publish(0, body).is_ok());
-            let (refill, _) = fixture.fill(body);
-            let more = refill.len();
-            assert!(
-                more >= 95 && range.contains(&((ids.len() - 100 + more) as u64)),
-                "{more}"
-            );
+            let more = fixture.refill(body, 95);
+            assert!(range.contains(&((ids.len() - 100 + more) as u64)), "{more}");
             assert_eq!(fixture.len(), history + (ids.len() + more + 2) as u64);
             assert!(fixture.streams.admin().backlogs(&fixture.topic).unwrap()[0].is_full());
         }
