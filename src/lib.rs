@@ -143,8 +143,8 @@ pub mod __private {
     pub use crate::{
         admin::{
             session::{
-                Session, check_aof_replay, current_endpoint, primary_conflict, session_for_key,
-                try_commit,
+                Session, check_aof_replay, current_endpoint, known_replicas, primary_conflict,
+                session_for_key, try_commit,
             },
             status::{StatusReader, TopicReader},
             write_rejection::WriteRejection,

@@ -203,6 +203,27 @@ fn doctor_names_an_unreachable_primary_and_checks_the_others() {
 }
 
 #[test]
+fn doctor_checks_the_replicas_of_only_the_nodes_that_a_topic_uses() {
+    let cluster = PrivateCluster::start(2, 0).unwrap();
+    let file = cluster.nodes()[0].dir().join("settings.toml");
+    let settings = "topics.orders = { wait_for_replicas = 1 }\n\
+                    topics.spread = { wait_for_replicas = 1, co_locate_partitions = false }";
+    std::fs::write(&file, settings).unwrap();
+
+    let line = format!("doctor --json --settings {}", file.display());
+    let findings = run(&cluster, &line).objects(1);
+    let servers = |topic: &str| -> Vec<_> {
+        let errors = findings.iter().filter(|f| f["check"] == "replicas");
+        let errors = errors.filter(|f| f["message"].as_str().unwrap().contains(topic));
+        errors.map(|f| f["server"].as_str().unwrap()).collect()
+    };
+
+    let owner = cluster.owner("{orders}").unwrap().port();
+    assert_eq!(servers("orders"), [format!("127.0.0.1:{owner}")]);
+    assert_eq!(servers("spread").len(), 2);
+}
+
+#[test]
 fn doctor_names_a_slot_that_has_no_node() {
     let builder = PrivateServer::builder().config("cluster-require-full-coverage no");
     for key in ["re:topics", "{orders}"] {

@@ -487,3 +487,40 @@ fn doctor_reports_a_second_primary() {
     query(&replica, "REPLICAOF NO ONE");
     wait_until("the finding", has_role_error);
 }
+
+#[test]
+fn doctor_compares_wait_for_replicas_with_the_connected_replicas() {
+    let (primary, replica, _) = start_pair();
+    topic(&primary, "orders", 1);
+    let file = primary.dir().join("settings.toml");
+    let settings = "topics.orders.wait_for_replicas = 1\ntopics.planned.wait_for_replicas = 2";
+    std::fs::write(&file, settings).unwrap();
+
+    let errors = |topics: &[&str]| {
+        let options = ["doctor", "--json", "--settings", file.to_str().unwrap()];
+        let output = run(&primary, &[&options, topics].concat());
+        let status = output.status;
+        let mut findings = output.objects(status);
+        findings.retain(|f| f["check"] == "replicas" && f["status"] == "error");
+        assert_eq!(status, i32::from(!findings.is_empty()));
+        findings
+            .iter()
+            .map(|f| f["message"].clone())
+            .collect::<Vec<_>>()
+    };
+    let error = |topic: &str, required: u32, connected: u32| {
+        format!(
+            "publishing to topic {topic:?} fails: wait_for_replicas is {required}, but the primary has \
+             {connected} connected replica(s)"
+        )
+    };
+
+    wait_until("the replica", || errors(&["orders"]).is_empty());
+    assert_eq!(errors(&[]), [error("planned", 2, 1)]);
+
+    // The primary keeps listing a silent replica.
+    replica.pause().unwrap();
+    wait_until("the error", || {
+        errors(&["orders"]) == [error("orders", 1, 0)]
+    });
+}

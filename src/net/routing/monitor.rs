@@ -77,6 +77,8 @@ pub(super) struct PrimarySelection {
     /// See [`Connector::origin`].
     pub(super) origin: Option<String>,
     pub(super) problem: Option<TopologyProblem>,
+    /// The number of replicas that the sentinels know, including those that are down.
+    pub(super) known_replicas: Option<u32>,
 }
 
 /// A condition that puts data or the next failover at risk, with its description.
@@ -100,6 +102,7 @@ struct MonitorState {
     last_primary: Mutex<Option<Address>>,
     problem: Mutex<Option<ObservedProblem>>,
     problem_log: Mutex<LogThrottle>,
+    known_replicas: Mutex<Option<u32>>,
 }
 
 #[derive(Clone, Debug)]
@@ -141,12 +144,18 @@ impl Monitor {
     pub(super) fn problem(&self) -> Option<TopologyProblem> {
         self.state.problem()
     }
+
+    #[cfg(feature = "admin")]
+    pub(super) fn known_replicas(&self) -> Option<u32> {
+        *self.state.known_replicas.lock()
+    }
 }
 
 impl MonitorState {
     /// Applies a selection from polls that started at `polled_at` or later. Returns the old and the new
     /// primary after a switch.
     fn apply(&self, selection: PrimarySelection, polled_at: Instant) -> Option<(Address, Address)> {
+        *self.known_replicas.lock() = selection.known_replicas;
         self.primary.select(selection.primary, selection.origin);
 
         let mut problem = self.problem.lock();

@@ -154,6 +154,7 @@ impl Discovery for Replication {
             primary,
             origin: None,
             problem: problem.map(TopologyProblem::MultiplePrimaries),
+            known_replicas: None,
         }
     }
 }

@@ -85,6 +85,11 @@ impl Router {
         self.monitor.get()?.problem()
     }
 
+    #[cfg(feature = "admin")]
+    pub(super) fn known_replicas(&self) -> Option<u32> {
+        self.monitor.get()?.known_replicas()
+    }
+
     /// Returns the queue of the lanes that connect to the server for `slot`.
     pub(super) fn lane_queue(&self, slot: u16) -> Arc<DialQueue> {
         let node = self.cluster.owner(slot);

@@ -27,6 +27,8 @@ pub(super) struct Announcement {
     epoch: u64,
     /// Identifies a primary with several addresses. `None` until the sentinel has reached it.
     run_id: Option<String>,
+    /// Includes replicas that are down or retired.
+    replicas: Option<u32>,
 }
 
 impl Announcement {
@@ -56,6 +58,7 @@ impl Sentinel {
             primary: Address::Tcp { host, port },
             epoch: epoch.unwrap_or(0),
             run_id: state.get("runid").filter(|id| !id.is_empty()).cloned(),
+            replicas: state.get("num-slaves").and_then(|n| n.parse().ok()),
         })
     }
 }
@@ -106,6 +109,7 @@ impl Discovery for Sentinel {
                 primary: Err(discovery_error(hosts)),
                 origin: None,
                 problem: None,
+                known_replicas: None,
             };
         };
 
@@ -149,6 +153,7 @@ impl Discovery for Sentinel {
             primary,
             origin,
             problem,
+            known_replicas: votes.iter().filter_map(|(_, a)| a.replicas).max(),
         }
     }
 }
@@ -207,6 +212,7 @@ mod tests {
                     primary: address(&text[..1]),
                     epoch: text[1..2].parse().unwrap(),
                     run_id: Some(text[..1].to_lowercase()),
+                    replicas: None,
                 });
                 host.error = text.ends_with('?').then(|| Error::config("down"));
                 host

@@ -125,6 +125,11 @@ impl Target {
         self.router.problem()
     }
 
+    #[cfg(feature = "admin")]
+    pub(crate) fn known_replicas(&self) -> Option<u32> {
+        self.router.known_replicas()
+    }
+
     /// Returns this target for a client that needs `rules`. Its permission errors and those of its connections list them.
     #[must_use]
     pub(crate) fn with_acl(&self, rules: AclRules) -> Arc<Self> {

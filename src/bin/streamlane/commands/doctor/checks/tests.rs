@@ -136,15 +136,7 @@ fn checks_role_and_connection_limits() {
         (&[("role", "master")][..], Fine),
         (&[("role", "slave")], Error),
         (&[("role", "master"), ("connected_slaves", "1")], Fine),
-        (&[("role", "master"), ("connected_slaves", "2")], Warn),
-        (
-            &[
-                ("role", "master"),
-                ("cluster_enabled", "1"),
-                ("connected_slaves", "2"),
-            ],
-            CheckStatus::Ok,
-        ),
+        (&[("role", "master"), ("connected_slaves", "2")], Fine),
         (&[], Unknown),
     ] {
         assert_eq!(role(&facts(info, &[])).status, expected, "{info:?}");
@@ -156,6 +148,32 @@ fn checks_role_and_connection_limits() {
             &[],
         ));
         assert_eq!(found.unwrap().status, expected);
+    }
+}
+
+#[test]
+fn counts_only_replicas_that_can_confirm_a_write() {
+    for (second, required, known, expected) in [
+        ("state=online,lag=1", 2, Some(2), &[][..]),
+        ("state=online,lag=1", 3, None, &[Error]),
+        ("state=online,lag=1", 1, Some(3), &[Warn]),
+        ("state=online,lag=1", 2, Some(1), &[]),
+        ("state=wait_bgsave,lag=0", 2, None, &[Error]),
+        ("state=online,lag=4", 2, Some(2), &[Error, Warn]),
+        ("state=online,lag=4", 1, None, &[]),
+    ] {
+        let info = [
+            ("connected_slaves", "2"),
+            ("slave0", "ip=::1,port=1,state=online,offset=9,lag=0"),
+            ("slave1", second),
+        ];
+        let mut facts = facts(&info, &[]);
+        facts.required_replicas.insert("orders".into(), required);
+        facts.known_replicas = known;
+
+        let found = missing_replicas(&facts);
+        let statuses: Vec<_> = found.iter().map(|f| f.status).collect();
+        assert_eq!(statuses, expected, "{second} {required} {known:?}");
     }
 }
 
