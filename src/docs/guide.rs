@@ -11,8 +11,8 @@
 //!   [work queues](work_queues), [polling], [live readers](live_readers).
 //! - **State:** **[state]**, [exactly once](exactly_once), [timers], [outbox and idempotency](outbox),
 //!   [an outbox in SQL](sql_outbox).
-//! - **Deploy:** **[production checklist](checklist)**, [configuration], [deployment], [retention], [sizing], [security],
-//!   [failover], [monitoring](operations), [latency-critical processes](low_latency).
+//! - **Deploy:** **[production checklist](checklist)**, [a production set-up](production), [configuration], [deployment],
+//!   [retention], [sizing], [security], [failover], [monitoring](operations), [latency-critical processes](low_latency).
 //! - **Runbooks:** **[incidents](runbooks)**, [changing a running service](changes).
 //! - **Special topics:** [recipes], [Redis Cluster](cluster), [packed topics](packed_topics), [forwarding],
 //!   [event sourcing](event_sourcing), [tracing], [other languages](other_languages),
@@ -62,6 +62,8 @@ macro_rules! pages {
 [outbox]: crate::guide::outbox
 [performance]: crate::guide::performance
 [polling]: crate::guide::polling
+[production]: crate::guide::production
+[production files]: crate::guide::production_files
 [publishing]: crate::guide::publishing
 [recipes]: crate::guide::recipes
 [retention]: crate::guide::retention
@@ -112,7 +114,7 @@ macro_rules! pages {
 [exactly once#limits]: crate::guide::exactly_once#limits
 [exactly once#on-a-cluster]: crate::guide::exactly_once#on-a-cluster
 [exactly once#rejected-commands]: crate::guide::exactly_once#rejected-commands
-[failover#planned-failover]: crate::guide::failover#planned-failover
+[failover#how-many-replicas-to-wait-for]: crate::guide::failover#how-many-replicas-to-wait-for
 [failover#sentinel]: crate::guide::failover#sentinel
 [failover#two-primaries]: crate::guide::failover#two-primaries
 [forwarding#limits]: crate::guide::forwarding#limits
@@ -135,6 +137,7 @@ macro_rules! pages {
 [performance#persistence]: crate::guide::performance#persistence
 [performance#running-the-benchmarks]: crate::guide::performance#running-the-benchmarks
 [performance#tuning]: crate::guide::performance#tuning
+[production#start-and-check]: crate::guide::production#start-and-check
 [publishing#buffered-publishing]: crate::guide::publishing#buffered-publishing
 [publishing#durable-publishing]: crate::guide::publishing#durable-publishing
 [publishing#reliable-publishing]: crate::guide::publishing#reliable-publishing
@@ -174,6 +177,7 @@ pages! {
     #[cfg(not(doctest))]
     tutorial: "tutorial.md",
     checklist: "checklist.md",
+    production: "production.md",
     concepts: "concepts.md",
     coming_from: "coming-from.md",
     error_handling: "error-handling.md",
@@ -231,3 +235,24 @@ pages! {
     keys: "keys.md",
     tool: "tool.md",
 }
+
+/// Declares a page that shows the files of the production set-up, because rustdoc cannot link to them.
+macro_rules! production_files {
+    ($($file:literal),*) => {
+        /// The files of the [production set-up](production), from `src/examples/production`.
+        $(#[doc = concat!("\n# ", $file, "\n```text\n", include_str!(concat!("../examples/production/", $file)), "```")])*
+        pub mod production_files {}
+    };
+}
+
+production_files!(
+    "redis.conf",
+    "users.acl",
+    "sentinel.conf",
+    "sentinel-users.acl",
+    "service.toml",
+    "tool.toml",
+    "prometheus.yml",
+    "alerts.yml",
+    "backup.sh"
+);

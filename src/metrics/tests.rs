@@ -383,12 +383,9 @@ fn promtool_accepts_every_series() {
 
 #[test]
 fn documented_alert_rules_are_valid_and_use_existing_metrics() {
-    let page = include_str!("../docs/operations.md");
-    let rules = page
-        .split("```")
-        .find_map(|block| block.strip_prefix("yaml\n"))
-        .unwrap();
-    let words = page.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let rules = include_str!("../examples/production/alerts.yml");
+    let text = [rules, include_str!("../docs/operations.md")].concat();
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     // The dashboard's tests check its own metrics.
     let is_ours = |w: &&str| w.starts_with("streams_") && !w.starts_with("streams_dashboard_");
     let mut used: BTreeSet<_> = words.filter(is_ours).map(String::from).collect();

@@ -17,6 +17,7 @@ mod existing_streams;
 mod help;
 mod incidents;
 mod partial_work;
+mod production;
 mod prompts;
 mod publishing;
 mod repairs;

@@ -4,15 +4,29 @@ use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use streamlane::testing::PrivateServer;
 
-use super::page::Procedure;
+use super::page::{Procedure, install_tool};
 use crate::support::*;
 
 pub(super) const TITLE: &str = "Back up and restore";
+const SCRIPT: &str = include_str!("../../../src/examples/production/backup.sh");
+
+/// Returns the script for a server without TLS and passwords, as its comment describes.
+fn script(page: &Procedure, server: &PrivateServer) -> String {
+    let adjust = |line| match str::split_once(line, '=') {
+        Some(("tls", _)) => "tls=",
+        Some(("user", _)) => "user=",
+        Some(("export REDISCLI_AUTH", _)) => "",
+        _ => line,
+    };
+    let lines: Vec<_> = SCRIPT.lines().map(adjust).collect();
+    let port = format!("-p {}", server.port());
+    page.fill_in(&lines.join("\n").replace("-p 6379", &port))
+}
 
 /// Saves the script, and provides the `redis-check-rdb` of the server's version.
 pub(super) fn install(page: &Procedure, server: &PrivateServer) {
-    fs::write(server.dir().join("backup.sh"), page.script()).unwrap();
-    page.install_tool("redis-check-rdb");
+    fs::write(server.dir().join("backup.sh"), script(page, server)).unwrap();
+    install_tool(&server.dir().join("redis-check-rdb"));
 }
 
 fn read_backups(server: &PrivateServer) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -64,7 +78,7 @@ fn failed_backup_exits_with_an_error_and_keeps_earlier_backups() {
         }
 
         page.replace("seconds_left=600", "seconds_left=5");
-        let output = page.shell(&format!("{cp}\n{}", page.script()));
+        let output = page.shell(&format!("{cp}\n{}", script(&page, &server)));
         assert!(
             output.status != 0 && output.err.contains(error),
             "{output:?}"
@@ -100,7 +114,7 @@ fn backup_of_a_replica_fails_while_it_is_cut_off() {
     let before = read_backups(&replica);
 
     let assert_fails = || {
-        let output = page.shell(&page.script());
+        let output = page.shell(&script(&page, &replica));
         assert!(
             output.status != 0 && output.err.contains("cut off"),
             "{output:?}"

@@ -32,6 +32,14 @@ pub(crate) fn titles() -> Vec<&'static str> {
     sections.map(title_of).collect()
 }
 
+/// Provides a tool of the server's version at `path`. The server runs as that tool if it has its name.
+pub(crate) fn install_tool(path: &Path) {
+    let link =
+        r#"ln -sf "$(realpath "$(command -v "${STREAMLANE_TEST_SERVER:-redis-server}")")" "$0""#;
+    let output = Command::new("sh").args(["-ec", link]).arg(path).output();
+    CliOutput::of(&output.unwrap()).stdout(0);
+}
+
 /// The commands of one section, which run in order. Dropping it fails if any are left.
 pub(crate) struct Procedure {
     text: &'static str,
@@ -99,28 +107,12 @@ impl Procedure {
         self.text.split('`').skip(1).step_by(2)
     }
 
-    /// Provides a tool of the server's version. The server runs as that tool if it has its name.
-    pub(crate) fn install_tool(&self, name: &str) {
-        let server = r#""$(command -v "${STREAMLANE_TEST_SERVER:-redis-server}")""#;
-
-        // A relative path starts in the test's directory, not in the server's.
-        let start = env::current_dir().unwrap();
-        let path = format!(r#""$(cd '{}' && realpath {server})""#, start.display());
-        self.shell(&format!("ln -sf {path} {name}")).stdout(0);
-    }
-
-    /// Returns the section's script.
-    pub(crate) fn script(&self) -> String {
-        let mut blocks = self.text.split("```");
-        self.fill_in(blocks.find_map(|b| b.strip_prefix("bash\n")).unwrap())
-    }
-
     /// Omits the remaining commands.
     pub(crate) fn skip_rest(&mut self) {
         self.commands.clear();
     }
 
-    fn fill_in(&self, text: &str) -> String {
+    pub(super) fn fill_in(&self, text: &str) -> String {
         let mut text = text.to_owned();
         for (placeholder, value) in &self.names {
             text = text.replace(placeholder, value);

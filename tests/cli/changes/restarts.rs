@@ -4,7 +4,11 @@ use std::{fs::File, io::Write};
 
 use streamlane::{Record, Streams, testing::PrivateServer};
 
-use super::{backup, page::Procedure, servers::*};
+use super::{
+    backup,
+    page::{Procedure, install_tool},
+    servers::*,
+};
 use crate::{logs::*, support::*, time::wait_until};
 
 /// The numbers of messages that are published before and after a procedure.
@@ -182,7 +186,7 @@ fn repair_of_the_aof_keeps_all_messages() {
         assert!(error.contains("Unexpected end of file"), "{error}");
 
         let mut page = Procedure::new(REPAIR, &server);
-        page.install_tool("redis-check-aof");
+        install_tool(&server.dir().join("redis-check-aof"));
         page.replace("redis-check-aof", "echo y | redis-check-aof");
         page.run();
         let repair = page.take();

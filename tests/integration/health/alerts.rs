@@ -1,13 +1,14 @@
-//! Evaluates the guide's Prometheus rules with `promtool`.
-
-use std::fs;
+//! Evaluates the Prometheus rules of the production set-up with `promtool`.
 
 use serde_json::{Value, json};
 use streamlane::{OrAction, testing::PrivateServer};
 
 use crate::support::{prometheus::promtool, *};
 
-const PAGE: &str = include_str!("../../../src/docs/operations.md");
+const RULES: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/src/examples/production/alerts.yml"
+);
 
 /// Each counter of single events, with its alert.
 const EVENTS: [(&str, &str); 9] = [
@@ -22,6 +23,16 @@ const EVENTS: [(&str, &str); 9] = [
     ("streams_publish_unknown_total", "StreamlanePublishFailing"),
 ];
 
+/// Returns a check that only `alert` fires at that time.
+fn expect_firing(seconds: u32, alert: Option<&str>) -> Value {
+    let sample = |name| json!({ "labels": format!("{{alertname={name:?}}}"), "value": 1 });
+    json!({
+        "expr": r#"group by (alertname) (ALERTS{alertstate="firing"})"#,
+        "eval_time": format!("{seconds}s"),
+        "exp_samples": alert.map(sample).as_slice(),
+    })
+}
+
 /// Returns a test with one sample per minute. Only `alert` fires from minute 30 to 39, and no alert in the minutes
 /// from 15 to 29 and from 42 to 60.
 fn case(name: &str, series: impl Iterator<Item = (String, String)>, alert: Option<&str>) -> Value {
@@ -31,12 +42,7 @@ fn case(name: &str, series: impl Iterator<Item = (String, String)>, alert: Optio
 
     let checks = (15..40).chain(42..=60).map(|minute| {
         let firing = alert.filter(|_| (30..40).contains(&minute));
-        let sample = |name| json!({ "labels": format!("{{alertname={name:?}}}"), "value": 1 });
-        json!({
-            "expr": r#"group by (alertname) (ALERTS{alertstate="firing"})"#,
-            "eval_time": format!("{minute}m"),
-            "exp_samples": firing.map(sample).as_slice(),
-        })
+        expect_firing(60 * minute, firing)
     });
 
     json!({
@@ -48,11 +54,8 @@ fn case(name: &str, series: impl Iterator<Item = (String, String)>, alert: Optio
 }
 
 fn check(cases: &[Value]) {
-    let rules = PAGE.split("```").find_map(|b| b.strip_prefix("yaml\n"));
-    let file = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&file, rules.unwrap()).unwrap();
-
-    let tests = json!({ "rule_files": [file.path()], "tests": cases });
+    let interval = &cases[0]["interval"];
+    let tests = json!({ "rule_files": [RULES], "evaluation_interval": interval, "tests": cases });
     promtool(&["test", "rules", "/dev/stdin"], &tests.to_string());
 }
 
@@ -110,6 +113,67 @@ fn each_counter_fires_its_alert_only_after_an_event() {
         });
         check(&cases.collect::<Vec<_>>());
     }
+}
+
+#[test]
+fn lost_host_fires_within_three_minutes_but_a_reboot_does_not() {
+    const REPLICAS: &str = r#"redis_connected_slaves{job="redis",instance="primary"}"#;
+    const HEALTHY_SENTINELS: &str = r#"redis_sentinel_master_ok_sentinels{job="sentinel"}"#;
+    const KNOWN_SENTINELS: &str = r#"redis_sentinel_master_sentinels{job="sentinel"}"#;
+
+    // Each series has its normal value, its value during a fault, and the alert for that.
+    let faults = [
+        (
+            r#"up{job="billing",instance="1"}"#,
+            1,
+            0,
+            "StreamlaneInstanceDown",
+        ),
+        (r#"up{job="redis"}"#, 1, 0, "RedisDown"),
+        (r#"redis_up{job="redis"}"#, 1, 0, "RedisDown"),
+        (r#"redis_up{job="sentinel"}"#, 1, 0, "RedisDown"),
+        (REPLICAS, 2, 1, "RedisReplicaMissing"),
+        (HEALTHY_SENTINELS, 3, 2, "RedisSentinelMissing"),
+        (KNOWN_SENTINELS, 3, 4, "RedisSentinelMissing"),
+    ];
+    let constants = [
+        (r#"up{job="billing",instance="2"}"#, 1),
+        (
+            r#"redis_instance_info{job="redis",instance="primary",role="master"}"#,
+            1,
+        ),
+        (
+            r#"redis_instance_info{job="redis",instance="replica",role="slave"}"#,
+            1,
+        ),
+        (
+            r#"redis_connected_slaves{job="redis",instance="replica"}"#,
+            0,
+        ),
+    ];
+
+    let mut cases = Vec::new();
+    for (faulty, _, bad, alert) in faults {
+        // With a sample every 15 s, a reboot lasts from 1:00 to 3:15, and the host is lost at 5:00.
+        let history = |series, good| {
+            let bad = if series == faulty { bad } else { good };
+            format!("{good}+0x3 {bad}+0x9 {good}+0x5 {bad}+0x20")
+        };
+        let all = faults.map(|(series, good, ..)| (series, good));
+        let input = all.into_iter().chain(constants);
+        let input = input.map(|(s, good)| json!({ "series": s, "values": history(s, good) }));
+
+        let times = (0..=300).step_by(15).map(|seconds| (seconds, None));
+        let checks = times.chain([(465, Some(alert))]);
+        let checks = checks.map(|(seconds, alert)| expect_firing(seconds, alert));
+        cases.push(json!({
+            "name": faulty,
+            "interval": "15s",
+            "input_series": input.collect::<Value>(),
+            "promql_expr_test": checks.collect::<Value>(),
+        }));
+    }
+    check(&cases);
 }
 
 #[test]

@@ -1,0 +1,49 @@
+#!/bin/sh
+# Saves a snapshot of this host's server, and prints the name of the backup. If a step fails, for example because
+# another save is running, it exits with an error and leaves earlier backups intact.
+#
+# The server can be the primary or one of its direct replicas. The script fails on a replica that is cut off. A replica
+# may take `repl-timeout` (60 s) to notice that, and a replica of a replica never does.
+#
+# `redis-check-rdb` must have the server's version. Valkey calls it `valkey-check-rdb`.
+set -eu
+dump=/var/lib/redis/dump.rdb
+backups=/var/backups/redis
+
+# Without TLS, leave `tls` empty. Without a password, leave `user` empty and delete the line after it.
+tls="--tls --cacert /etc/redis/tls/ca.pem --cert /etc/redis/tls/host.pem --key /etc/redis/tls/host.key"
+user="--user backup"
+export REDISCLI_AUTH=BACKUP_PASSWORD
+
+redis() { timeout 60 redis-cli -e -p 6379 $tls $user "$@"; }
+
+mkdir -p "$backups"
+marker=$(mktemp)
+copy=$(mktemp "$backups/.incomplete.XXXXXX")
+trap 'rm -f "$marker" "$copy"' EXIT
+trap 'exit 1' HUP INT TERM
+
+# A replica that has lost its primary would save old data, or none.
+replication=$(redis INFO replication)
+case $replication in
+    *role:master* | *master_link_status:up*) ;;
+    *) echo "the server may be cut off from its primary: $replication" >&2; exit 1 ;;
+esac
+
+redis BGSAVE SCHEDULE >&2
+
+# The server replaces the file only when the save is complete.
+seconds_left=600
+while [ ! -e "$dump" ] || [ "$marker" -nt "$dump" ]; do
+    [ "$seconds_left" -gt 0 ] || { echo "$dump was not saved in time; check the server's log" >&2; exit 1; }
+    seconds_left=$((seconds_left - 1))
+    sleep 1
+done
+
+cp "$dump" "$copy"
+redis-check-rdb "$copy" >&2
+sync "$copy"
+
+backup=$backups/$(date -u +%Y%m%dT%H%M%SZ).rdb
+mv "$copy" "$backup"
+echo "$backup"
