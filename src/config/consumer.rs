@@ -223,7 +223,7 @@ section! {
         release_stalled: bool = false, FLAG;
         /// How long a stop waits for handlers to return, and retries its commits and the release of its leases.
         shutdown_timeout: Duration = 10 * SECOND, duration(MILLISECOND, DAY);
-        /// A partition is Degraded if its messages have waited longer than this.
+        /// A partition is Degraded if its messages have waited longer than this. 0 disables the check.
         ///
         /// The lag is the age of the [oldest unfinished message](crate::guide::health#lag), including retries, replays and
         /// delayed messages that are due.
@@ -233,7 +233,8 @@ section! {
         /// A caught-up instance is Degraded if nothing is published to its partitions for this long. 0
         /// disables the check.
         degraded_silence: Duration = ZERO, duration(ZERO, TEN_YEARS);
-        /// A blocked partition is Degraded, and becomes Unhealthy after this time.
+        /// A blocked partition is Degraded, and becomes Unhealthy after this time. 0 disables the check, so that it
+        /// stays Degraded.
         unhealthy_blocked: Duration = 5 * MINUTE, duration(ZERO, TEN_YEARS);
         /// An active partition is Unhealthy if it has unread messages and makes no progress for
         /// this long. 0 disables the check. Not for a `work_queue`.

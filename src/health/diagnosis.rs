@@ -92,7 +92,7 @@ fn check_state(p: &PartitionStatus) -> Option<Problem> {
     }
 
     let limit = p.thresholds.unhealthy_blocked;
-    if p.state == LaneState::Blocked && p.in_state > limit {
+    if p.state == LaneState::Blocked && exceeds(Some(p.in_state), limit) {
         problem.status = Unhealthy;
         problem.reason = format!(
             "{}; unhealthy_blocked is {}",
@@ -127,7 +127,7 @@ fn check_lag(p: &PartitionStatus) -> Option<Problem> {
     let is_paused = p.state == LaneState::Paused;
     let unread_lag = p.lag.filter(|_| p.lag_entries != Some(0));
     let oldest = unread_lag.max(p.other_lag());
-    if !(is_reading(p) || is_paused) || oldest <= Some(limit) {
+    if !(is_reading(p) || is_paused) || !exceeds(oldest, limit) {
         return None;
     }
 

@@ -193,12 +193,12 @@ pub struct Thresholds {
     /// The duration after which a handler call is stalled (`degraded_stalled`). Zero disables the
     /// rule.
     pub degraded_stalled: Duration,
-    /// The time after which a blocked partition is unhealthy (`unhealthy_blocked`).
+    /// The time after which a blocked partition is unhealthy (`unhealthy_blocked`). Zero disables the rule.
     pub unhealthy_blocked: Duration,
     /// The time without progress after which a partition with a backlog is unhealthy
     /// (`unhealthy_behind`). Zero disables the rule.
     pub unhealthy_behind: Duration,
-    /// The lag above which a partition is degraded (`degraded_lag`).
+    /// The lag above which a partition is degraded (`degraded_lag`). Zero disables the rule.
     pub degraded_lag: Duration,
     /// The time without messages after which a consumer is degraded (`degraded_silence`).
     /// Zero disables the rule.

@@ -959,7 +959,7 @@ fn outage_of_a_dependency_stays_ready_and_suggests_no_skip() {
     ] {
         let server = server();
         drop(seed_topic(&server, "orders", 2, 20));
-        let consumer = ConsumerSettings::new("orders").unhealthy_blocked(Duration::ZERO);
+        let consumer = ConsumerSettings::new("orders").unhealthy_blocked(Duration::from_millis(1));
         let settings = Settings::default().url(server.url());
         let streams = Streams::open(settings.with_consumer(consumer.name("billing"))).unwrap();
         let builder = streams.consumer("orders").delivery(delivery);

@@ -107,11 +107,11 @@ pub(super) const CONSUMERS: &[Row] = &[
         if e.is("ReadMode", "Poll") { Ignored("reads do not block") } else { with_unit(ms, "ms") }
     })),
     ("OnError", "on_error", Choice(&[("BestEffort", "discard"), ("StopPartition", "stop_partition"), ("Fail", "fail")])),
-    ("UnhealthyBlockSeconds", "unhealthy_blocked", Unit("s")),
+    ("UnhealthyBlockSeconds", "unhealthy_blocked", With(|_, n| enabled_threshold(n, "s"))),
     ("UnhealthyStoppedSeconds", "", NO_CONFLICTS),
     ("UnhealthyBehindSeconds", "unhealthy_behind", Unit("s")),
     ("UnhealthyStalledSeconds", "degraded_stalled", Unit("s")),
-    ("UnhealthyLagMs", "degraded_lag", Unit("ms")),
+    ("UnhealthyLagMs", "degraded_lag", With(|_, n| enabled_threshold(n, "ms"))),
     ("DegradedSilenceSeconds", "degraded_silence", Unit("s")),
     ("ContestedGraceSeconds", "", NO_CONFLICTS),
     ("ContestedRecheckSeconds", "", NO_CONFLICTS),
@@ -146,6 +146,15 @@ pub(super) fn with_unit(number: &str, unit: &str) -> Converted {
     match number.parse::<f64>() {
         Ok(_) => Value(format!("{number}{unit}")),
         Err(_) => Rejected("needs a number without a unit, as in RedisEvents"),
+    }
+}
+
+/// Converts a threshold that RedisEvents exceeds at once if it is 0. Here, 0 would disable it.
+fn enabled_threshold(number: &str, unit: &str) -> Converted {
+    if number.parse() == Ok(0.0) {
+        Value("1ms".into())
+    } else {
+        with_unit(number, unit)
     }
 }
 

@@ -174,6 +174,25 @@ fn setting_the_prefix_removes_only_its_warning() {
 }
 
 #[test]
+fn health_thresholds_of_zero_keep_their_meaning() {
+    let json = r#"{"Consumers": [{"Topic": "t", "UnhealthyBlockSeconds": 0, "UnhealthyLagMs": 0,
+        "UnhealthyBehindSeconds": 0, "UnhealthyStalledSeconds": 0, "DegradedSilenceSeconds": 0}]}"#;
+    let variables = [
+        ("Streams__Consumers__0__UnhealthyBlockSeconds", "00"),
+        ("Streams__Consumers__0__UnhealthyLagMs", "0.0"),
+    ];
+
+    for variables in [&[][..], &variables] {
+        let settings = import(json, variables).unwrap();
+        let c = &settings.consumers[0];
+        let immediate = [c.unhealthy_blocked, c.degraded_lag];
+        let disabled = [c.unhealthy_behind, c.degraded_stalled, c.degraded_silence];
+        assert_eq!(immediate.map(|limit| limit.as_millis()), [1; 2]);
+        assert_eq!(disabled.map(|limit| limit.as_millis()), [0; 3]);
+    }
+}
+
+#[test]
 fn keys_without_effect_are_warnings() {
     let json = r#"{"Consumers": [{"Topic": "t", "UseConsumerGroup": true, "Persist": "SyncBatch", "ReaderThreads": 4,
         "Backpressure": {"Enabled": false}, "UnhealthyBehindSeconds": 5, "Instances": {"Mode": "Static"},

@@ -204,10 +204,11 @@ impl ConsumerBuilder {
         /// Sets how long shutdown waits for running handlers. Default: 10 s.
         pub fn shutdown_timeout(timeout: Duration);
 
-        /// Sets the lag above which a partition is degraded. Default: 2 min.
+        /// Sets the lag above which a partition is degraded. Zero disables the check. Default: 2 min.
         pub fn degraded_lag(max: Duration);
 
-        /// Sets how long a handler call may run before its partition is degraded. Default: 5 min.
+        /// Sets how long a handler call may run before its partition is degraded. Zero disables the check.
+        /// Default: 5 min.
         pub fn degraded_stalled(after: Duration);
 
         /// Sets how long a caught-up consumer may receive no messages before it is degraded. Default:
@@ -215,7 +216,7 @@ impl ConsumerBuilder {
         pub fn degraded_silence(after: Duration);
 
         /// Sets how long a partition may be blocked before it changes from degraded to unhealthy.
-        /// Default: 5 min.
+        /// Zero disables the check. Default: 5 min.
         pub fn unhealthy_blocked(after: Duration);
 
         /// Sets how long a running partition may lag without any progress before it is unhealthy.

@@ -239,8 +239,18 @@ pub(super) fn lane_cases() -> Vec<Row> {
                 p.thresholds.unhealthy_blocked = Duration::ZERO;
             })],
             one(),
-            Unhealthy,
+            Degraded,
             Cause::Blocked,
+        ),
+        // Full dead letters need no threshold.
+        (
+            vec![with(Blocked, |p| {
+                p.thresholds.unhealthy_blocked = Duration::ZERO;
+                p.reported_cause = Cause::DeadLetters;
+            })],
+            one(),
+            Unhealthy,
+            Cause::DeadLetters,
         ),
         // Lag rules do not apply to a blocked partition.
         (vec![behind(Blocked, 4000)], one(), Degraded, Cause::Blocked),
@@ -445,6 +455,17 @@ pub(super) fn progress_cases() -> Vec<Row> {
             one(),
             Degraded,
             Cause::Lagging,
+        ),
+        (
+            vec![with(Running, |p| {
+                p.thresholds.degraded_lag = Duration::ZERO;
+                p.lag = Some(s(day));
+                p.retry_lag = Some(s(day));
+                p.delayed_lag = Some(s(day));
+            })],
+            one(),
+            Healthy,
+            Cause::Healthy,
         ),
         (
             vec![lags(Running, 120_001, None)],
