@@ -30,6 +30,7 @@ impl ServerMemory {
 
     /// Describes the used share, its effects and the remedy. `trims` is whether any topic deletes its processed
     /// messages to free memory.
+    #[doc(hidden)]
     pub fn describe(self, trims: bool) -> String {
         let used = self.percent().unwrap_or_default();
         let full = Backlog::FULL_MEMORY_PERCENT;
@@ -91,6 +92,7 @@ impl Backlog {
 
     /// Returns `true` if the backlog is less than 1% of the server's used memory, so that it does not explain a full
     /// server.
+    #[doc(hidden)]
     pub fn is_negligible(&self) -> bool {
         self.server_memory
             .is_some_and(|memory| self.bytes < memory.used / 100)
