@@ -56,6 +56,23 @@ pub enum SpanKind {
     Process,
 }
 
+impl SpanKind {
+    fn operation_name(self) -> &'static str {
+        match self {
+            Self::Publish => "publish",
+            Self::Process => "process",
+        }
+    }
+
+    /// Returns one of the values that OpenTelemetry defines.
+    fn operation_type(self) -> &'static str {
+        match self {
+            Self::Publish => "send",
+            Self::Process => "process",
+        }
+    }
+}
+
 /// The data available at the start of a span.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
@@ -121,7 +138,7 @@ pub enum SpanValue<'a> {
     Number(u64),
     /// A string, not necessarily UTF-8.
     Text(Text<'a>),
-    /// A stream ID.
+    /// A stream ID. Export it as a string.
     Id(StreamId),
 }
 
@@ -160,24 +177,22 @@ impl<'a> Span<'a> {
 
     /// Returns the span name, such as `streams.publish orders` or `streams.process orders`.
     pub fn name(&self) -> impl fmt::Display + '_ {
-        fmt::from_fn(|f| {
-            let operation = match self.kind {
-                SpanKind::Publish => "publish",
-                SpanKind::Process => "process",
-            };
-            write!(f, "streams.{operation} {}", self.topic)
-        })
+        fmt::from_fn(|f| write!(f, "streams.{} {}", self.kind.operation_name(), self.topic))
     }
 
     /// Calls `visit` with the name and the value of each attribute that is known at the start.
+    ///
+    /// The [guide](crate::guide::tracing) lists the attributes.
     pub fn attributes(&self, visit: &mut dyn FnMut(&'static str, SpanValue<'_>)) {
         use SpanValue::{Id, Number};
 
         let text = |s: &'a str| SpanValue::Text(Text::from(s.as_bytes()));
         visit("messaging.system", text(SYSTEM));
-        visit("messaging.destination", text(self.topic));
+        visit("messaging.operation.name", text(self.kind.operation_name()));
+        visit("messaging.operation.type", text(self.kind.operation_type()));
+        visit("messaging.destination.name", text(self.topic));
         if let Some(p) = self.partition {
-            visit("messaging.partition", Number(p.into()));
+            visit_partition(p, visit);
         }
 
         if self.kind == SpanKind::Process || self.messages > 1 {
@@ -188,13 +203,13 @@ impl<'a> Span<'a> {
         }
 
         if let Some(consumer) = self.consumer {
-            visit("streams.consumer", text(consumer));
+            visit("messaging.consumer.group.name", text(consumer));
         }
         if !self.message_type.is_empty() {
-            visit("messaging.message.type", SpanValue::Text(self.message_type));
+            visit("streams.message.type", SpanValue::Text(self.message_type));
         }
         if let Some(id) = self.id {
-            visit("messaging.message_id", Id(id));
+            visit("messaging.message.id", Id(id));
         }
         if let Some(lag) = self.lag {
             visit("streams.lag_ms", Number(lag.as_millis() as u64));
@@ -206,12 +221,19 @@ impl SpanEnd<'_> {
     /// Calls `visit` with the name and the value of each attribute that became known by the end.
     pub fn attributes(&self, visit: &mut dyn FnMut(&'static str, SpanValue<'_>)) {
         if let Some(p) = self.partition {
-            visit("messaging.partition", SpanValue::Number(p.into()));
+            visit_partition(p, visit);
         }
         if let Some(id) = self.id {
-            visit("messaging.message_id", SpanValue::Id(id));
+            visit("messaging.message.id", SpanValue::Id(id));
         }
     }
+}
+
+/// OpenTelemetry defines the ID of a partition as a string.
+fn visit_partition(partition: u32, visit: &mut dyn FnMut(&'static str, SpanValue<'_>)) {
+    let mut digits = itoa::Buffer::new();
+    let id = Text::from(digits.format(partition).as_bytes());
+    visit("messaging.destination.partition.id", SpanValue::Text(id));
 }
 
 /// The installed tracing hooks, shared by all clones.

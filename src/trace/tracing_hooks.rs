@@ -89,12 +89,14 @@ impl SpanHooks for TracingHooks {
                     otel.kind = $kind,
                     traceparent = span.parent.as_ref().map(Traceparent::as_str),
                     "messaging.system" = Empty,
-                    "messaging.destination" = Empty,
-                    "messaging.partition" = Empty,
+                    "messaging.operation.name" = Empty,
+                    "messaging.operation.type" = Empty,
+                    "messaging.destination.name" = Empty,
+                    "messaging.destination.partition.id" = Empty,
                     "messaging.batch.message_count" = Empty,
-                    "messaging.message.type" = Empty,
-                    "messaging.message_id" = Empty,
-                    "streams.consumer" = Empty,
+                    "streams.message.type" = Empty,
+                    "messaging.message.id" = Empty,
+                    "messaging.consumer.group.name" = Empty,
                     "streams.lag_ms" = Empty,
                     "otel.status_code" = Empty,
                     "error" = Empty,
@@ -150,7 +152,8 @@ impl fmt::Debug for TracingHooks {
 
 fn record(span: &tracing::Span, name: &str, value: SpanValue<'_>) {
     match value {
-        SpanValue::Number(n) => span.record(name, n),
+        // `tracing-opentelemetry` exports a `u64` as a string.
+        SpanValue::Number(n) => span.record(name, i64::try_from(n).unwrap_or(i64::MAX)),
         _ => span.record(name, display(Escaped(value))),
     };
 }
@@ -167,5 +170,83 @@ impl ContextGuard {
 impl Drop for ContextGuard {
     fn drop(&mut self) {
         CONTEXT.set(self.0);
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use std::{sync::mpsc, time::Duration};
+
+    use tracing::{
+        field::{Field, Visit},
+        span::{Id, Record},
+    };
+    use tracing_subscriber::{
+        Layer, Registry,
+        layer::{Context, SubscriberExt},
+    };
+
+    use super::*;
+    use crate::wire::StreamId;
+
+    /// Reports each recorded field. As in `tracing-opentelemetry`, the only integer type is `i64`.
+    #[derive(Clone)]
+    struct Exporter(mpsc::Sender<String>);
+
+    impl Visit for Exporter {
+        fn record_i64(&mut self, field: &Field, value: i64) {
+            self.0.send(format!("{field}={value}")).unwrap();
+        }
+
+        fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+            self.0.send(format!("{field}='{value:?}'")).unwrap();
+        }
+    }
+
+    impl Layer<Registry> for Exporter {
+        fn on_record(&self, _: &Id, values: &Record<'_>, _: Context<'_, Registry>) {
+            values.record(&mut self.clone());
+        }
+    }
+
+    #[test]
+    fn attributes_have_the_names_and_types_of_opentelemetry() {
+        let span = Span {
+            kind: SpanKind::Process,
+            consumer: Some("billing"),
+            partition: Some(12),
+            id: Some(StreamId::new(5, 1)),
+            lag: Some(Duration::from_millis(7)),
+            ..Span::publishing("orders", 3, b"Placed")
+        };
+        let end = SpanEnd {
+            id: None,
+            partition: Some(u32::MAX),
+            error: None,
+        };
+
+        let (sender, fields) = mpsc::channel();
+        tracing::subscriber::with_default(Registry::default().with(Exporter(sender)), || {
+            let hooks = TracingHooks::new();
+            let token = hooks.start(&span);
+            hooks.end(token, &end);
+        });
+
+        assert_eq!(
+            fields.try_iter().collect::<Vec<_>>(),
+            [
+                "messaging.system='redis_streams'",
+                "messaging.operation.name='process'",
+                "messaging.operation.type='process'",
+                "messaging.destination.name='orders'",
+                "messaging.destination.partition.id='12'",
+                "messaging.batch.message_count=3",
+                "messaging.consumer.group.name='billing'",
+                "streams.message.type='Placed'",
+                "messaging.message.id='5-1'",
+                "streams.lag_ms=7",
+                "messaging.destination.partition.id='4294967295'",
+            ]
+        );
     }
 }

@@ -136,14 +136,16 @@ fn each_publish_has_one_span_with_result() {
         span.attributes,
         [
             ("messaging.system", "redis_streams".to_owned()),
-            ("messaging.destination", "spans-out".to_owned()),
-            ("messaging.message.type", "Placed".to_owned()),
+            ("messaging.operation.name", "publish".to_owned()),
+            ("messaging.operation.type", "send".to_owned()),
+            ("messaging.destination.name", "spans-out".to_owned()),
+            ("streams.message.type", "Placed".to_owned()),
         ]
     );
     assert_eq!(span.parent, Some(traceparent(9, 1).to_string()));
-    assert_eq!(span.end_attribute("messaging.message_id"), id.to_string());
+    assert_eq!(span.end_attribute("messaging.message.id"), id.to_string());
 
-    let p = span.end_attribute("messaging.partition");
+    let p = span.end_attribute("messaging.destination.partition.id");
     let stored = entries(&server, "spans-out", p.parse().unwrap());
     let propagated = traceparent(9, 1).to_string();
     assert!(
@@ -157,9 +159,9 @@ fn each_publish_has_one_span_with_result() {
         .send(&once.dedupe("id", Duration::from_hours(1)))
         .unwrap();
     let span = spans.take(NAME);
-    assert_eq!(span.attribute("messaging.partition"), "1");
+    assert_eq!(span.attribute("messaging.destination.partition.id"), "1");
     assert_eq!(
-        span.end_attribute("messaging.message_id"),
+        span.end_attribute("messaging.message.id"),
         once.id.to_string()
     );
 
@@ -167,22 +169,25 @@ fn each_publish_has_one_span_with_result() {
     let results = publisher.send_batch(&batch);
     let span = spans.take(NAME);
     assert_eq!(span.attribute("messaging.batch.message_count"), "3");
-    assert_eq!(span.attribute("messaging.message.type"), "a");
+    assert_eq!(span.attribute("streams.message.type"), "a");
     let last = results[2].as_ref().unwrap().id.to_string();
-    assert_eq!(span.end_attribute("messaging.message_id"), last);
+    assert_eq!(span.end_attribute("messaging.message.id"), last);
     let id = publisher.dedicated().publish("k", "T", "B").unwrap();
     let span = spans.take(NAME);
-    assert_eq!(span.end_attribute("messaging.message_id"), id.to_string());
+    assert_eq!(span.end_attribute("messaging.message.id"), id.to_string());
 
     let transaction = streams.outbox("spans-out").unwrap().transaction();
     let commit = transaction.send(&Record::new("T", "B").partition(1));
     let ids = commit.commit().unwrap().committed().unwrap().ids;
     let span = spans.take(NAME);
     assert_eq!(
-        span.end_attribute("messaging.message_id"),
+        span.end_attribute("messaging.message.id"),
         ids[0].to_string()
     );
-    assert_eq!(span.end_attribute("messaging.partition"), "1");
+    assert_eq!(
+        span.end_attribute("messaging.destination.partition.id"),
+        "1"
+    );
 
     let later = Record::new("T", "B");
     publisher
@@ -240,12 +245,14 @@ fn handler_span_is_child_of_message_trace() {
 
     let expected = [
         ("messaging.system", "redis_streams"),
-        ("messaging.destination", "spans-in"),
-        ("messaging.partition", "0"),
+        ("messaging.operation.name", "process"),
+        ("messaging.operation.type", "process"),
+        ("messaging.destination.name", "spans-in"),
+        ("messaging.destination.partition.id", "0"),
         ("messaging.batch.message_count", "1"),
-        ("streams.consumer", "spans-c"),
-        ("messaging.message.type", "Placed"),
-        ("messaging.message_id", &first.id.to_string()),
+        ("messaging.consumer.group.name", "spans-c"),
+        ("streams.message.type", "Placed"),
+        ("messaging.message.id", &first.id.to_string()),
     ];
     for (name, value) in expected {
         assert_eq!(ok.attribute(name), value, "{name}");
@@ -319,8 +326,10 @@ fn buffered_batch_span_uses_message_traces() {
         alone.attributes,
         [
             ("messaging.system", "redis_streams".to_owned()),
-            ("messaging.destination", "spans-buffered".to_owned()),
-            ("messaging.message.type", "Placed".to_owned()),
+            ("messaging.operation.name", "publish".to_owned()),
+            ("messaging.operation.type", "send".to_owned()),
+            ("messaging.destination.name", "spans-buffered".to_owned()),
+            ("streams.message.type", "Placed".to_owned()),
         ]
     );
     assert_eq!((alone.parent, alone.links), (Some(a.to_string()), vec![]));
@@ -331,8 +340,11 @@ fn buffered_batch_span_uses_message_traces() {
     assert!(send(&[None, Some(a), Some(b)]).is_clean());
     let batch = spans.take(NAME);
     assert_eq!(batch.attribute("messaging.batch.message_count"), "3");
-    assert_eq!(batch.end_attribute("messaging.message_id"), last().0);
-    assert_eq!(batch.end_attribute("messaging.partition"), "1");
+    assert_eq!(batch.end_attribute("messaging.message.id"), last().0);
+    assert_eq!(
+        batch.end_attribute("messaging.destination.partition.id"),
+        "1"
+    );
     assert_eq!(batch.error(), None);
     let one = (Some(a.to_string()), vec![b.to_string()]);
     assert_eq!((batch.parent, batch.links), one);

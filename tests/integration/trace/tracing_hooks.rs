@@ -74,13 +74,13 @@ fn context_crosses_topics_and_does_not_outlive_its_message() {
         [
             "streams.publish{",
             "message.type=Plain",
-            &format!("message_id={id}"),
+            &format!("message.id={id}"),
         ],
         ["streams.process{", context.as_str(), "in the handler"],
         [
             "streams.lag_ms=",
             "streams.publish{",
-            "destination=invoices",
+            "destination.name=invoices",
         ],
         ["type=Traced", "ERROR", "error=panicked"],
         ["type=Plain", "ERROR", "error=declined"],
