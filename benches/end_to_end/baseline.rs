@@ -319,7 +319,7 @@ pub(crate) fn xadd(topic: &str, body: &[u8]) -> Vec<u8> {
 }
 
 pub(crate) fn fields(body: &[u8]) -> [&[u8]; 6] {
-    [b"b", body, b"t", TYPE, b"k", KEY]
+    [b"b", body, b"t", TYPE.as_bytes(), b"k", KEY]
 }
 
 /// A pre-encoded `XREAD` without its final ID argument.

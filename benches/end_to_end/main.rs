@@ -62,7 +62,7 @@ use self::{machine::Placement, options::Options};
 pub(crate) type BenchResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// The type and key of every benchmark message.
-pub(crate) const TYPE: &[u8] = b"OrderPlaced";
+pub(crate) const TYPE: &str = "OrderPlaced";
 pub(crate) const KEY: &[u8] = b"order-123456";
 /// The approximate `MAXLEN` of the publishing benchmarks.
 pub(crate) const MAX_LEN: u64 = 10_000;

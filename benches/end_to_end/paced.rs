@@ -261,7 +261,7 @@ fn bare_sender(
             max_len.as_bytes(),
             b"*",
         ];
-        let fields: [&[u8]; 6] = [b"t", TYPE, b"k", b"", b"b", b""];
+        let fields: [&[u8]; 6] = [b"t", TYPE.as_bytes(), b"k", b"", b"b", b""];
         let mut bytes = command(&[trim, fields].concat());
         bytes.truncate(bytes.len() - b"$0\r\n\r\n$1\r\nb\r\n$0\r\n\r\n".len());
         bytes

@@ -14,7 +14,7 @@ use streamlane::{
 
 use crate::BenchResult;
 
-pub(crate) const TYPE: &[u8] = b"OrderPlaced";
+pub(crate) const TYPE: &str = "OrderPlaced";
 pub(crate) const KEY: &[u8] = b"order-123456";
 
 /// An opaque body.

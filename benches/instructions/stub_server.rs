@@ -117,7 +117,7 @@ fn batch(args: &[&[u8]], out: &mut Vec<u8>) -> BenchResult<()> {
         // Use IDs of realistic length.
         let id = format!("1700000000000-{n}");
         write!(out, "*2\r\n${}\r\n{id}\r\n*6\r\n", id.len())?;
-        for word in [b"b", body, b"t", TYPE, b"k", KEY] {
+        for word in [b"b", body, b"t", TYPE.as_bytes(), b"k", KEY] {
             write!(out, "${}\r\n", word.len())?;
             out.extend_from_slice(word);
             out.extend_from_slice(b"\r\n");

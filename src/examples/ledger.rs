@@ -122,7 +122,7 @@ mod tests {
         })?;
         for event in account.unsaved_events() {
             let (message_type, body) = event.to_parts()?;
-            let report = consumer.deliver(&TestMessage::new("ann", message_type, body));
+            let report = consumer.deliver(&TestMessage::new("ann", &message_type, body));
             assert_eq!(report.disposition, Disposition::Processed);
         }
 

@@ -141,6 +141,23 @@ impl Publisher {
     /// (default 5 s), and resends the message only if Redis has not stored it; see [reliable
     /// publishing](crate::guide::publishing#reliable-publishing).
     ///
+    /// The type comes before the body:
+    ///
+    /// ```no_run
+    /// # fn place(orders: &streamlane::Publisher, body: &[u8]) -> streamlane::Result<()> {
+    /// orders.publish("order-1", "OrderPlaced", body)?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// It is a string, so a body of bytes cannot take its place. For a binary type, or to copy the type of a received
+    /// message, [`send`](Self::send) a [`Record`].
+    ///
+    /// ```compile_fail,E0308
+    /// # fn place(orders: &streamlane::Publisher, body: &[u8]) -> streamlane::Result<()> {
+    /// orders.publish("order-1", body, "OrderPlaced")?; // The order of RedisEvents.
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Check [`Error::outcome`](crate::Error::outcome) before retrying:
@@ -153,10 +170,10 @@ impl Publisher {
     pub fn publish(
         &self,
         key: impl AsRef<[u8]>,
-        message_type: impl AsRef<[u8]>,
+        message_type: &str,
         body: impl AsRef<[u8]>,
     ) -> Result<StreamId> {
-        let record = Record::new(message_type.as_ref(), body.as_ref()).key(key.as_ref());
+        let record = Record::new(message_type, body.as_ref()).key(key.as_ref());
         Ok(self.send(&record)?.id)
     }
 

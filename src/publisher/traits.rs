@@ -66,13 +66,13 @@ pub trait Publish: Send + Sync {
     fn publish(
         &self,
         key: impl AsRef<[u8]>,
-        message_type: impl AsRef<[u8]>,
+        message_type: &str,
         body: impl AsRef<[u8]>,
     ) -> Result<StreamId>
     where
         Self: Sized,
     {
-        Ok(self.send(&Record::new(&message_type, &body).key(&key))?.id)
+        Ok(self.send(&Record::new(message_type, &body).key(&key))?.id)
     }
 }
 

@@ -54,12 +54,8 @@ pub struct TestMessage {
 
 impl TestMessage {
     /// Creates a message from the arguments of [`Publisher::publish`](crate::Publisher::publish).
-    pub fn new(
-        key: impl AsRef<[u8]>,
-        message_type: impl AsRef<[u8]>,
-        body: impl AsRef<[u8]>,
-    ) -> Self {
-        Self::from_record(&Record::new(&message_type, &body).key(&key))
+    pub fn new(key: impl AsRef<[u8]>, message_type: &str, body: impl AsRef<[u8]>) -> Self {
+        Self::from_record(&Record::new(message_type, &body).key(&key))
     }
 
     /// Creates a message from a record, such as a [typed value](Record::typed) or one with headers.

@@ -186,7 +186,7 @@ fn habitual_lines_compile_and_work() -> HandlerResult {
     let ttl = Duration::from_secs(1);
     let input = TestMessage::new("ann", "Order", "tea");
     let m = input.message();
-    publisher.publish(m.key(), m.message_type(), m.body())?;
+    publisher.publish(m.key(), m.message_type().as_str()?, m.body())?;
     let copy = Record::new(m.message_type(), m.body());
     publisher.send(&copy.clone().dedupe("id", ttl).partition(0).key(m.key()))?;
 

@@ -201,7 +201,7 @@ fn unknown_type_and_invalid_body_are_errors() {
     ];
 
     for (message_type, body, expected) in cases {
-        let message = TestMessage::new("k", message_type, body);
+        let message = TestMessage::from_record(&Record::new(message_type, body));
         let change = message.message().variant::<Change>();
         assert!(!format!("{change:?}").contains("secret"), "{change:?}");
         assert_eq!(change.map_err(|e| e.kind()), expected, "{message:?}");

@@ -192,7 +192,7 @@ fn control_characters_are_escaped_in_logs_and_health(mode: Mode) {
     let topic = &unique_topic();
     let streams = open(&server.url(), topic, 1);
     let publisher = streams.publisher(topic).unwrap();
-    publisher.publish("k", "T".repeat(5000), "1").unwrap();
+    publisher.publish("k", &"T".repeat(5000), "1").unwrap();
 
     let builder = streams.consumer(topic).name("c").delivery(mode.delivery);
     let consumer = builder

@@ -97,5 +97,5 @@ pub(crate) fn on(workload: &Workload) -> impl Iterator<Item = &'static Kind> + u
 
 /// Returns the entry fields in streamlane's format.
 fn items(body: &'static [u8]) -> [(&'static str, &'static [u8]); 3] {
-    [("b", body), ("t", TYPE), ("k", KEY)]
+    [("b", body), ("t", TYPE.as_bytes()), ("k", KEY)]
 }

@@ -110,7 +110,7 @@ impl Client {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let connect = async_nats::connect(format!("127.0.0.1:{port}"));
         let jetstream = runtime.block_on(async { connect.await.map(jetstream::new) })?;
-        let subject = [topic, str::from_utf8(TYPE)?, str::from_utf8(KEY)?].join(".");
+        let subject = [topic, TYPE, str::from_utf8(KEY)?].join(".");
         Ok(Self {
             jetstream,
             topic: topic.into(),
