@@ -4,7 +4,8 @@
 //! so it also covers consumers in other processes. The submodules hold its builders and results.
 //!
 //! The builders that change a topic or consumer have `preview`, which modifies nothing, and
-//! `apply`. See the [runbooks](crate::guide::runbooks).
+//! `apply`. A preview is named after its builder: [`DeleteTopic`](topics::DeleteTopic) returns a
+//! [`DeleteTopicPreview`](topics::DeleteTopicPreview). See the [runbooks](crate::guide::runbooks).
 
 // Shared by the public modules:
 // - `context`: settings and connections. `cache`: results that calls share.

@@ -61,15 +61,15 @@ pub struct CopyConsumer {
     to: String,
 }
 
-/// The progress that was copied, or would be copied. Displays as one line per partition.
+/// The progress that a copy gives to the new consumer. Displays as one line per partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct CopyConsumerReport {
+pub struct CopyConsumerPreview {
     /// The committed position of each partition, or `None` if it has none.
     pub positions: Vec<Option<StreamId>>,
 }
 
-impl CopyConsumerReport {
+impl CopyConsumerPreview {
     fn new(source: &ConsumerState) -> Self {
         Self {
             positions: source.partitions.iter().map(|p| p.position).collect(),
@@ -77,7 +77,7 @@ impl CopyConsumerReport {
     }
 }
 
-impl fmt::Display for CopyConsumerReport {
+impl fmt::Display for CopyConsumerPreview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (partition, position) in self.positions.iter().enumerate() {
             if partition > 0 {
@@ -106,21 +106,22 @@ impl CopyConsumer {
     /// - has `ack_delete = "immediate"`, which allows no second consumer.
     ///
     /// Also fails if Redis is unreachable or returns an error.
-    pub fn preview(&self) -> Result<CopyConsumerReport> {
+    pub fn preview(&self) -> Result<CopyConsumerPreview> {
         self.operation.run(OPERATION, |client| {
             let streams = client.streams()?;
             let source = self.load_checked(client, &streams)?;
-            Ok(CopyConsumerReport::new(&source))
+            Ok(CopyConsumerPreview::new(&source))
         })
     }
 
-    /// Copies the progress. Start neither consumer until it returns. Blocks for at most the timeout.
+    /// Copies the progress, and returns the preview that it acted on. Start neither consumer until it returns. Blocks
+    /// for at most the timeout.
     ///
     /// # Errors
     ///
     /// Same as [`preview`](Self::preview). After an error of Redis, the copy may be incomplete: delete the new
     /// consumer, and copy again.
-    pub fn apply(&self) -> Result<CopyConsumerReport> {
+    pub fn apply(&self) -> Result<CopyConsumerPreview> {
         let operation = &self.operation;
         let to = &self.to;
         operation.run(OPERATION, |client| {
@@ -136,7 +137,7 @@ impl CopyConsumer {
             })?;
 
             log::warn!("consumer copied on request (event=admin_change {operation} to={to})");
-            Ok(CopyConsumerReport::new(&source))
+            Ok(CopyConsumerPreview::new(&source))
         })
     }
 

@@ -55,20 +55,20 @@ impl Admin {
 ///
 /// Deletes the consumer's positions and their metadata, high-water marks, leases, consumer groups with their pending
 /// entries, scheduled retries and registry entry. Dead letters are kept unless
-/// [`with_dead_letters`](Self::with_dead_letters) is set. A consumer that later uses the same name
+/// [`dead_letters`](Self::dead_letters) is set. A consumer that later uses the same name
 /// starts as a new consumer.
 #[derive(Clone, Debug)]
 #[must_use = "this builder does nothing until `preview` or `apply` is called"]
 pub struct DeleteConsumer {
     operation: Operation,
     dead_letters: bool,
-    previewed: Option<DeleteConsumerReport>,
+    previewed: Option<DeleteConsumerPreview>,
 }
 
-/// The state that deleting a consumer removes, or would remove.
+/// The state that deleting a consumer removes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct DeleteConsumerReport {
+pub struct DeleteConsumerPreview {
     /// Live instances, and group members that were active in the last minute. These prevent
     /// deletion unless it is forced.
     pub alive: Vec<String>,
@@ -92,7 +92,7 @@ pub struct DeleteConsumerReport {
     pub registered: bool,
 }
 
-impl DeleteConsumerReport {
+impl DeleteConsumerPreview {
     /// Returns `true` if there is nothing to delete.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.groups.is_empty() && !self.registered
@@ -107,7 +107,7 @@ impl DeleteConsumerReport {
     }
 }
 
-impl fmt::Display for DeleteConsumerReport {
+impl fmt::Display for DeleteConsumerPreview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_empty() {
             return f.write_str("no stored state");
@@ -128,19 +128,19 @@ impl fmt::Display for DeleteConsumerReport {
 }
 
 impl DeleteConsumer {
-    /// Also deletes the consumer's dead letters.
-    pub fn with_dead_letters(mut self) -> Self {
+    /// Also deletes the consumer's dead letters. They are kept by default.
+    pub fn dead_letters(mut self) -> Self {
         self.dead_letters = true;
         self
     }
 
-    /// Proceeds even if [unprocessed](DeleteConsumerReport::unprocessed) messages are discarded.
+    /// Proceeds even if [unprocessed](DeleteConsumerPreview::unprocessed) messages are discarded.
     pub fn discard(mut self) -> Self {
         self.operation.discard = true;
         self
     }
 
-    /// Proceeds even if a restart of the consumer would [repeat](DeleteConsumerReport::repeated) messages.
+    /// Proceeds even if a restart of the consumer would [repeat](DeleteConsumerPreview::repeated) messages.
     pub fn repeat(mut self) -> Self {
         self.operation.repeat = true;
         self
@@ -154,7 +154,7 @@ impl DeleteConsumer {
 
     /// Treats the consumer as running if it has more scheduled retries, or more dead letters to delete, than in
     /// `preview`. Deleting it then requires [`force`](Self::force).
-    pub fn limit_to(mut self, preview: &DeleteConsumerReport) -> Self {
+    pub fn limit_to(mut self, preview: &DeleteConsumerPreview) -> Self {
         self.previewed = Some(preview.clone());
         self
     }
@@ -165,7 +165,7 @@ impl DeleteConsumer {
     /// # Errors
     ///
     /// Fails if the topic does not exist, or if Redis is unreachable or returns an error.
-    pub fn preview(&self) -> Result<DeleteConsumerReport> {
+    pub fn preview(&self) -> Result<DeleteConsumerPreview> {
         self.operation.run("preview consumer deletion", |client| {
             let streams = client.streams()?;
             self.inspect(client, &streams)
@@ -178,18 +178,18 @@ impl DeleteConsumer {
     ///
     /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the deletion needs [`force`](Self::force),
     /// [`discard`](Self::discard) or [`repeat`](Self::repeat).
-    pub fn check(&self, preview: &DeleteConsumerReport) -> Result<()> {
+    pub fn check(&self, preview: &DeleteConsumerPreview) -> Result<()> {
         self.operation.check(preview.effects())
     }
 
-    /// Deletes the consumer and reports the deleted state. Blocks for at most the timeout.
+    /// Deletes the consumer, and returns the preview that it acted on. Blocks for at most the timeout.
     ///
     /// # Errors
     ///
     /// Same as [`preview`](Self::preview) and [`check`](Self::check). On an
     /// [existing stream](crate::guide::existing_streams), also fails if the group is not this topic's. Some state
     /// may already be deleted after other errors. Safe to retry.
-    pub fn apply(&self) -> Result<DeleteConsumerReport> {
+    pub fn apply(&self) -> Result<DeleteConsumerPreview> {
         let operation = &self.operation;
         let consumer = self.operation.consumer();
         operation.run("delete consumer", |client| {
@@ -227,7 +227,7 @@ impl DeleteConsumer {
         })
     }
 
-    fn has_new_failures(&self, found: &DeleteConsumerReport) -> bool {
+    fn has_new_failures(&self, found: &DeleteConsumerPreview) -> bool {
         self.previewed.as_ref().is_some_and(|preview| {
             found.scheduled_retries > preview.scheduled_retries
                 || self.dead_letters && found.dead_letters > preview.dead_letters
@@ -238,7 +238,7 @@ impl DeleteConsumer {
         &self,
         client: &mut TopicClient<'_>,
         streams: &[String],
-    ) -> Result<DeleteConsumerReport> {
+    ) -> Result<DeleteConsumerPreview> {
         let keys = client.keys;
         let topic = client.topic;
         let name = self.operation.consumer();
@@ -285,7 +285,7 @@ impl DeleteConsumer {
             .filter_map(|(key, exists)| exists.then_some(key))
             .collect();
 
-        let mut report = DeleteConsumerReport {
+        let mut report = DeleteConsumerPreview {
             alive,
             keys: stored_keys,
             groups,
@@ -342,7 +342,7 @@ fn add_progress(
     client: &mut TopicClient<'_>,
     streams: &[String],
     name: &str,
-    report: &mut DeleteConsumerReport,
+    report: &mut DeleteConsumerPreview,
 ) -> Result<()> {
     let state = ConsumerLoader::new(client, 0, streams)?.load(client, name)?;
     let mut unread = 0;

@@ -17,8 +17,8 @@ use std::collections::BTreeSet;
 pub(super) use self::progress::count_unreplayed;
 pub(super) use self::progress::load_progress;
 pub use self::{
-    copy::{CopyConsumer, CopyConsumerReport},
-    delete::{DeleteConsumer, DeleteConsumerReport},
+    copy::{CopyConsumer, CopyConsumerPreview},
+    delete::{DeleteConsumer, DeleteConsumerPreview},
     progress::{ConsumerKind, ConsumerProgress, PartitionProgress},
     skip::{Skip, SkipState},
 };

@@ -64,13 +64,13 @@ impl Admin {
 pub struct DeleteTopic {
     operation: Operation,
     dead_letters: bool,
-    previewed: Option<DeletePreview>,
+    previewed: Option<DeleteTopicPreview>,
 }
 
 /// The expected effect of deleting a topic.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct DeletePreview {
+pub struct DeleteTopicPreview {
     /// The topic name.
     pub topic: String,
     /// The number of partitions, or 0 if the topic does not exist.
@@ -99,7 +99,7 @@ pub struct DeletePreview {
     delayed: u64,
 }
 
-impl DeletePreview {
+impl DeleteTopicPreview {
     /// Returns the number of keys to delete. The topic's registry entry is not counted.
     pub fn keys(&self) -> u64 {
         self.deleted.iter().map(|(_, n)| n).sum()
@@ -114,7 +114,7 @@ impl DeletePreview {
     }
 }
 
-impl fmt::Display for DeletePreview {
+impl fmt::Display for DeleteTopicPreview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let topic = &self.topic;
         let partitions = self.partitions;
@@ -143,13 +143,13 @@ impl DeleteTopic {
         self
     }
 
-    /// Deletes the topic even if it has [unprocessed](DeletePreview::unprocessed) messages.
+    /// Deletes the topic even if it has [unprocessed](DeleteTopicPreview::unprocessed) messages.
     pub fn discard(mut self) -> Self {
         self.operation.discard = true;
         self
     }
 
-    /// Deletes the topic even if a restart of a consumer would [repeat](DeletePreview::repeated) messages.
+    /// Deletes the topic even if a restart of a consumer would [repeat](DeleteTopicPreview::repeated) messages.
     pub fn repeat(mut self) -> Self {
         self.operation.repeat = true;
         self
@@ -163,7 +163,7 @@ impl DeleteTopic {
 
     /// Treats the topic as in use if messages were published since `preview`, or if it has more delayed messages.
     /// Deleting it then requires [`force`](Self::force).
-    pub fn limit_to(mut self, preview: &DeletePreview) -> Self {
+    pub fn limit_to(mut self, preview: &DeleteTopicPreview) -> Self {
         self.previewed = Some(preview.clone());
         self
     }
@@ -175,7 +175,7 @@ impl DeleteTopic {
     /// # Errors
     ///
     /// Fails if the topic name is invalid, or if Redis is unreachable or returns an error.
-    pub fn preview(&self) -> Result<DeletePreview> {
+    pub fn preview(&self) -> Result<DeleteTopicPreview> {
         self.operation.run(OPERATION, |client| {
             let layout = client.layout()?;
             self.inspect(client, &layout)
@@ -188,7 +188,7 @@ impl DeleteTopic {
     ///
     /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the deletion needs [`force`](Self::force),
     /// [`discard`](Self::discard) or [`repeat`](Self::repeat).
-    pub fn check(&self, preview: &DeletePreview) -> Result<()> {
+    pub fn check(&self, preview: &DeleteTopicPreview) -> Result<()> {
         self.operation.check(preview.effects())
     }
 
@@ -238,7 +238,7 @@ impl DeleteTopic {
         &self,
         client: &mut TopicClient<'_>,
         layout: &StoredLayout,
-    ) -> Result<DeletePreview> {
+    ) -> Result<DeleteTopicPreview> {
         let mut key_counts = BTreeMap::<KeyKind, u64>::new();
         let mut with_leases = BTreeSet::new();
         let mut with_failures = BTreeSet::new();
@@ -272,7 +272,7 @@ impl DeleteTopic {
             .streams
             .iter()
             .filter(|_| layout.has_existing_streams());
-        let mut preview = DeletePreview {
+        let mut preview = DeleteTopicPreview {
             topic: client.topic.into(),
             partitions: layout.partitions,
             entries: 0,
@@ -322,7 +322,7 @@ impl DeleteTopic {
         layout: &StoredLayout,
         with_leases: &BTreeSet<String>,
         with_failures: &BTreeSet<String>,
-        preview: &mut DeletePreview,
+        preview: &mut DeleteTopicPreview,
     ) -> Result<()> {
         for consumer in with_leases {
             let leases = Leases::load(client, consumer)?;
@@ -533,7 +533,7 @@ mod tests {
 
     #[test]
     fn preview_display_lists_keys_and_active_consumers() {
-        let preview = DeletePreview {
+        let preview = DeleteTopicPreview {
             topic: "orders".into(),
             partitions: 2,
             entries: 30,

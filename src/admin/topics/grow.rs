@@ -68,7 +68,7 @@ pub struct GrowTopic {
 /// The effect that a [`GrowTopic`] would have.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct GrowPreview {
+pub struct GrowTopicPreview {
     /// The current partition count.
     pub before: u32,
     /// The new partition count.
@@ -85,14 +85,14 @@ pub struct GrowPreview {
     pub pinned_by: Option<&'static str>,
 }
 
-impl GrowPreview {
+impl GrowTopicPreview {
     /// Returns whether delayed messages can add to the backlog until they are held.
     fn needs_hold(&self) -> bool {
         self.before != self.after && self.delayed > 0 && self.pinned_by.is_none()
     }
 }
 
-impl fmt::Display for GrowPreview {
+impl fmt::Display for GrowTopicPreview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "partitions: {} -> {}", self.before, self.after)?;
         if self.before == self.after {
@@ -147,7 +147,7 @@ impl GrowTopic {
     /// [`ErrorKind::NotFound`] for an unknown topic, and [`ErrorKind::Argument`] for a count below the current one or
     /// above 65,536. Also fails if the topic consists of existing streams, or if Redis is unreachable or returns an
     /// error.
-    pub fn preview(&self) -> Result<GrowPreview> {
+    pub fn preview(&self) -> Result<GrowTopicPreview> {
         let mut preview = self
             .operation
             .run(OPERATION, |client| self.preview_topic(client))?;
@@ -165,7 +165,7 @@ impl GrowTopic {
     /// # Errors
     ///
     /// Returns [`ErrorKind::Argument`] if the change needs [`force`](Self::force).
-    pub fn check(&self, preview: &GrowPreview) -> Result<()> {
+    pub fn check(&self, preview: &GrowTopicPreview) -> Result<()> {
         if self.operation.force || preview.needs_hold() {
             return Ok(());
         }
@@ -293,7 +293,7 @@ impl GrowTopic {
     }
 
     /// Validates the change, and returns its preview without the consumers.
-    fn preview_topic(&self, client: &mut TopicClient<'_>) -> Result<GrowPreview> {
+    fn preview_topic(&self, client: &mut TopicClient<'_>) -> Result<GrowTopicPreview> {
         let layout = client.require_layout()?;
         if layout.has_existing_streams() {
             return Err(read_only_error(client.topic));
@@ -315,7 +315,7 @@ impl GrowTopic {
             Some("co_locate_partitions = false")
         };
 
-        Ok(GrowPreview {
+        Ok(GrowTopicPreview {
             before,
             after: self.partitions,
             moved_percent: is_hashed.then(|| moved_percent(before, self.partitions)),

@@ -10,9 +10,9 @@ mod grow;
 use std::{collections::BTreeSet, time::SystemTime};
 
 pub use self::{
-    alter::{AlterPreview, AlterTopic},
-    delete::{DeletePreview, DeleteTopic},
-    grow::{GrowPreview, GrowTopic},
+    alter::{AlterTopic, AlterTopicPreview},
+    delete::{DeleteTopic, DeleteTopicPreview},
+    grow::{GrowTopic, GrowTopicPreview},
 };
 use super::{
     Admin, Page,

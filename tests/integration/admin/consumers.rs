@@ -193,7 +193,7 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
         0
     );
 
-    let letters = delete().with_dead_letters().discard().apply().unwrap();
+    let letters = delete().dead_letters().discard().apply().unwrap();
     assert_eq!((letters.dead_letters, letters.registered), (1, false));
     assert!(delete().preview().unwrap().is_empty());
     assert_eq!(

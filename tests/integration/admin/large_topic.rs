@@ -148,7 +148,7 @@ fn inspect(admin: &Admin) {
 
     for to in [TrimTo::Length(1000), TrimTo::Age(Duration::from_hours(1))] {
         let preview = admin.trim("million", to).preview().unwrap();
-        assert_eq!(preview.len(), 1);
+        assert_eq!(preview.partitions.len(), 1);
     }
 
     admin.delete_consumer("million", "o").preview().unwrap();

@@ -27,7 +27,7 @@ fn trim_to_length_keeps_unread_unless_forced() {
     add_old_topic(&server, "cutlen", 350);
     let admin = connect_admin(&server);
     let to = |n| admin.trim("cutlen", TrimTo::Length(n));
-    let planned = only(to(345).preview().unwrap());
+    let planned = only(to(345).preview().unwrap().partitions);
     assert_eq!(
         (planned.length, planned.trimmed, planned.exact),
         (350, 5, true)
@@ -38,13 +38,13 @@ fn trim_to_length_keeps_unread_unless_forced() {
         "a preview must not write"
     );
     assert_eq!(to(345).apply().unwrap_err().kind(), ErrorKind::Argument);
-    assert_eq!(only(to(350).apply().unwrap()).trimmed, 0);
-    assert_eq!(only(to(345).discard().apply().unwrap()), planned);
+    assert_eq!(only(to(350).apply().unwrap().partitions).trimmed, 0);
+    assert_eq!(only(to(345).discard().apply().unwrap().partitions), planned);
     assert_eq!(first(&server, "cutlen"), old_id(5));
 
     // The position of an unregistered consumer.
     set_position(&server, "cutlen", "slow", 210);
-    let planned = only(to(100).preview().unwrap());
+    let planned = only(to(100).preview().unwrap().partitions);
     assert_eq!(
         (planned.trimmed, &planned.held_by[..]),
         (205, &["slow".into()][..])
@@ -55,7 +55,7 @@ fn trim_to_length_keeps_unread_unless_forced() {
             .to_string()
             .contains("partition 0: deletes 205 of 345 messages, held back by slow at ")
     );
-    assert_eq!(only(to(100).apply().unwrap()), planned);
+    assert_eq!(only(to(100).apply().unwrap().partitions), planned);
     assert_eq!(
         (stream_len(&server, "cutlen", 0), &*first(&server, "cutlen")),
         (140, &*old_id(210))
@@ -63,15 +63,21 @@ fn trim_to_length_keeps_unread_unless_forced() {
 
     // A consumer past the trim point does not block it.
     set_position(&server, "cutlen", "slow", 300);
-    let done = only(to(100).apply().unwrap());
+    let done = only(to(100).apply().unwrap().partitions);
     assert_eq!((done.trimmed, done.held_by.len()), (40, 0));
-    assert_eq!(only(to(3).discard().preview().unwrap()).trimmed, 97);
-    assert_eq!(only(to(3).discard().apply().unwrap()).trimmed, 97);
+    assert_eq!(
+        only(to(3).discard().preview().unwrap().partitions).trimmed,
+        97
+    );
+    assert_eq!(
+        only(to(3).discard().apply().unwrap().partitions).trimmed,
+        97
+    );
     assert_eq!(
         (stream_len(&server, "cutlen", 0), &*first(&server, "cutlen")),
         (3, &*old_id(347))
     );
-    assert_eq!(only(to(3).discard().apply().unwrap()).trimmed, 0);
+    assert_eq!(only(to(3).discard().apply().unwrap().partitions).trimmed, 0);
     assert_eq!(
         warned("topic trimmed on request (event=admin_change topic=cutlen count=97 ").len(),
         1
@@ -87,14 +93,17 @@ fn trim_to_age_keeps_unread_unless_forced() {
     set_position(&server, "cutage", "slow", 7);
 
     let to = streams.admin().trim("cutage", TrimTo::Age(HOUR));
-    let planned = only(to.preview().unwrap());
+    let planned = only(to.preview().unwrap().partitions);
     assert_eq!(
         (planned.trimmed, &planned.held_by[..]),
         (7, &["slow".into()][..])
     );
-    assert_eq!(only(to.clone().discard().preview().unwrap()).trimmed, 20);
-    assert_eq!(only(to.apply().unwrap()), planned);
-    assert_eq!(only(to.discard().apply().unwrap()).trimmed, 13);
+    assert_eq!(
+        only(to.clone().discard().preview().unwrap().partitions).trimmed,
+        20
+    );
+    assert_eq!(only(to.apply().unwrap().partitions), planned);
+    assert_eq!(only(to.discard().apply().unwrap().partitions).trimmed, 13);
     assert_eq!(stream_len(&server, "cutage", 0), 5);
     let trimmed = &streams.trim_stats()[0];
     assert_eq!(trimmed.messages(TrimReason::Age), 20);
@@ -156,12 +165,12 @@ fn long_stream_is_trimmed_in_small_steps() {
     assert_eq!(listed, ["old"]);
     assert_eq!(admin.progress("long", "old").unwrap().pending(), 2000);
     let to = admin.trim("long", TrimTo::Length(10_000));
-    let planned = only(to.preview().unwrap());
+    let planned = only(to.preview().unwrap().partitions);
     assert_eq!(
         (planned.trimmed, &planned.held_by[..]),
         (0, &["old".into()][..])
     );
-    assert!(to.apply().unwrap()[0].trimmed == 0);
+    assert!(to.apply().unwrap().partitions[0].trimmed == 0);
 
     let forget = admin
         .delete_consumer("long", "old")
@@ -171,14 +180,20 @@ fn long_stream_is_trimmed_in_small_steps() {
     assert_eq!(forget.apply().unwrap().pending, 2000);
     let to = admin.trim("long", TrimTo::Length(10_000));
     let reads = call_count(&server, "xrange");
-    let planned = only(to.preview().unwrap());
+    let planned = only(to.preview().unwrap().partitions);
     assert!(planned.exact && planned.trimmed == 10_000, "{planned}");
     // A preview that counted the entries would not be exact for a longer stream.
     assert!(call_count(&server, "xrange") - reads < 10);
 
-    assert_eq!(only(to.discard().apply().unwrap()).trimmed, 10_000);
+    assert_eq!(
+        only(to.discard().apply().unwrap().partitions).trimmed,
+        10_000
+    );
     let to = admin.trim("long", TrimTo::Age(HOUR));
-    assert_eq!(only(to.discard().apply().unwrap()).trimmed, 10_000);
+    assert_eq!(
+        only(to.discard().apply().unwrap().partitions).trimmed,
+        10_000
+    );
 
     // Count commands instead of timing them, to be independent of machine speed.
     let trims = call_count(&server, "xtrim");
@@ -253,7 +268,7 @@ fn trim_does_not_download_the_entries_that_it_deletes() {
 
     let admin = connect_admin(&server);
     let to = admin.trim("holed", TrimTo::Age(HOUR));
-    assert_eq!(only(to.discard().apply().unwrap()).trimmed, 3);
+    assert_eq!(only(to.discard().apply().unwrap().partitions).trimmed, 3);
     assert!(call_count(&server, "xdel") > 1);
     assert!(server_stat(&server, "total_net_output_bytes") < body.len() as u64);
 }

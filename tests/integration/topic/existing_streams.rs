@@ -442,7 +442,7 @@ fn entries_are_kept_for_the_consumers_of_other_topics() {
         assert_refused(deleting(AckDelete::Immediate), "ack_delete immediate");
         assert_eq!(deleting(AckDelete::AllGroups).unwrap().len(), 3);
         let trim = first.admin().trim("a", TrimTo::Length(1));
-        assert_eq!(trim.apply().unwrap()[0].trimmed, 0);
+        assert_eq!(trim.apply().unwrap().partitions[0].trimmed, 0);
         assert_eq!(drain(second.consumer(topic)).unwrap().len(), 3);
 
         trim.apply().unwrap();
@@ -475,13 +475,16 @@ fn group_on_the_first_stream_counts_as_a_reader_of_all() {
     let admin = connect_admin(&server);
     let trimmed = admin.trim("t", TrimTo::Length(1)).apply().unwrap();
     assert_eq!(
-        (trimmed[1].trimmed, &trimmed[1].held_by[..]),
+        (
+            trimmed.partitions[1].trimmed,
+            &trimmed.partitions[1].held_by[..]
+        ),
         (0, &["app".into()][..])
     );
     assert_refused(admin.alter("t").max_len(1).apply(), "streamlane trim");
 
     let by_age = admin.trim("t", TrimTo::Age(SECOND)).apply().unwrap();
-    assert_eq!(by_age[1].trimmed, 0);
+    assert_eq!(by_age.partitions[1].trimmed, 0);
 }
 
 fn entry_without_a_required_field_reaches_no_handler(Mode { delivery, .. }: Mode) {

@@ -440,7 +440,7 @@ fn backlog_limit_and_trimming_count_messages() {
         .discard()
         .apply();
     assert_eq!(
-        (trimmed.unwrap()[0].trimmed, fixture.lengths()),
+        (trimmed.unwrap().partitions[0].trimmed, fixture.lengths()),
         (20, (0, 0))
     );
 }
@@ -558,7 +558,11 @@ fn entry_with_an_invalid_count_is_measured_and_trimmed_as_one_message() {
         fixture.publish(0..10, 10);
         for (keep, trimmed) in [(12, 2), (10, 2)] {
             let trim = admin.trim(&fixture.topic, TrimTo::Length(keep)).discard();
-            assert_eq!(trim.apply().unwrap()[0].trimmed, trimmed, "{count}");
+            assert_eq!(
+                trim.apply().unwrap().partitions[0].trimmed,
+                trimmed,
+                "{count}"
+            );
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 use streamlane::admin::{
     Admin,
-    consumers::{ConsumerProgress, DeleteConsumer, DeleteConsumerReport},
+    consumers::{ConsumerProgress, DeleteConsumer, DeleteConsumerPreview},
 };
 
 use super::read_each;
@@ -221,7 +221,7 @@ impl Delete {
     fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
         let delete = admin
             .delete_consumer(&self.topic, &self.consumer)
-            .flag(self.dead_letters, DeleteConsumer::with_dead_letters)
+            .flag(self.dead_letters, DeleteConsumer::dead_letters)
             .flag(self.allow.discard, DeleteConsumer::discard)
             .flag(self.allow.repeat, DeleteConsumer::repeat)
             .flag(self.allow.force, DeleteConsumer::force);
@@ -252,7 +252,7 @@ impl Delete {
     }
 }
 
-fn report_json(report: &DeleteConsumerReport, applied: bool) -> serde_json::Value {
+fn report_json(report: &DeleteConsumerPreview, applied: bool) -> serde_json::Value {
     json!({
         "keys": report.keys,
         "groups": report.groups,

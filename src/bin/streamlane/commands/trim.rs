@@ -72,20 +72,20 @@ impl Trim {
             .flag(self.discard, TrimTopic::discard);
         let preview = progress::with_spinner("counting", || trim.preview())?;
         let trim = trim.limit_to(&preview);
-        for p in &preview {
+        for p in &preview.partitions {
             out.line(p)?;
         }
 
         let is_untracked = |p: &PartitionTrim| p.trimmed > 0 && p.committed.is_none();
-        let needs_discard = !self.discard && preview.iter().any(is_untracked);
+        let needs_discard = !self.discard && preview.partitions.iter().any(is_untracked);
         if needs_discard && !self.confirm.dry_run {
             return Err(CliError::needs_discard(
                 "messages for which no consumer stores progress",
             ));
         }
 
-        let total: u64 = preview.iter().map(|p| p.trimmed).sum();
-        let least = if preview.iter().all(|p| p.exact) {
+        let total: u64 = preview.partitions.iter().map(|p| p.trimmed).sum();
+        let least = if preview.partitions.iter().all(|p| p.exact) {
             ""
         } else {
             "at least "
@@ -105,17 +105,17 @@ impl Trim {
             self.topic
         );
         if !out.confirm(global, &self.confirm, &action)? {
-            for p in &preview {
+            for p in &preview.partitions {
                 out.object(&to_json(p, false))?;
             }
             return Ok(Exit::Success);
         }
 
         let done = job.run("deleting", total, "messages", || trim.apply())?;
-        for p in &done {
+        for p in &done.partitions {
             out.object(&to_json(p, true))?;
         }
-        let deleted = done.iter().map(|p| p.trimmed).sum();
+        let deleted = done.partitions.iter().map(|p| p.trimmed).sum();
         out.line(format_args!(
             "{} messages were deleted",
             with_commas(deleted)

@@ -577,7 +577,7 @@ fn topic_changes(t: &Trial) {
     t.retry(|| admin.trim("in", TrimTo::Length(0)).discard().apply());
     assert_eq!(stream_len(&t.server, "in", 0), 0);
 
-    let delete = admin.delete_consumer("in", "c").with_dead_letters();
+    let delete = admin.delete_consumer("in", "c").dead_letters();
     let delete = delete.discard().repeat().force();
     t.retry(|| delete.apply());
     assert_eq!(t.sum("EXISTS", "re:*:{in}:c*"), 0);

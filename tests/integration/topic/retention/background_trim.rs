@@ -566,8 +566,8 @@ fn xdel_and_trim_leave_loadable_rdb() {
     let hole = stream_key("loadable-rdb-hole", 0);
     server.command(&["XDEL", &hole, &last]).unwrap();
     let trim = others.admin().trim("loadable-rdb-hole", TrimTo::Age(HOUR));
-    let trim_report = trim.discard().apply().unwrap();
-    assert_eq!((trim_report[0].trimmed, trim_report[0].length), (120, 120));
+    let trims = trim.discard().apply().unwrap().partitions;
+    assert_eq!((trims[0].trimmed, trims[0].length), (120, 120));
 
     let info = server.command(&["XINFO", "STREAM", &hole]).unwrap();
     let nodes = info
