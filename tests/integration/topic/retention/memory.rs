@@ -192,7 +192,12 @@ fn delayed_messages_are_rejected_and_still_become_due() {
             "0.5",
         ],
     );
-    wait_until("the move", || !exists(&server, "re:dl:{t}"));
+
+    // The credit of so small a server lasts for one batch, so the move takes many round trips.
+    let delayed = || command_int(&server, &["ZCARD", "re:dl:{t}"]);
+    while let left @ 1.. = delayed() {
+        wait_until("the move to continue", || delayed() < left);
+    }
 
     let _consumer = recording(streams.consumer("t"), &seen).start().unwrap();
     seen.wait_for(count);
