@@ -58,6 +58,7 @@ impl AgeLimit {
         topic: &Topic,
         partition: u32,
         report_log: &mut ReportLog,
+        should_continue: &mut dyn FnMut(u64) -> bool,
         timeout: Duration,
     ) -> Result<()> {
         let key = topic.stream(partition);
@@ -71,7 +72,7 @@ impl AgeLimit {
             counts: &counts,
             timeout,
         };
-        let report = sweep(&mut job, &self.limits, self.cutoff)?;
+        let report = sweep(&mut job, &self.limits, self.cutoff, should_continue)?;
 
         let is_newly_released = report_log.log(&topic.name, &report);
         if is_newly_released {

@@ -1,7 +1,8 @@
 //! Schedules trims and scans, on the thread of the topic watcher.
 //!
 //! A round has three steps on each server: find the work of each topic, continue the scan for consumers, and delete.
-//! It leaves gaps between its requests, unless a trim is requested or a server is low on memory.
+//! It leaves gaps between its requests, unless a trim is requested or a server is low on memory. A long trim continues
+//! in the next round, so that the watcher can refresh the topics in between.
 //!
 //! A process that only consumes trims the partitions that it owns, and the elected member of a work queue trims all. A
 //! client that stops waits briefly for requested trims, so that short-lived processes trim too.
@@ -41,6 +42,11 @@ use crate::{
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_mins(1);
 /// How often all partitions are checked while a server is low on memory, and acknowledged messages are deleted.
 const SHORT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a round runs before it interrupts trims. Not shorter than the wait of a client that stops, which ends with
+/// the round.
+const MAX_ROUND_TIME: Duration = Duration::from_secs(1);
+/// How long each partition may be trimmed even after that, so that the first partitions cannot starve the others.
+const MIN_TRIM_TIME: Duration = Duration::from_millis(50);
 
 /// The partitions whose backlog a round checks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -138,6 +144,27 @@ struct Expiry {
     by_age: bool,
 }
 
+/// The time for the trim of one partition.
+struct TimeLimit {
+    until: Instant,
+    /// Whether the trim was stopped, and may have left messages to delete.
+    has_interrupted: bool,
+}
+
+impl TimeLimit {
+    fn new(round_end: Instant) -> Self {
+        Self {
+            until: round_end.max(clock::after(MIN_TRIM_TIME)),
+            has_interrupted: false,
+        }
+    }
+
+    fn should_continue(&mut self) -> bool {
+        self.has_interrupted = clock::now() >= self.until;
+        !self.has_interrupted
+    }
+}
+
 /// The deletions of one topic in one round.
 #[derive(Default)]
 struct Work {
@@ -206,6 +233,7 @@ impl Janitor {
         self.topics.sync(|_| Some(TopicState::default()));
         let mut topics = self.topics.select(|_| true);
         let timeout = round.timeout();
+        let round_end = clock::after(MAX_ROUND_TIME);
         topics.retain_mut(|ServedTopic { topic, state }| {
             let request = requests.get(&topic.name);
             let is_final = request.is_some_and(|request| request.is_final);
@@ -222,7 +250,12 @@ impl Janitor {
             let has_work = state.select_partitions(topic, check, requested);
             let payload_check = if is_final { Check::All } else { check };
             let has_payload_work = state.select_payloads(topic, payload_check, requested);
-            is_final || has_work || has_payload_work || is_due(state.next_step(topic))
+            let is_unfinished = !state.work.partitions.is_empty();
+            is_final
+                || has_work
+                || has_payload_work
+                || is_unfinished
+                || is_due(state.next_step(topic))
         });
 
         let mut is_any_low = false;
@@ -245,7 +278,7 @@ impl Janitor {
 
             for ServedTopic { topic, state } in topics {
                 state.apply_scan(c, topic, discovery, timeout)?;
-                state.delete(c, topic, &self.dead_letters, timeout)?;
+                state.delete(c, topic, &self.dead_letters, round_end, timeout)?;
                 state.log(topic);
             }
             Ok(())
@@ -582,8 +615,9 @@ impl TopicState {
     fn trim(
         &mut self,
         c: &mut Connection,
-        topic: &Topic,
+        topic: &Arc<Topic>,
         work: &Work,
+        round_end: Instant,
         timeout: Duration,
     ) -> Result<()> {
         let knows_consumers = topic.knows_consumers();
@@ -591,9 +625,18 @@ impl TopicState {
         let mut to_measure = Vec::new();
         for (&partition, expiry) in &work.partitions {
             if let Some(limit) = work.age_limit.filter(|_| expiry.by_age && knows_consumers) {
-                let swept = limit.sweep(c, topic, partition, &mut self.report_log, timeout);
+                let mut time = TimeLimit::new(round_end);
+                let has_time = &mut |_| time.should_continue();
+                let swept =
+                    limit.sweep(c, topic, partition, &mut self.report_log, has_time, timeout);
                 self.errors
                     .check(swept.map_err(|e| e.with_key(topic.stream(partition))))?;
+
+                if time.has_interrupted {
+                    // The same cutoff lets the trim end, although more messages expire meanwhile.
+                    self.work.age_limit = Some(limit);
+                    self.continue_later(topic, partition, *expiry);
+                }
             }
             if rejects || expiry.by_ack {
                 to_measure.push(partition);
@@ -608,16 +651,28 @@ impl TopicState {
             return Ok(());
         };
         Partition::measure_each(c, topic, &to_measure, timeout, |c, partition, measured| {
-            let by_ack = work.partitions[&partition].by_ack;
+            let expiry = work.partitions[&partition];
+            let mut time = TimeLimit::new(round_end);
             let trimmed = measured.and_then(|measured| {
-                measured.trim_and_grant(c, topic, by_ack, now_ms, None, timeout)
+                let has_time = &mut |_| time.should_continue();
+                measured.trim_and_grant(c, topic, expiry.by_ack, now_ms, has_time, timeout)
             });
             let trimmed = trimmed.map_err(|e| e.with_key(topic.stream(partition)));
             if self.errors.check(trimmed)? != Some(true) {
                 self.settled.remove(&partition);
             }
+
+            if time.has_interrupted {
+                self.continue_later(topic, partition, expiry);
+            }
             Ok(())
         })
+    }
+
+    /// Adds a partition to the work of the next round, and requests that round.
+    fn continue_later(&mut self, topic: &Arc<Topic>, partition: u32, expiry: Expiry) {
+        self.work.partitions.insert(partition, expiry);
+        topic.request_trim(partition);
     }
 
     /// Deletes the unused payloads of the selected partitions. A later round repeats a deletion that has failed.
@@ -647,8 +702,9 @@ impl TopicState {
     fn delete(
         &mut self,
         c: &mut Connection,
-        topic: &Topic,
+        topic: &Arc<Topic>,
         dead_letters: &DeadLetterStats,
+        round_end: Instant,
         timeout: Duration,
     ) -> Result<()> {
         let work = mem::take(&mut self.work);
@@ -663,7 +719,7 @@ impl TopicState {
             }
         }
 
-        self.trim(c, topic, &work, timeout)?;
+        self.trim(c, topic, &work, round_end, timeout)?;
         // A trim deletes only entries. The memory of their payloads is freed here.
         self.sweep_payloads(c, topic, |p| work.partitions.contains_key(&p), timeout)?;
 

@@ -1,9 +1,6 @@
 //! Measures the backlog of a partition, grants credit for it, and applies the cuts that `plan` decides.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use super::{
     low_watermark::read_topic,
@@ -225,15 +222,16 @@ impl Partition {
         self.limits.rejects() && self.backlog.is_full() && !self.backlog.is_at_limit()
     }
 
-    /// Applies the cuts of `plan`, stopping at `until`, and renews the credit if that depends on them. `now_ms` is the
-    /// [`server_time`]. Returns whether the partition needs no more work until it grows.
+    /// Applies the cuts of `plan`, and renews the credit if that depends on them. `now_ms` is the [`server_time`], and
+    /// `should_continue` is called between the steps of a cut. Returns whether the partition needs no more work until it
+    /// grows.
     pub(super) fn trim_and_grant(
         &self,
         c: &mut Connection,
         topic: &Topic,
         by_ack: bool,
         now_ms: u64,
-        until: Option<Instant>,
+        should_continue: &mut dyn FnMut(u64) -> bool,
         timeout: Duration,
     ) -> Result<bool> {
         let facts = Facts {
@@ -247,7 +245,7 @@ impl Partition {
         let cuts = plan(&facts);
         let mut deleted = 0;
         for cut in &cuts {
-            deleted += self.apply(c, topic, *cut, until, timeout)?;
+            deleted += self.apply(c, topic, *cut, should_continue, timeout)?;
         }
 
         if self.lacks_memory() {
@@ -299,7 +297,7 @@ impl Partition {
                 keep: 0,
                 ..last_cut
             };
-            self.apply(c, topic, all_processed, None, timeout)?;
+            self.apply(c, topic, all_processed, &mut |_| true, timeout)?;
             self.free_payloads(c, topic, timeout)?;
             after = Self::measure(c, topic, partition, timeout.into())?;
         }
@@ -324,20 +322,19 @@ impl Partition {
         c: &mut Connection,
         topic: &Topic,
         cut: Cut,
-        until: Option<Instant>,
+        should_continue: &mut dyn FnMut(u64) -> bool,
         timeout: Duration,
     ) -> Result<u64> {
         let key = topic.stream(self.usage.partition);
-        let mut trimmer = Trimmer {
+        let trimmer = Trimmer {
             stream: key.as_bytes(),
             is_packed: topic.is_packed(),
             trim: self.limits.effective_trim(topic.has_payloads()),
             counts: &topic.trims(self.usage.partition),
             timeout,
-            should_continue: &mut |_| until.is_none_or(|until| clock::now() < until),
         };
 
-        let deleted = trimmer.apply(c, cut)?;
+        let deleted = trimmer.apply(c, cut, should_continue)?;
         if cut.reason == Reason::Memory && deleted > 0 {
             log::warn_throttled!(
                 topic.memory_log.lock(),

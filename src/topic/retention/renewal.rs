@@ -318,7 +318,8 @@ fn trim_briefly(
     timeout: Duration,
 ) -> Result<()> {
     let until = clock::after(MAX_TRIM_TIME);
-    match partition.trim_and_grant(c, topic, false, now_ms, Some(until), timeout) {
+    let has_time = &mut |_| clock::now() < until;
+    match partition.trim_and_grant(c, topic, false, now_ms, has_time, timeout) {
         // A publisher receives this error, although it has not requested a trim.
         Err(e) if e.is_denied() => {
             let cause = e.message();

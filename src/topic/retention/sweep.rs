@@ -48,10 +48,14 @@ pub(super) struct TrimJob<'a> {
 }
 
 /// Deletes the messages before `cutoff`. After an error, some entries may have been deleted.
+///
+/// `should_continue` is called between the steps of the first cut. A forced trim always runs to its end, because it
+/// would not resume below its threshold.
 pub(super) fn sweep(
     job: &mut TrimJob<'_>,
     limits: &RetentionLimits,
     cutoff: StreamId,
+    should_continue: &mut dyn FnMut(u64) -> bool,
 ) -> Result<RetentionReport> {
     let c = &mut *job.connection;
     let stream = job.stream;
@@ -70,15 +74,14 @@ pub(super) fn sweep(
         None if limits.rejects() => StreamId::MIN,
         None => StreamId::MAX,
     };
-    let mut trimmer = Trimmer {
+    let trimmer = Trimmer {
         stream,
         is_packed: read.info.is_packed,
         trim: limits.trim,
         counts: job.counts,
         timeout,
-        should_continue: &mut |_| true,
     };
-    let mut trimmed = trimmer.apply(c, age_cut(low, read.newest(), cutoff))?;
+    let mut trimmed = trimmer.apply(c, age_cut(low, read.newest(), cutoff), should_continue)?;
 
     // A position before the cutoff holds nothing back, unless an expired message follows it.
     let first_held = commands::first_id(stream, low.next(), cutoff.before());
@@ -92,13 +95,13 @@ pub(super) fn sweep(
             keep: 0,
             reason: Reason::BeforeForced,
         };
-        trimmed += trimmer.apply(c, processed)?;
+        trimmed += trimmer.apply(c, processed, &mut |_| true)?;
         forced = forced_cuts(limits, length.run(c, timeout)?, cutoff);
     }
 
     let mut unread = 0;
     for cut in &forced {
-        let deleted = trimmer.apply(c, *cut)?;
+        let deleted = trimmer.apply(c, *cut, &mut |_| true)?;
         job.counts.add_unread(deleted);
         unread += deleted;
     }

@@ -29,13 +29,17 @@ pub(super) struct Trimmer<'a> {
     pub(super) counts: &'a PartitionTrims,
     /// The timeout of one request.
     pub(super) timeout: Duration,
-    /// Called between steps; returns whether to continue.
-    pub(super) should_continue: &'a mut dyn FnMut(u64) -> bool,
 }
 
 impl Trimmer<'_> {
-    /// Returns the number of deleted messages. After an error, some may have been deleted.
-    pub(super) fn apply(&mut self, c: &mut Connection, cut: Cut) -> Result<u64> {
+    /// Returns the number of deleted messages. After an error, some may have been deleted. `should_continue` is called
+    /// between steps.
+    pub(super) fn apply(
+        &self,
+        c: &mut Connection,
+        cut: Cut,
+        should_continue: &mut dyn FnMut(u64) -> bool,
+    ) -> Result<u64> {
         let (exact, counted_as) = match cut.reason {
             Reason::Ack => (true, TrimReason::Ack),
             Reason::Age => (self.trim != Trim::Approx, TrimReason::Age),
@@ -52,16 +56,15 @@ impl Trimmer<'_> {
             ..
         } = *self;
         let options = TrimOptions { exact, timeout };
-        let proceed = &mut *self.should_continue;
         let deleted = if cut.keep == 0 && !is_packed {
-            commands::trim(c, stream, cut.before, options, proceed)?
+            commands::trim(c, stream, cut.before, options, should_continue)?
         } else {
             let surplus = Surplus {
                 before: cut.before,
                 keep: cut.keep,
                 added: None,
             };
-            trim_processed(c, stream, is_packed, surplus, options, proceed)?
+            trim_processed(c, stream, is_packed, surplus, options, should_continue)?
         };
 
         self.counts.add(counted_as, deleted);

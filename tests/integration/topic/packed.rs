@@ -13,7 +13,7 @@ use streamlane::{
     consumer::{ConsumerBuilder, GapCause},
     health::Cause,
     publisher::{DeliveryTime, Publish},
-    testing::{MemoryPublisher, PrivateServer},
+    testing::{Direction, Fault, MemoryPublisher, PrivateServer, Relay},
     *,
 };
 
@@ -104,6 +104,33 @@ impl Fixture {
             &["XSETID", &self.key, &text, "ENTRIESADDED", &added],
         );
         id
+    }
+
+    /// Appends `count` old milliseconds, each with one entry of one message for each of `sizes`.
+    fn append_old(&self, count: u32, sizes: &[u32]) {
+        let script = "local offset = redis.call('XLEN', KEYS[1])
+            for _ = 1, ARGV[1] do
+              local ms = offset + 1
+              for i = 2, #ARGV do
+                offset = offset + 1
+                redis.call('XADD', KEYS[1], ms .. '-' .. offset, 'packed', 1, 'messages', string.rep('x', ARGV[i]))
+              end
+            end";
+        let numbers: Vec<_> = [count].iter().chain(sizes).map(u32::to_string).collect();
+        let mut command = vec!["EVAL", script, "1", &self.key];
+        command.extend(numbers.iter().map(String::as_str));
+        run_command(&self.server, &command);
+    }
+
+    /// Returns the number of `XTRIM` commands in each script call of `action` that has any.
+    fn trim_steps(&self, action: impl FnOnce()) -> Vec<usize> {
+        let monitor = Monitor::of(&self.server);
+        action();
+
+        let commands = monitor.commands(&self.server, &[]);
+        let calls = commands.split(|command| command[0].starts_with("EVAL"));
+        let steps = calls.map(|call| call.iter().filter(|c| c[0] == "XTRIM").count());
+        steps.filter(|n| *n > 0).collect()
     }
 }
 
@@ -443,6 +470,88 @@ fn backlog_limit_and_trimming_count_messages() {
         (trimmed.unwrap()[0].trimmed, fixture.lengths()),
         (20, (0, 0))
     );
+}
+
+#[test]
+fn trim_call_deletes_many_small_entries_but_few_large_ones() {
+    const SMALL: u32 = 10;
+    const LARGE: u32 = 32_000;
+    type Milliseconds = (u32, &'static [u32]);
+    let cases: [(&[Milliseconds], &[usize]); 5] = [
+        (&[(600, &[SMALL])], &[512, 88]),
+        (&[(40, &[LARGE])], &[16, 16, 8]),
+        (&[(100, &[SMALL]), (40, &[LARGE])], &[108, 16, 16]),
+        (&[(20, &[LARGE]), (100, &[SMALL])], &[16, 104]),
+        // The script reads only the first entry of a millisecond.
+        (&[(100, &[SMALL, LARGE])], &[64, 36]),
+    ];
+
+    for (entries, expected) in cases {
+        let fixture = Fixture::new(of_format(Packed));
+        for (count, sizes) in entries {
+            fixture.append_old(*count, sizes);
+        }
+
+        let admin = fixture.streams.admin();
+        let trim = admin.trim(&fixture.topic, TrimTo::Length(0)).discard();
+        let steps = fixture.trim_steps(|| drop(trim.apply().unwrap()));
+        assert_eq!(steps, expected, "{entries:?}");
+        assert_eq!(fixture.lengths(), (0, 0));
+    }
+}
+
+#[test]
+fn publishes_share_the_deletion_of_many_large_entries() {
+    for (size, expected) in [(10, &[40, 1, 1]), (32_000, &[16, 16, 10])] {
+        let dropping = of_format(Packed).when_full(WhenFull::DropOldest);
+        let fixture = Fixture::new(dropping.max_len(11));
+        fixture.append_old(50, &[size]);
+
+        let steps = fixture.trim_steps(|| drop(fixture.publish(0..3, 1)));
+        assert_eq!(steps, expected);
+        assert_eq!(fixture.lengths(), (11, 11));
+    }
+}
+
+#[test]
+fn long_trim_lets_the_topic_refresh_and_then_continues() {
+    const COUNT: u32 = 100_000;
+    let by_length = of_format(Packed).max_len(10);
+    let by_age = retention::retention_settings(SECOND).format(Packed);
+    let by_age = by_age.when_full(WhenFull::DropOldest);
+
+    // Without a refresh, nothing but the trim itself starts the next round.
+    for (settings, refresh, rest) in [
+        (by_length.clone(), SHORT, 10),
+        (by_length, HOUR, 10),
+        (by_age, SHORT, 0),
+    ] {
+        let fixture = Fixture::new(settings);
+        let (server, topic) = (&fixture.server, &fixture.topic);
+        fixture.append_old(COUNT, &[1]);
+        fixture.reset_after(StreamId::new(COUNT.into(), COUNT.into()));
+        let length = || stream_len(server, topic, 0);
+
+        // The trim takes about 200 round trips.
+        let relay = Relay::to(server).unwrap();
+        relay.fault(Direction::Replies, Fault::Delay(ms(50)));
+        let settings = Settings::default().url(relay.url()).topic_refresh(refresh);
+        let streams = Streams::open(settings).unwrap();
+        let _publisher = streams.publisher(topic).unwrap();
+        wait_until("the trim to start", || length() < COUNT.into());
+
+        if refresh == SHORT {
+            let grow = fixture.streams.admin().grow(topic, 2);
+            grow.force().apply().unwrap();
+            wait_for_log(&["topic has grown", topic]);
+            assert!(length() > rest, "the refresh waited for the trim");
+        } else {
+            wait_until("40 calls", || length() < (COUNT - 40 * 512).into());
+        }
+
+        relay.heal();
+        wait_until("the trim to end", || length() == rest);
+    }
 }
 
 #[test]

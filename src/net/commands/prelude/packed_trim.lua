@@ -9,13 +9,21 @@ end
 -- Deletes the oldest entries up to the offset `upto`, but only those before the ID `before`. Returns
 -- the number of deleted messages. Requires `stream_id`.
 --
--- The millisecond of an offset is unknown, so each step deletes the entries of one millisecond. The
--- number of steps is limited to avoid blocking the server. A caller that passes `before` repeats the call.
+-- The millisecond of an offset is unknown, so each step deletes the entries of one millisecond, and copies
+-- the next entry. To avoid blocking the server, a call takes 16 steps, or up to 512 within 256 KiB. Fewer
+-- steps would not keep up with a publisher of small entries. The next call deletes the rest.
 local function trim_packed(stream, state, upto, before)
   local first = state['first-entry']
   local entries = 0
-  for _ = 1, before and 16 or 512 do
+  local bytes = 0
+  for step = 1, 512 do
     if not first or upto < 1 then break end
+    for _, text in ipairs(first[2]) do bytes = bytes + #text end
+
+    -- The other entries of a millisecond are not read. Each counts as a full stream node.
+    local unread = entries - (step - 1)
+    if step > 16 and bytes + 4096 * unread > 262144 then break end
+
     local bound = string.format('%s-%.0f', string.match(first[1], '^%d+'), upto + 1)
     if before and id_less(before, bound) then bound = before end
     if not id_less(first[1], bound) then break end
