@@ -142,6 +142,7 @@ pub mod __private {
     #[cfg(feature = "admin")]
     pub use crate::{
         admin::{
+            entries::tail::initial_lengths,
             session::{
                 Session, check_aof_replay, current_endpoint, primary_conflict, session_for_key,
                 try_commit,

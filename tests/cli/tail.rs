@@ -475,6 +475,104 @@ fn tail_prints_future_ids_although_newer_messages_sort_before_them() {
     assert!(child.wait().unwrap().success());
 }
 
+/// Runs `tail t` with `options`, and calls `action` while the tool is blocked on its output. Returns the exit status, the
+/// number of lines and stderr.
+fn tail_with_pause(
+    server: &PrivateServer,
+    options: &str,
+    action: impl FnOnce(),
+) -> (i32, usize, String) {
+    let args: Vec<_> = ["tail", "t"]
+        .into_iter()
+        .chain(options.split(' '))
+        .collect();
+    let mut child = program_for(server, &args)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    lines.next().unwrap().unwrap();
+    action();
+
+    let count = 1 + lines.map_while(Result::ok).count();
+    let output = CliOutput::of(&child.wait_with_output().unwrap());
+    (output.status, count, output.err)
+}
+
+#[test]
+fn export_fails_only_if_messages_are_deleted_before_it_reads_them() {
+    let server = server();
+    let padding = "x".repeat(1000);
+    let line = |n| format!("{n}{padding}\n");
+    let publish = |partition: &str, count: usize| {
+        let args = ["publish", "t", "--type", "T", "--lines", "--partition"];
+        let input: String = (0..count).map(line).collect();
+        run_with(
+            &server,
+            &[&args[..], &[partition]].concat(),
+            input.as_bytes(),
+        )
+        .stdout(0);
+    };
+
+    // The options, the trimmed partition and its remaining messages, the messages to read, and the lines of a success.
+    let cases = [
+        ("--raw", 0, 100, 6000, None),
+        ("--json", 0, 0, 6000, None),
+        ("--raw", 1, 100, 6000, None),
+        ("--raw --type T --lines 6000", 0, 100, 6000, None),
+        ("--raw --partition 0", 0, 100, 3000, None),
+        ("--raw --partition 0", 1, 100, 3000, Some(3000)),
+        ("--raw --lines 2000", 1, 100, 6000, Some(2000)),
+        ("--raw", 0, 2999, 6000, Some(6000)),
+    ];
+    for format in ["plain", "packed"] {
+        for (options, partition, kept, total, expected) in cases {
+            query(&server, "FLUSHALL");
+            let create = ["topics", "create", "t", "--format", format];
+            run(&server, &create).stdout(0);
+            publish("0", 3000);
+            publish("1", 3000);
+
+            let key = format!("re:s:{{t}}:{partition}");
+            let options = format!("--from start {options}");
+            let (status, lines, error) = tail_with_pause(&server, &options, || {
+                // A packed entry has about 30 of these messages.
+                let entries = number(&server, &format!("XLEN {key}")) * kept / 3000;
+                query(&server, &format!("XTRIM {key} MAXLEN {entries}"));
+
+                // New messages must not make up for the missing ones.
+                publish(&partition.to_string(), 50);
+            });
+
+            let case = format!("{format} {options}, partition {partition}: {lines} lines, {error}");
+            if let Some(expected) = expected {
+                assert_eq!((status, lines, &*error), (0, expected, ""), "{case}");
+            } else {
+                let missing = format!(" {} of {total} messages ", total - lines);
+                assert_eq!(status, 2, "{case}");
+                assert!(error.replace(',', "").contains(&missing), "{case}");
+            }
+        }
+    }
+}
+
+#[test]
+fn export_succeeds_after_earlier_deletions_and_with_a_filter() {
+    let server = server();
+    drop(seed_topic(&server, "t", 1, 30));
+    query(&server, "XTRIM re:s:{t}:0 MAXLEN 20");
+    let id = &ids(&server, "re:s:{t}:0")[5];
+    query(&server, &format!("XDEL re:s:{{t}}:0 {id}"));
+
+    for (filter, count) in [(["--type", "T"], 19), (["--key", "k1"], 2)] {
+        let args = [&["tail", "t", "--from", "start"], &filter[..]].concat();
+        assert_eq!(run(&server, &args).stdout(0).lines().count(), count);
+    }
+}
+
 #[test]
 fn tail_accepts_unlimited_timeouts() {
     let server = server();

@@ -10,7 +10,7 @@
 mod payload_fetch;
 mod payloads;
 mod stored;
-mod tail;
+pub(crate) mod tail;
 
 use std::cmp::Reverse;
 

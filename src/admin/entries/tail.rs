@@ -13,7 +13,11 @@ use crate::{
     },
     base::{Deadline, clock},
     error::Result,
-    net::{Connection, Interrupt, commands, is_silent},
+    net::{
+        Connection, Interrupt,
+        commands::{self, StreamInfo},
+        is_silent,
+    },
     topic::date_position,
     wire::{FieldMap, PartitionStream, StreamId, check_topic, packed, slot_of},
 };
@@ -29,6 +33,9 @@ impl Admin {
     /// Starts tailing all partitions of a topic at `from`.
     ///
     /// Writes no position, consumer group or lease. Blocks for a few round trips, at most the [timeout](Admin::with_timeout).
+    ///
+    /// A tail does not delay trimming, and **skips deleted messages without an error**. Use a consumer to detect
+    /// [gaps](crate::consumer::Gap).
     ///
     /// ```no_run
     /// use std::time::Duration;
@@ -62,11 +69,11 @@ impl Admin {
                 streams, field_map, ..
             } = client.require_layout()?;
             let infos = client.stream_infos(&streams)?.into_iter();
-            let positions = streams.iter().zip(infos).map(|(key, info)| {
-                let info = info.unwrap_or_default();
+            let infos: Vec<_> = infos.map(Option::unwrap_or_default).collect();
+            let positions = streams.iter().zip(&infos).map(|(key, info)| {
                 let position = from.in_stream(info.last);
                 match from {
-                    ResetTo::Date(_) => date_position(client.keys, key.as_bytes(), &info, position),
+                    ResetTo::Date(_) => date_position(client.keys, key.as_bytes(), info, position),
                     _ => Ok(position),
                 }
             });
@@ -80,6 +87,7 @@ impl Admin {
                 streams,
                 field_map,
                 positions,
+                initial_lengths: infos.iter().map(StreamInfo::length).collect(),
                 next_refresh: Deadline::after(REFRESH_INTERVAL),
                 connection: Some(connection),
                 used_ms: clock::coarse_ms(),
@@ -102,6 +110,7 @@ pub struct Tail {
     field_map: Option<FieldMap>,
     /// The last ID returned from each partition.
     positions: Vec<StreamId>,
+    initial_lengths: Vec<u64>,
     /// The entries that follow each position.
     buffers: Vec<ReadAhead>,
     /// When to check for new partitions.
@@ -111,6 +120,11 @@ pub struct Tail {
     used_ms: u64,
     /// The `COUNT` of the last `XREAD`.
     count: usize,
+}
+
+/// Returns the number of messages that each partition had when `tail` was created.
+pub fn initial_lengths(tail: &Tail) -> &[u64] {
+    &tail.initial_lengths
 }
 
 /// The entries of a partition that were read, and wait for older entries of other partitions.

@@ -39,6 +39,8 @@ const INPUT_BUFFER_BYTES: usize = 1 << 20;
 ///   streamlane publish orders --type Reminder --delay 10m '{"id":1}'
 ///   streamlane tail a --from start --json | streamlane publish b --from-json
 ///
+/// A copy is incomplete if `tail` fails, so run that pipe with `set -o pipefail`.
+///
 /// JSON output: one line per message with "id", or with "delayed" and "due" if
 /// --delay is set.
 #[derive(Debug, clap::Args)]

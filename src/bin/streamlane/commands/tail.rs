@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use streamlane::{
+    __private::initial_lengths,
     StreamId,
     admin::{
         Admin,
@@ -16,7 +17,7 @@ use crate::{
     args::{GlobalArgs, parse_header, time::parse_position},
     clock::sleep,
     exit::{CliError, Exit, Result},
-    output::{Output, entry, stderr::print_err},
+    output::{Output, entry, format::with_commas, stderr::print_err},
 };
 
 /// The `BLOCK` timeout of each read. It is also the retry delay, so it limits how often an outage prints an error.
@@ -36,6 +37,10 @@ const MAX_RECENT: usize = 1000;
 /// position to the current end, or indefinitely with --follow. It does not affect
 /// consumers. Messages of a partition are in order, and partitions are merged by
 /// timestamp.
+///
+/// With --from start, it exits with status 2 if messages are deleted before it
+/// reads them. It cannot detect that from another position, with --follow, or if
+/// --lines ends the output.
 ///
 /// External payloads are fetched. Expired payloads are shown as missing.
 ///
@@ -116,17 +121,7 @@ impl Tail {
         }
 
         if self.from.is_some() && !self.follow {
-            let ends = admin.tail(&self.topic, ResetTo::End)?;
-            let last = last_unread(&reader, &ends);
-            let mut has_more = last.is_some();
-            while has_more && left > 0 && !out.is_closed() {
-                let mut entries = reader.next(Duration::ZERO)?;
-
-                // New messages do not end the listing, because another partition can have IDs in the future.
-                has_more = entries.last().is_some_and(|e| Some(e.id()) < last);
-                entries.retain(|e| Some(e.id()) <= ends.position(e.partition()));
-                self.show(&admin, entries, &mut left, out)?;
-            }
+            self.show_to_end(&admin, &mut reader, &mut left, out)?;
         }
 
         while self.follow && left > 0 && !out.is_closed() {
@@ -134,6 +129,51 @@ impl Tail {
             self.show(&admin, entries, &mut left, out)?;
         }
         Ok(Exit::Success)
+    }
+
+    /// Prints up to `left` matching entries before the current end. From the start, fails if any were deleted meanwhile.
+    fn show_to_end(
+        &self,
+        admin: &Admin,
+        reader: &mut TailReader,
+        left: &mut usize,
+        out: &mut Output,
+    ) -> Result<()> {
+        let ends = admin.tail(&self.topic, ResetTo::End)?;
+        let last = last_unread(reader, &ends);
+        let mut has_more = last.is_some();
+        let mut read = 0;
+        while has_more && *left > 0 && !out.is_closed() {
+            let mut entries = reader.next(Duration::ZERO)?;
+
+            // New messages do not end the listing, because another partition can have IDs in the future.
+            has_more = entries.last().is_some_and(|e| Some(e.id()) < last);
+            entries.retain(|e| Some(e.id()) <= ends.position(e.partition()));
+            entries.retain(|e| self.selects(e.partition()));
+            read += entries.len() as u64;
+            self.show(admin, entries, left, out)?;
+        }
+
+        if self.from != Some(ResetTo::Start) || *left == 0 || out.is_closed() {
+            return Ok(());
+        }
+
+        // IDs cannot show whether a trim has deleted only messages that were already read.
+        let lengths = (0..).zip(initial_lengths(&ends));
+        let stored: u64 = lengths
+            .filter(|(p, _)| self.selects(*p))
+            .map(|(_, n)| n)
+            .sum();
+        if read < stored {
+            out.flush()?;
+            return Err(CliError::failed(format!(
+                "the output is incomplete: {} of {} messages were deleted before they were read; \
+                 retry with a faster destination, such as a file",
+                with_commas(stored - read),
+                with_commas(stored)
+            )));
+        }
+        Ok(())
     }
 
     fn show_one(&self, admin: &Admin, partition: u32, id: StreamId, out: &mut Output) -> Result {
@@ -229,11 +269,15 @@ impl Tail {
         self.key.is_some() || self.message_type.is_some() || !self.headers.is_empty()
     }
 
+    fn selects(&self, partition: u32) -> bool {
+        self.partition.is_none_or(|p| p == partition)
+    }
+
     fn matches(&self, e: &StoredEntry) -> bool {
         let same = |wanted: &Option<String>, actual: Text<'_>| {
             wanted.as_deref().is_none_or(|wanted| actual == wanted)
         };
-        self.partition.is_none_or(|p| p == e.partition())
+        self.selects(e.partition())
             && same(&self.key, e.key())
             && same(&self.message_type, e.message_type())
             && self.headers.iter().all(|(name, value)| {
