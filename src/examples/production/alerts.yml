@@ -67,7 +67,7 @@ groups:
         expr: redis_connected_slaves{job="redis"} < 2 and on (job, instance) redis_instance_info{role="master"}
         for: 2m30s
         labels: { severity: warning }
-      # A replaced sentinel counts towards the majority that a failover needs, until `SENTINEL RESET`.
+      # A retired sentinel counts towards the majority that a failover needs, until `SENTINEL RESET`.
       - alert: RedisSentinelMissing
         expr: >
           redis_sentinel_master_ok_sentinels{job="sentinel"} < 3
