@@ -34,7 +34,7 @@ scripts! {
     PUBLISH_EXTERNAL = "publish_external", [permission, "prelude/payload"];
     CHECK_EXTERNAL = "check_external", "allow-oom", [permission, "prelude/payload"];
     PUBLISH_PACKED = "publish_packed", [
-        clock, map, stream_id, "../net/commands/prelude/packed", "prelude/packed_id",
+        clock, map, stream_id, work, "../net/commands/prelude/packed", "prelude/packed_id",
         "../net/commands/prelude/packed_trim"
     ];
 }

@@ -18,7 +18,7 @@ use crate::{
 scripts! {
     TRIM_PROCESSED = "trim_processed", "allow-oom", [map];
     TRIM_PACKED = "trim_packed", "allow-oom", [
-        map, stream_id, "../../net/commands/prelude/packed", "../../net/commands/prelude/packed_trim"
+        map, stream_id, work, "../../net/commands/prelude/packed", "../../net/commands/prelude/packed_trim"
     ];
 }
 

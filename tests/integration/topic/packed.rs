@@ -478,12 +478,12 @@ fn trim_call_deletes_many_small_entries_but_few_large_ones() {
     const LARGE: u32 = 32_000;
     type Milliseconds = (u32, &'static [u32]);
     let cases: [(&[Milliseconds], &[usize]); 5] = [
-        (&[(600, &[SMALL])], &[512, 88]),
+        (&[(200, &[SMALL])], &[128, 72]),
         (&[(40, &[LARGE])], &[16, 16, 8]),
-        (&[(100, &[SMALL]), (40, &[LARGE])], &[108, 16, 16]),
+        (&[(100, &[SMALL]), (40, &[LARGE])], &[104, 16, 16, 4]),
         (&[(20, &[LARGE]), (100, &[SMALL])], &[16, 104]),
         // The script reads only the first entry of a millisecond.
-        (&[(100, &[SMALL, LARGE])], &[64, 36]),
+        (&[(100, &[SMALL, LARGE])], &[32, 32, 32, 4]),
     ];
 
     for (entries, expected) in cases {
@@ -515,7 +515,7 @@ fn publishes_share_the_deletion_of_many_large_entries() {
 
 #[test]
 fn long_trim_lets_the_topic_refresh_and_then_continues() {
-    const COUNT: u32 = 100_000;
+    const COUNT: u32 = 25_000;
     let by_length = of_format(Packed).max_len(10);
     let by_age = retention::retention_settings(SECOND).format(Packed);
     let by_age = by_age.when_full(WhenFull::DropOldest);
@@ -546,7 +546,7 @@ fn long_trim_lets_the_topic_refresh_and_then_continues() {
             wait_for_log(&["topic has grown", topic]);
             assert!(length() > rest, "the refresh waited for the trim");
         } else {
-            wait_until("40 calls", || length() < (COUNT - 40 * 512).into());
+            wait_until("40 calls", || length() < (COUNT - 40 * 128).into());
         }
 
         relay.heal();
