@@ -79,6 +79,12 @@ impl Load {
         format!("{} thread{plural}, {core} core", self.threads)
     }
 
+    /// Returns the share of the time in which a publishing thread had no message to send.
+    pub(crate) fn idle_share(self, latencies: &Latencies) -> f64 {
+        let interval_ns = 1e9 * self.threads as f64 / self.rate as f64;
+        (1.0 - latencies.busy_ns / interval_ns).max(0.0)
+    }
+
     fn measured(self) -> usize {
         (self.duration.as_millis() as u64 * self.rate / 1000) as usize
     }
@@ -122,6 +128,8 @@ pub(crate) struct Latencies {
     pub(crate) publish: Histogram<u64>,
     /// The longest publishing call, from its own start. Unlike `publish`, it excludes the time to catch up after a pause.
     pub(crate) longest_call_ns: u64,
+    /// The mean time for which a message occupies its thread: the wake-up, if the thread was idle, and the call.
+    pub(crate) busy_ns: f64,
     /// Until the handler has the decoded message.
     pub(crate) handler: Histogram<u64>,
     /// The CPU time of this process per message, including any busy thread.
@@ -155,6 +163,18 @@ impl Timestamps {
             times.record(at.load(Relaxed).saturating_sub(load.due(start, number)))?;
         }
         Ok(times)
+    }
+
+    /// Returns [`Latencies::busy_ns`], if these are the times at which the calls returned.
+    fn mean_busy_ns(&self, load: Load, start: u64) -> f64 {
+        let busy_ns = |number: usize| {
+            let previous = number.checked_sub(load.threads).map_or(0, |n| self.get(n));
+            let busy_since = previous.max(load.due(start, number));
+            self.get(number).saturating_sub(busy_since)
+        };
+
+        let total_ns: u64 = (load.warm_up()..load.messages()).map(busy_ns).sum();
+        total_ns as f64 / load.measured() as f64
     }
 }
 
@@ -297,13 +317,15 @@ fn read_bare(
     handled: &Timestamps,
 ) -> BenchResult<()> {
     let mut request = Request::new(key, 100);
-    let deadline = now_ns() + TIMEOUT.as_nanos() as u64;
+    let timeout_ns = TIMEOUT.as_nanos() as u64;
+    let mut deadline = now_ns() + timeout_ns;
     while left > 0 && now_ns() < deadline {
         connection.send(request.after(&cursor))?;
         left -= connection.entries(&mut cursor, |body| {
             // `run` fails if a message is missing.
             if let Ok(order) = serde_json::from_slice::<OrderPlaced>(body) {
                 handled.set(order.number);
+                deadline = handled.get(order.number) + timeout_ns;
             }
         })?;
     }
@@ -406,6 +428,7 @@ where
     Ok(Latencies {
         publish: published.since_due(load, start)?,
         longest_call_ns: longest_call_ns.into_inner(),
+        busy_ns: published.mean_busy_ns(load, start),
         handler: handled.since_due(load, start)?,
         cpu_us: (after.client - before.client) as f64 / 1e3 / load.messages() as f64,
     })

@@ -4,10 +4,12 @@
 //! The server never starts a rewrite or snapshot by itself, so each run contains only those of its row.
 
 use std::{
-    cell::RefCell,
-    collections::BTreeMap,
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, btree_map::Entry},
     fs::{self, File},
     path::Path,
+    thread,
+    time::{Duration, Instant},
 };
 
 use rustix::fs::statfs;
@@ -19,7 +21,9 @@ use streamlane::{
 use tempfile::TempDir;
 
 use crate::{
-    Bench, BenchResult, TIMEOUT, buffered,
+    Bench, BenchResult, TIMEOUT,
+    baseline::command,
+    buffered,
     headline::{RUN_SECONDS, print_steal},
     load,
     machine::describe_file_system,
@@ -32,8 +36,19 @@ use crate::{
 const WINDOW_TOPIC: &str = "window";
 /// The length of the library's resend window.
 const WINDOW_SECONDS: u64 = 120;
-/// Each publish waits for the disk, so one thread cannot reach [`RATE`] with `appendfsync always`.
-const SYNCED_RATE: u64 = 100;
+/// A run in which the sender is idle for less of the time causes a warning.
+const MIN_IDLE_SHARE: f64 = 2.0 / 3.0;
+/// Half of what [`MIN_IDLE_SHARE`] allows, because a rewrite or a change in the machine's speed slows the calls.
+const TARGET_BUSY_SHARE: f64 = (1.0 - MIN_IDLE_SHARE) / 2.0;
+/// The rate of the run that times the calls. Its result is also valid if the sender cannot keep up.
+const PROBE_RATE: u64 = 500;
+/// Leaves 20 messages of a run above the 99th percentile.
+const MIN_MESSAGES: u64 = 2000;
+/// The label and the size in MiB of each AOF that a rewrite deletes.
+const OLD_AOFS: [(&str, u64); 2] = [("64 MB", 64), ("1 GB", 1024)];
+const FILLER_BYTES: usize = 64 << 10;
+/// The server deletes the old AOF in the background, and the disk frees it at a later `fsync`.
+const DELETION_SECONDS: u32 = 3;
 /// Longer than the interval of `appendfsync everysec`.
 const THROUGHPUT_SECONDS: u32 = 2;
 /// `TMPFS_MAGIC` and `RAMFS_MAGIC`.
@@ -56,23 +71,29 @@ struct Condition {
     label: &'static str,
     /// `None` turns the AOF off.
     appendfsync: Option<&'static str>,
-    rate: u64,
     event: Option<Event>,
 }
+
+const NO_PERSISTENCE: Condition = Condition {
+    label: "no persistence",
+    appendfsync: None,
+    event: None,
+};
 
 const BETWEEN_REWRITES: Condition = Condition {
     label: "AOF, between rewrites",
     appendfsync: Some("everysec"),
-    rate: RATE,
+    event: None,
+};
+
+const SYNCED: Condition = Condition {
+    label: "AOF, appendfsync always",
+    appendfsync: Some("always"),
     event: None,
 };
 
 const CONDITIONS: [Condition; 5] = [
-    Condition {
-        label: "no persistence",
-        appendfsync: None,
-        ..BETWEEN_REWRITES
-    },
+    NO_PERSISTENCE,
     BETWEEN_REWRITES,
     Condition {
         label: "AOF, across a rewrite",
@@ -84,13 +105,11 @@ const CONDITIONS: [Condition; 5] = [
         event: Some(|server| SNAPSHOT.run(server)),
         ..BETWEEN_REWRITES
     },
-    Condition {
-        label: "AOF, appendfsync always",
-        appendfsync: Some("always"),
-        rate: SYNCED_RATE,
-        event: None,
-    },
+    SYNCED,
 ];
+
+/// These also run at the [`RATE`] of the [headline](crate::headline), however busy that keeps the sender.
+const HEADLINE_CONDITIONS: [&Condition; 2] = [&NO_PERSISTENCE, &BETWEEN_REWRITES];
 
 /// A job for which the server forks: its command, and its fields in `INFO persistence`.
 struct Job {
@@ -116,33 +135,47 @@ const SNAPSHOT: Job = Job {
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let options = &bench.options;
-    let throughput_title =
-        format!("{PERSISTENCE_GROUP} throughput of a buffered publisher, {BODY_BYTES} B");
-    let is_wanted = |condition: &Condition| {
-        let rows = [BARE, LIBRARY];
-        rows.iter()
-            .any(|row| options.wants(&condition.title(), row))
-            || options.wants(&throughput_title, condition.label)
-    };
-    if !CONDITIONS.iter().any(is_wanted) {
+    let old_aof_title = title("deleting the old AOF of an almost empty server");
+    let headline_title = title(&format!("a fixed rate of {RATE} messages/s"));
+    let throughput_title = title(&format!(
+        "throughput of a buffered publisher, {BODY_BYTES} B"
+    ));
+
+    let wants_old_aof = OLD_AOFS
+        .iter()
+        .any(|(label, _)| options.wants(&old_aof_title, label));
+    let wants_others = wants_latency(options, &headline_title, &HEADLINE_CONDITIONS)
+        || CONDITIONS.iter().any(|condition| {
+            wants_latency(options, &title(condition.label), &[condition])
+                || options.wants(&throughput_title, condition.label)
+        });
+    if !wants_old_aof && !wants_others {
         return Ok(());
     }
 
     // Declared first, so that it is deleted after the server has stopped.
     let dir = create_data_dir(options)?;
     let bench = &start_server(bench, dir.path())?;
-    let messages = fill_window(bench)?;
     let file_system = describe_file_system(dir.path()).unwrap_or_else(|| "unknown".into());
+    println!("\nA rewrite or snapshot runs on the server's cores.\nfile system: {file_system}");
+
+    let cases = OLD_AOFS
+        .map(|(label, megabytes)| Case::new(label, move || delete_old_aof(bench, megabytes)));
+    compare(options, &old_aof_title, &["longest call ms"], cases.into())?;
+    if !wants_others {
+        return Ok(());
+    }
+
+    let messages = fill_window(bench)?;
     println!(
         "\nOne thread publishes typed messages of {BODY_BYTES} B with keys to {PARTITIONS} partitions, beside a consumer.\n\
          Each time starts when its message is due, except the longest call. Another topic holds a resend window of {messages} messages.\n\
-         A rewrite or snapshot runs on the server's cores.\n\
-         file system: {file_system}"
+         The thread is idle while no message is due or in flight."
     );
 
-    for condition in &CONDITIONS {
-        compare_latency(bench, condition)?;
-    }
+    let headline = load_at(options, RATE);
+    compare_latency(bench, &headline_title, headline, &HEADLINE_CONDITIONS)?;
+    compare_conditions(bench)?;
 
     let publisher = &bench.streams.buffered(publish::TOPIC)?;
     let saturate = |condition: &Condition| {
@@ -158,17 +191,146 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     compare(options, &throughput_title, &load::COLUMNS, cases.collect())
 }
 
-fn compare_latency(bench: &Bench, condition: &Condition) -> BenchResult<()> {
+fn title(subject: &str) -> String {
+    format!("{PERSISTENCE_GROUP} {subject}")
+}
+
+/// Returns the longest call of a writer on a bare socket, in ms, across the rewrite of an AOF of this size.
+fn delete_old_aof(bench: &Bench, megabytes: u64) -> BenchResult<Vec<f64>> {
+    let mut connection = bench.connect()?;
+    let append = |body: &[u8]| command(&[b"XADD", b"filler", b"MAXLEN", b"1", b"*", b"b", body]);
+    let mut call = |request: &[u8]| -> BenchResult<Duration> {
+        let start = Instant::now();
+        connection.send(request)?;
+        connection.ids(1)?;
+        Ok(start.elapsed())
+    };
+
+    BETWEEN_REWRITES.apply(&bench.server)?;
+    REWRITE.run(&bench.server)?;
+
+    let large = append(&vec![b'x'; FILLER_BYTES]);
+    let bytes = scaled(&bench.options, megabytes << 20);
+    for _ in 0..bytes / FILLER_BYTES as u64 {
+        call(&large)?;
+    }
+    bench.sync_disk()?;
+
+    let small = append(&[b'x'; BODY_BYTES]);
+    thread::scope(|scope| {
+        let rewrite = scope.spawn(|| -> BenchResult<()> {
+            REWRITE.run(&bench.server)?;
+            thread::sleep(bench.options.event_second * DELETION_SECONDS);
+            Ok(())
+        });
+
+        let mut longest = Duration::ZERO;
+        while !rewrite.is_finished() {
+            longest = longest.max(call(&small)?);
+        }
+
+        rewrite.join().map_err(|_| "the rewrite panicked")??;
+        Ok(vec![longest.as_secs_f64() * 1e3])
+    })
+}
+
+/// Runs each of the [`CONDITIONS`] at a rate that leaves the sender mostly idle.
+///
+/// A busier sender catches up so slowly after a pause that the percentiles show its own backlog.
+fn compare_conditions(bench: &Bench) -> BenchResult<()> {
+    // The conditions in which no call waits for the disk share a rate, so that they are comparable.
+    let mut rates = BTreeMap::new();
+    for condition in &CONDITIONS {
+        let title = title(condition.label);
+        if !wants_latency(&bench.options, &title, &[condition]) {
+            continue;
+        }
+
+        let probed = if condition.appendfsync == SYNCED.appendfsync {
+            &SYNCED
+        } else {
+            &BETWEEN_REWRITES
+        };
+        let rate = match rates.entry(probed.label) {
+            Entry::Occupied(known) => *known.get(),
+            Entry::Vacant(unknown) => *unknown.insert(probe_rate(bench, probed)?),
+        };
+
+        let load = load_at(&bench.options, rate);
+        let least_idle = compare_latency(bench, &title, load, &[condition])?;
+        if least_idle < MIN_IDLE_SHARE {
+            println!(
+                "warning: the sender was idle for only {:.0}% of a run, so the high percentiles for \"{}\" are unreliable",
+                least_idle * 100.0,
+                condition.label
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Times the library's calls for a second, and returns the rate at which they take [`TARGET_BUSY_SHARE`] of the time.
+fn probe_rate(bench: &Bench, condition: &Condition) -> BenchResult<u64> {
     let load = Load {
+        duration: bench.options.event_second,
+        ..load_at(&bench.options, PROBE_RATE)
+    };
+    condition.apply(&bench.server)?;
+    let latencies = paced::library(bench, load, &Client::default())?;
+
+    #[allow(clippy::cast_sign_loss, reason = "the times are positive")]
+    let rate = (TARGET_BUSY_SHARE * 1e9 / latencies.busy_ns) as u64;
+    Ok(rate.clamp(1, RATE))
+}
+
+/// Returns a load that lasts for [`RUN_SECONDS`] or [`MIN_MESSAGES`], whichever is longer.
+fn load_at(options: &Options, rate: u64) -> Load {
+    let messages = if options.is_smoke { 1 } else { MIN_MESSAGES };
+    let needed = Duration::from_millis((messages * 1000).div_ceil(rate));
+    Load {
         threads: 1,
         partitions: PARTITIONS,
         is_busy: false,
-        duration: bench.options.event_second * RUN_SECONDS,
-        rate: condition.rate,
-        event: condition.event,
-    };
+        duration: needed.max(options.event_second * RUN_SECONDS),
+        rate,
+        event: None,
+    }
+}
+
+/// Returns the label, condition and client of each row of a latency table.
+fn latency_rows<'a>(conditions: &[&'a Condition]) -> Vec<(String, &'a Condition, &'static str)> {
+    let mut rows = Vec::new();
+    for &condition in conditions {
+        for client in [BARE, LIBRARY] {
+            let label = match conditions {
+                [_] => client.to_owned(),
+                _ => format!("{client}, {}", condition.label),
+            };
+            rows.push((label, condition, client));
+        }
+    }
+    rows
+}
+
+fn wants_latency(options: &Options, title: &str, conditions: &[&Condition]) -> bool {
+    let rows = latency_rows(conditions);
+    rows.iter().any(|(label, ..)| options.wants(title, label))
+}
+
+/// Runs both clients under each condition, in interleaved rounds. Returns the lowest idle share of any run.
+fn compare_latency(
+    bench: &Bench,
+    title: &str,
+    load: Load,
+    conditions: &[&Condition],
+) -> BenchResult<f64> {
     let runs = RefCell::new(BTreeMap::<_, Samples>::new());
-    let run = |row: &'static str, client: &dyn Fn() -> BenchResult<Latencies>| {
+    let least_idle = Cell::new(1.0_f64);
+    let run = &|label: &str, condition: &Condition, client: &str| {
+        let load = Load {
+            event: condition.event,
+            ..load
+        };
         condition.apply(&bench.server)?;
 
         // A rewrite deletes the old file, whose size must not depend on the earlier runs.
@@ -177,31 +339,46 @@ fn compare_latency(bench: &Bench, condition: &Condition) -> BenchResult<()> {
         }
 
         let before_ms = bench.placement.steal_ms()?;
-        let latencies = client()?;
+        let latencies = match client {
+            BARE => paced::bare(bench, load)?,
+            _ => paced::library(bench, load, &Client::default())?,
+        };
         let steal_ms = bench.placement.steal_ms()?.saturating_sub(before_ms);
+
+        let idle = load.idle_share(&latencies);
+        least_idle.set(least_idle.get().min(idle));
+
         let columns = columns(&latencies);
-        let sample = [&[steal_ms as f64], &*columns].concat();
-        runs.borrow_mut().entry(row).or_default().push(sample);
+        let sample = [&[steal_ms as f64, idle * 100.0], &*columns].concat();
+        let mut runs = runs.borrow_mut();
+        runs.entry(label.to_owned()).or_default().push(sample);
         Ok(columns)
     };
 
-    let bare = || paced::bare(bench, load);
-    let library = || paced::library(bench, load, &Client::default());
-    let cases = vec![
-        Case::baseline(BARE, || run(BARE, &bare)),
-        Case::new(LIBRARY, || run(LIBRARY, &library)),
-    ];
-    compare(&bench.options, &condition.title(), &COLUMNS, cases)?;
+    let rows = latency_rows(conditions);
+    let cases = rows.iter().map(|(label, condition, client)| {
+        let run = move || run(label, condition, client);
+        match *client {
+            BARE => Case::baseline(label, run),
+            _ => Case::new(label, run),
+        }
+    });
+    compare(&bench.options, title, &COLUMNS, cases.collect())?;
 
-    for (row, samples) in runs.into_inner() {
-        print_rounds(row, &samples);
+    let runs = runs.into_inner();
+    if !runs.is_empty() {
+        let seconds = load.duration.as_secs_f64();
+        println!("\nload: {} messages/s for {seconds:.1} s", load.rate);
     }
-    Ok(())
+    for (label, samples) in runs {
+        print_rounds(&label, &samples);
+    }
+    Ok(least_idle.get())
 }
 
-/// Prints each round, so that the disturbed ones can be excluded. A sample is the steal time and then the [`COLUMNS`].
+/// Prints each round, so that the disturbed ones can be excluded. A sample is the steal time, the idle share and then the [`COLUMNS`].
 fn print_rounds(label: &str, samples: &Samples) {
-    let head = [label, "steal ms"].into_iter().chain(COLUMNS);
+    let head = [label, "steal ms", "idle %"].into_iter().chain(COLUMNS);
     let mut rows = vec![head.map(String::from).collect()];
     for (round, sample) in (1..).zip(samples) {
         let mut row = vec![format!("round {round}")];
@@ -265,7 +442,7 @@ fn start_server(bench: &Bench, dir: &Path) -> BenchResult<Bench> {
 ///
 /// The bodies vary, because a rewrite or snapshot compresses them.
 fn fill_window(bench: &Bench) -> BenchResult<u64> {
-    let messages = RATE * WINDOW_SECONDS * bench.options.entries / Options::default().entries;
+    let messages = scaled(&bench.options, RATE * WINDOW_SECONDS);
     let topic = TopicSettings::default().partitions(PARTITIONS);
     let settings = bench.streams.settings().clone();
     let streams = Streams::open(settings.with_topic(WINDOW_TOPIC, topic))?;
@@ -283,14 +460,12 @@ fn fill_window(bench: &Bench) -> BenchResult<u64> {
     Ok(messages)
 }
 
-impl Condition {
-    fn title(&self) -> String {
-        format!(
-            "{PERSISTENCE_GROUP} {}, {} messages/s",
-            self.label, self.rate
-        )
-    }
+/// Scales an amount of data with `--entries`, which a smoke test lowers.
+fn scaled(options: &Options, amount: u64) -> u64 {
+    amount * options.entries / Options::default().entries
+}
 
+impl Condition {
     fn apply(&self, server: &PrivateServer) -> BenchResult<()> {
         let Some(appendfsync) = self.appendfsync else {
             return set_config(server, "appendonly", "no");
