@@ -94,29 +94,34 @@ impl PollingConsumer {
     /// Sets a function that wakes your event loop. Replaces the previous one.
     ///
     /// It is called once immediately, whenever a batch becomes ready, and when the consumer has stopped or failed. After
-    /// each wake-up, call [`try_poll`](Self::try_poll) until it returns `None` or an error. No wake-up is then lost,
-    /// but some find no batch.
+    /// each wake-up, call [`try_poll`](Self::try_poll) a few times at most, so that a backlog cannot starve your other
+    /// events. Unless the last call returned `None`, wake the loop yourself, or a ready batch can wait forever. Some
+    /// wake-ups find no batch.
     ///
     /// The function can run on any thread, on several at once, and inside the methods of this consumer. It must not
-    /// block: write to an `eventfd`, unpark a thread or use `try_send`. A panic is logged.
+    /// block: write to an `eventfd` or use `try_send`. A panic is logged.
     ///
     /// # Examples
     ///
     /// ```no_run
-    /// use std::thread;
+    /// use std::sync::mpsc;
     ///
     /// use streamlane::consumer::PollingConsumer;
     ///
     /// fn run(mut prices: PollingConsumer) -> streamlane::Result<()> {
-    ///     let event_loop = thread::current();
-    ///     prices.on_ready(move || event_loop.unpark()); // Or write to an `eventfd`.
-    ///     loop {
-    ///         thread::park();
-    ///         while let Some(batch) = prices.try_poll()? {
+    ///     let (sender, wake_ups) = mpsc::sync_channel(1);
+    ///     let wake = move || _ = sender.try_send(()); // Or write to an `eventfd`.
+    ///     prices.on_ready(wake.clone());
+    ///
+    ///     for () in wake_ups {
+    ///         if let Some(batch) = prices.try_poll()? {
     ///             println!("{} prices", batch.len());
     ///             batch.commit();
+    ///             wake(); // Another batch may be ready.
     ///         }
+    ///         // Handle the loop's other events here.
     ///     }
+    ///     Ok(())
     /// }
     /// ```
     pub fn on_ready(&mut self, wake: impl Fn() + Send + Sync + 'static) {
