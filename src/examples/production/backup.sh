@@ -5,6 +5,7 @@
 # The server can be the primary or one of its direct replicas. The script fails on a replica that is cut off. A replica
 # may take `repl-timeout` (60 s) to notice that, and a replica of a replica never does.
 #
+# Run it as the server's user, not as root, after `install -d -o redis -m 700 /var/backups/redis`.
 # `redis-check-rdb` must have the server's version. Valkey calls it `valkey-check-rdb`.
 set -eu
 dump=/var/lib/redis/dump.rdb

@@ -110,7 +110,7 @@ pub(super) fn restore(
 
     fs::remove_file(primary.dir().join("dump.rdb")).unwrap();
     page.run();
-    page.follow("Start the primary with `--appendonly no`", || {
+    page.follow("start the primary with `--appendonly no`", || {
         primary.restart_with(&["--appendonly", "no"]).unwrap();
         wait_for_info(primary, &["\nloading:0"]);
     });

@@ -265,10 +265,9 @@ impl Site {
             return;
         }
 
-        for host in &self.hosts {
-            println!("{}{}", host.server.log(), host.sentinel.log());
-        }
-        panic!("timed out waiting for: {description}");
+        let log = |host: &Host| host.server.log() + &host.sentinel.log();
+        let logs: String = self.hosts.iter().map(log).collect();
+        panic!("timed out waiting for: {description}\n{logs}");
     }
 
     pub(super) fn wait_for_replicas(&self, primary: usize) {

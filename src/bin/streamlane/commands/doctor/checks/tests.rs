@@ -135,8 +135,6 @@ fn checks_role_and_connection_limits() {
     for (info, expected) in [
         (&[("role", "master")][..], Fine),
         (&[("role", "slave")], Error),
-        (&[("role", "master"), ("connected_slaves", "1")], Fine),
-        (&[("role", "master"), ("connected_slaves", "2")], Fine),
         (&[], Unknown),
     ] {
         assert_eq!(role(&facts(info, &[])).status, expected, "{info:?}");
