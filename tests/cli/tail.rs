@@ -560,6 +560,31 @@ fn export_fails_only_if_messages_are_deleted_before_it_reads_them() {
 }
 
 #[test]
+fn export_fails_if_payloads_are_trimmed_before_it_fetches_them_but_not_if_they_have_expired() {
+    let server = server();
+    let topic = streamlane::config::TopicSettings::default().partitions(1);
+    let settings = streamlane::Settings::default().url(server.url());
+    let settings = settings.with_topic("t", topic.claim_check_above(1024));
+    let streams = streamlane::Streams::open(settings).unwrap();
+    let publisher = streams.publisher("t").unwrap();
+    for _ in 0..40 {
+        publisher.publish("k", "T", "x".repeat(200_000)).unwrap();
+    }
+
+    let expired = query(&server, "KEYS re:x:*").items()[0].text();
+    query(&server, &format!("DEL {expired}"));
+    let (status, lines, error) = tail_with_pause(&server, "--from start --json", || {});
+    assert_eq!((status, lines, &*error), (0, 40, ""));
+
+    let (status, lines, error) = tail_with_pause(&server, "--from start --json", || {
+        let trim = ["trim", "t", "--max-len", "0", "--discard", "--yes"];
+        assert_eq!(run(&server, &trim).status, 0);
+    });
+    assert_eq!((status, lines), (2, 40), "{error}");
+    assert!(error.contains(" of 40 messages were deleted"), "{error}");
+}
+
+#[test]
 fn export_succeeds_after_earlier_deletions_and_with_a_filter() {
     let server = server();
     drop(seed_topic(&server, "t", 1, 30));

@@ -1,13 +1,13 @@
 //! `streamlane tail`: prints the messages of a topic.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use streamlane::{
     __private::initial_lengths,
     StreamId,
     admin::{
         Admin,
-        entries::{StoredEntry, Tail as TailReader},
+        entries::{PayloadState, StoredEntry, Tail as TailReader},
         reset::ResetTo,
     },
     message::Text,
@@ -139,6 +139,7 @@ impl Tail {
         left: &mut usize,
         out: &mut Output,
     ) -> Result<()> {
+        let is_export = self.from == Some(ResetTo::Start);
         let ends = admin.tail(&self.topic, ResetTo::End)?;
         let last = last_unread(reader, &ends);
         let mut has_more = last.is_some();
@@ -151,10 +152,14 @@ impl Tail {
             entries.retain(|e| Some(e.id()) <= ends.position(e.partition()));
             entries.retain(|e| self.selects(e.partition()));
             read += entries.len() as u64;
-            self.show(admin, entries, left, out)?;
+
+            let without_payload = self.show(admin, entries, left, out)?;
+            if is_export {
+                read -= self.count_deleted(admin, &without_payload)?;
+            }
         }
 
-        if self.from != Some(ResetTo::Start) || *left == 0 || out.is_closed() {
+        if !is_export || *left == 0 || out.is_closed() {
             return Ok(());
         }
 
@@ -168,12 +173,33 @@ impl Tail {
             out.flush()?;
             return Err(CliError::failed(format!(
                 "the output is incomplete: {} of {} messages were deleted before they were read; \
-                 retry with a faster destination, such as a file",
+                 write to a file or pause the publishers, and retry",
                 with_commas(stored - read),
                 with_commas(stored)
             )));
         }
         Ok(())
+    }
+
+    /// Counts the entries that are no longer stored. Their payloads were trimmed with them, and have not just expired.
+    fn count_deleted(&self, admin: &Admin, entries: &[StoredEntry]) -> Result<u64> {
+        let mut deleted = 0;
+
+        // A trim starts at the oldest entry, so it has not reached the entries after a stored one.
+        let mut stored_partitions = BTreeSet::new();
+        for entry in entries {
+            let partition = entry.partition();
+            if stored_partitions.contains(&partition) {
+                continue;
+            }
+
+            if admin.entry(&self.topic, partition, entry.id())?.is_some() {
+                stored_partitions.insert(partition);
+            } else {
+                deleted += 1;
+            }
+        }
+        Ok(deleted)
     }
 
     fn show_one(&self, admin: &Admin, partition: u32, id: StreamId, out: &mut Output) -> Result {
@@ -234,20 +260,23 @@ impl Tail {
         recent.reverse();
 
         let mut unlimited = usize::MAX;
-        self.show(admin, recent, &mut unlimited, out)
+        self.show(admin, recent, &mut unlimited, out)?;
+        Ok(())
     }
 
-    /// Prints up to `left` matching entries, fetching their payloads page by page.
+    /// Prints up to `left` matching entries, fetching their payloads page by page. Returns those whose payload is missing.
     fn show(
         &self,
         admin: &Admin,
         mut entries: Vec<StoredEntry>,
         left: &mut usize,
         out: &mut Output,
-    ) -> Result<()> {
+    ) -> Result<Vec<StoredEntry>> {
         entries.retain(|e| self.matches(e));
         entries.truncate(*left);
         *left -= entries.len();
+
+        let mut without_payload = Vec::new();
         while !entries.is_empty() && !out.is_closed() {
             let page = self.with_retry(|| admin.fetch_payloads(&mut entries))?;
             for entry in entries.drain(..page) {
@@ -259,10 +288,14 @@ impl Tail {
                 } else {
                     out.line(entry::line(&entry))?;
                 }
+
+                if matches!(entry.payload(), Some(PayloadState::Missing(_))) {
+                    without_payload.push(entry);
+                }
             }
         }
 
-        Ok(())
+        Ok(without_payload)
     }
 
     fn filters_by_content(&self) -> bool {
