@@ -1,8 +1,8 @@
 //! Schedules trims and scans, on the thread of the topic watcher.
 //!
 //! A round has three steps on each server: find the work of each topic, continue the scan for consumers, and delete.
-//! It leaves gaps between its requests, unless a trim is requested or a server is low on memory. A long trim continues
-//! in the next round, so that the watcher can refresh the topics in between.
+//! It leaves gaps between its requests, unless a trim is requested or a server is low on memory. A long trim of a
+//! packed topic continues in the next round, so that the watcher can refresh the topics in between.
 //!
 //! A process that only consumes trims the partitions that it owns, and the elected member of a work queue trims all. A
 //! client that stops waits briefly for requested trims, so that short-lived processes trim too.
@@ -146,21 +146,24 @@ struct Expiry {
 
 /// The time for the trim of one partition.
 struct TimeLimit {
-    until: Instant,
+    until: Option<Instant>,
     /// Whether the trim was stopped, and may have left messages to delete.
     has_interrupted: bool,
 }
 
 impl TimeLimit {
-    fn new(round_end: Instant) -> Self {
+    /// A plain topic has no limit. Its steps are larger, and over a distant link each interruption would cost more round
+    /// trips than the steps in between.
+    fn new(topic: &Topic, round_end: Instant) -> Self {
+        let until = round_end.max(clock::after(MIN_TRIM_TIME));
         Self {
-            until: round_end.max(clock::after(MIN_TRIM_TIME)),
+            until: topic.is_packed().then_some(until),
             has_interrupted: false,
         }
     }
 
     fn should_continue(&mut self) -> bool {
-        self.has_interrupted = clock::now() >= self.until;
+        self.has_interrupted = self.until.is_some_and(|until| clock::now() >= until);
         !self.has_interrupted
     }
 }
@@ -625,7 +628,7 @@ impl TopicState {
         let mut to_measure = Vec::new();
         for (&partition, expiry) in &work.partitions {
             if let Some(limit) = work.age_limit.filter(|_| expiry.by_age && knows_consumers) {
-                let mut time = TimeLimit::new(round_end);
+                let mut time = TimeLimit::new(topic, round_end);
                 let has_time = &mut |_| time.should_continue();
                 let swept =
                     limit.sweep(c, topic, partition, &mut self.report_log, has_time, timeout);
@@ -652,7 +655,7 @@ impl TopicState {
         };
         Partition::measure_each(c, topic, &to_measure, timeout, |c, partition, measured| {
             let expiry = work.partitions[&partition];
-            let mut time = TimeLimit::new(round_end);
+            let mut time = TimeLimit::new(topic, round_end);
             let trimmed = measured.and_then(|measured| {
                 let has_time = &mut |_| time.should_continue();
                 measured.trim_and_grant(c, topic, expiry.by_ack, now_ms, has_time, timeout)
