@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use streamlane::{
     Message, Record, Settings, Streams,
-    config::{Delivery, OnError},
+    config::{Delivery, OnError, TopicSettings},
     consumer::LaneState,
     health::Cause,
     testing::{PrivateServer, Reply},
@@ -207,8 +207,19 @@ fn doctor_checks_the_replicas_of_only_the_nodes_that_a_topic_uses() {
     let cluster = PrivateCluster::start(2, 0).unwrap();
     let file = cluster.nodes()[0].dir().join("settings.toml");
     let settings = "topics.orders = { wait_for_replicas = 1 }\n\
-                    topics.spread = { wait_for_replicas = 1, co_locate_partitions = false }";
+                    topics.wide = { wait_for_replicas = 1 }\n\
+                    topics.narrow = { wait_for_replicas = 1 }\n\
+                    topics.planned = { wait_for_replicas = 1, co_locate_partitions = false, partitions = 12 }";
     std::fs::write(&file, settings).unwrap();
+
+    let streams = Streams::connect(cluster.url()).unwrap();
+    for (topic, partitions) in [("wide", 12), ("narrow", 1)] {
+        let spread = TopicSettings::default().co_locate_partitions(false);
+        streams
+            .admin()
+            .create(topic, spread.partitions(partitions))
+            .unwrap();
+    }
 
     let line = format!("doctor --json --settings {}", file.display());
     let findings = run(&cluster, &line).objects(1);
@@ -218,9 +229,11 @@ fn doctor_checks_the_replicas_of_only_the_nodes_that_a_topic_uses() {
         errors.map(|f| f["server"].as_str().unwrap()).collect()
     };
 
-    let owner = cluster.owner("{orders}").unwrap().port();
-    assert_eq!(servers("orders"), [format!("127.0.0.1:{owner}")]);
-    assert_eq!(servers("spread").len(), 2);
+    let owner = |key| format!("127.0.0.1:{}", cluster.owner(key).unwrap().port());
+    assert_eq!(servers("orders"), [owner("{orders}")]);
+    assert_eq!(servers("narrow"), [owner("re:s:narrow:0")]);
+    assert_eq!(servers("wide").len(), 2);
+    assert_eq!(servers("planned").len(), 2);
 }
 
 #[test]

@@ -152,7 +152,7 @@ fn checks_role_and_connection_limits() {
 #[test]
 fn counts_only_replicas_that_can_confirm_a_write() {
     for (second, required, known, expected) in [
-        ("state=online,lag=1", 2, Some(2), &[][..]),
+        ("ip=::1,state=online,offset=9,lag=1", 2, Some(2), &[][..]),
         ("state=online,lag=1", 3, None, &[Error]),
         ("state=online,lag=1", 1, Some(3), &[Warn]),
         ("state=online,lag=1", 2, Some(1), &[]),
@@ -161,8 +161,7 @@ fn counts_only_replicas_that_can_confirm_a_write() {
         ("state=online,lag=4", 1, None, &[]),
     ] {
         let info = [
-            ("connected_slaves", "2"),
-            ("slave0", "ip=::1,port=1,state=online,offset=9,lag=0"),
+            ("connected_slaves", "2"), // The first has no details.
             ("slave1", second),
         ];
         let mut facts = facts(&info, &[]);
