@@ -567,21 +567,26 @@ fn export_fails_if_payloads_are_trimmed_before_it_fetches_them_but_not_if_they_h
     let settings = settings.with_topic("t", topic.claim_check_above(1024));
     let streams = streamlane::Streams::open(settings).unwrap();
     let publisher = streams.publisher("t").unwrap();
-    for _ in 0..40 {
-        publisher.publish("k", "T", "x".repeat(200_000)).unwrap();
+
+    // The first read returns all entries, but each payload is a page of its own.
+    for _ in 0..4 {
+        publisher.publish("k", "T", "x".repeat(9 << 20)).unwrap();
     }
+    let payloads = query(&server, "KEYS re:x:*");
 
-    let expired = query(&server, "KEYS re:x:*").items()[0].text();
-    query(&server, &format!("DEL {expired}"));
-    let (status, lines, error) = tail_with_pause(&server, "--from start --json", || {});
-    assert_eq!((status, lines, &*error), (0, 40, ""));
-
-    let (status, lines, error) = tail_with_pause(&server, "--from start --json", || {
-        let trim = ["trim", "t", "--max-len", "0", "--discard", "--yes"];
+    let export = |action: &dyn Fn()| tail_with_pause(&server, "--from start --raw", action);
+    let (status, lines, error) = export(&|| {
+        let trim = ["trim", "t", "--max-len", "1", "--discard", "--yes"];
         assert_eq!(run(&server, &trim).status, 0);
     });
-    assert_eq!((status, lines), (2, 40), "{error}");
-    assert!(error.contains(" of 40 messages were deleted"), "{error}");
+    assert_eq!((status, lines), (2, 4), "{error}");
+    assert!(error.contains(" of 4 messages were deleted"), "{error}");
+
+    for payload in payloads.items() {
+        query(&server, &format!("DEL {}", payload.text()));
+    }
+    let (status, lines, error) = export(&|| {});
+    assert_eq!((status, lines), (0, 1), "{error}");
 }
 
 #[test]
