@@ -5,7 +5,8 @@
 //!
 //! The builders that change a topic or consumer have `preview`, which modifies nothing, and
 //! `apply`. A preview is named after its builder: [`DeleteTopic`](topics::DeleteTopic) returns a
-//! [`DeleteTopicPreview`](topics::DeleteTopicPreview). See the [runbooks](crate::guide::runbooks).
+//! [`DeleteTopicPreview`](topics::DeleteTopicPreview). A [`Skip`](consumers::Skip) returns the state of its message instead.
+//! See the [runbooks](crate::guide::runbooks).
 
 // Shared by the public modules:
 // - `context`: settings and connections. `cache`: results that calls share.
