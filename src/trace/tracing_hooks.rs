@@ -173,7 +173,8 @@ impl Drop for ContextGuard {
     }
 }
 
-#[cfg(all(test, not(loom)))]
+#[cfg(test)]
+#[cfg(not(loom))]
 mod tests {
     use std::{sync::mpsc, time::Duration};
 
