@@ -77,6 +77,7 @@ macro_rules! pages {
 [testing]: crate::guide::testing
 [timers]: crate::guide::timers
 [tool]: crate::guide::tool
+[tracing]: crate::guide::tracing
 [tutorial]: crate::guide::tutorial
 [work queues]: crate::guide::work_queues
 
