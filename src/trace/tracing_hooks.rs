@@ -173,8 +173,7 @@ impl Drop for ContextGuard {
     }
 }
 
-#[cfg(test)]
-#[cfg(not(loom))]
+#[cfg(all(test, not(loom)))]
 mod tests {
     use std::{sync::mpsc, time::Duration};
 
@@ -196,11 +195,11 @@ mod tests {
 
     impl Visit for Exporter {
         fn record_i64(&mut self, field: &Field, value: i64) {
-            self.0.send(format!("{field}={value}")).unwrap();
+            _ = self.0.send(format!("{field}={value}"));
         }
 
         fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-            self.0.send(format!("{field}='{value:?}'")).unwrap();
+            _ = self.0.send(format!("{field}='{value:?}'"));
         }
     }
 
