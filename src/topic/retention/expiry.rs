@@ -51,6 +51,17 @@ impl AgeLimit {
         Ok(Some(Self { limits, cutoff }))
     }
 
+    /// Reloads the topic's limits, and returns whether they are unchanged.
+    pub(super) fn is_current(
+        self,
+        c: &mut Connection,
+        topic: &Topic,
+        timeout: Duration,
+    ) -> Result<bool> {
+        let current = Self::load(c, topic, timeout)?;
+        Ok(current.is_some_and(|current| current.limits == self.limits))
+    }
+
     /// Trims a partition, and logs if a consumer holds that back. In a `drop_oldest` topic, it can delete unread messages.
     pub(super) fn sweep(
         self,

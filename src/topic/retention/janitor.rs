@@ -555,9 +555,15 @@ impl TopicState {
                 .iter()
                 .any(|c| c.ack_delete == AckDelete::Immediate);
         }
+
+        let interrupted = self.work.age_limit.take();
         if self.work.requested.by_age || is_due(self.last.age_due(topic)) {
             self.last.age = clock::now();
             self.work.age_limit = AgeLimit::load(c, topic, timeout)?;
+        } else if let Some(limit) = interrupted
+            && limit.is_current(c, topic, timeout)?
+        {
+            self.work.age_limit = Some(limit);
         }
         if !by_ack && self.work.age_limit.is_none() {
             return Ok(());

@@ -555,6 +555,68 @@ fn long_trim_lets_the_topic_refresh_and_then_continues() {
 }
 
 #[test]
+fn interrupted_trim_continues_only_with_unchanged_limits() {
+    const COUNT: u32 = 25_000;
+    const UNREAD: u32 = 1000;
+
+    let check = |field: &str, value: &str, is_changed: bool| {
+        let topic = of_format(Packed).partitions(2).max_len(UNREAD.into());
+        let topic = topic.when_full(WhenFull::DropOldest).retention(DAY);
+        let mut fixture = Fixture::new(topic);
+        fixture.append_old(COUNT, &[1]);
+        fixture.reset_after(StreamId::new(COUNT.into(), COUNT.into()));
+        fixture.key = stream_key(&fixture.topic, 1);
+        let (server, topic) = (&fixture.server, &fixture.topic);
+        let length = |partition| stream_len(server, topic, partition);
+        run_command(server, &["HSET", &positions_key(topic), "1", "0-0"]);
+
+        // A consumer that stops starts a trim. Neither another trim nor a refresh is due during the test.
+        let relay = Relay::to(server).unwrap();
+        let settings = Settings::default().url(relay.url()).topic_refresh(HOUR);
+        let rarely = TopicSettings::default().background_trim_interval(HOUR);
+        let streams = Streams::open(settings.with_topic(topic, rarely)).unwrap();
+        let _publisher = streams.publisher(topic).unwrap();
+        let consumer = recording(streams.consumer(topic).name("c"), &Seen::default());
+        let consumer = consumer.start().unwrap();
+        wait_until_running(&consumer);
+        relay.fault(Direction::Replies, Fault::Delay(ms(50)));
+        let _ = consumer.stop();
+        wait_until("the trim to start", || length(0) < COUNT.into());
+
+        // `alter` would also finish the trim.
+        run_command(
+            server,
+            &["HSET", &format!("re:m:{{{topic}}}"), field, value],
+        );
+
+        // A round that began before the change has selected its partitions by its next deletion.
+        let at_change = length(0);
+        testing::eventually(3 * SECOND, || length(0) < at_change);
+        fixture.append_old(UNREAD, &[1]);
+
+        let loses_unread = || length(1) < UNREAD.into();
+        if is_changed {
+            assert!(!testing::eventually(5 * SECOND, loses_unread));
+        } else {
+            wait_until("the old threshold to apply", loses_unread);
+            relay.heal();
+            wait_until("the trim to end", || length(0) == 0);
+        }
+    };
+
+    thread::scope(|s| {
+        for (field, value, is_changed) in [
+            ("maxLen", "1000", false),
+            ("maxLen", "1000000", true),
+            ("whenFull", "Reject", true),
+            ("retentionSeconds", "None", true),
+        ] {
+            s.spawn(move || check(field, value, is_changed));
+        }
+    });
+}
+
+#[test]
 fn age_limit_keeps_an_entry_with_unprocessed_messages() {
     let fixture = Fixture::new(of_format(Packed).retention(SECOND).max_len(1000));
     let ids = fixture.publish(0..60, 20);
