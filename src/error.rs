@@ -21,7 +21,7 @@ pub enum ErrorKind {
     NotFound,
     /// Name resolution, connecting or the handshake failed.
     Connect,
-    /// An established connection failed, or a thread could not be started.
+    /// An established connection failed, or a thread or the HTTP server could not be started.
     Io,
     /// No complete reply arrived before the deadline.
     Timeout,

@@ -27,8 +27,10 @@ use crate::{
         thread::{ThreadRole, spawn},
         unwind,
     },
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
 };
+
+const OPERATION: &str = "serve HTTP";
 
 /// Above this limit, a new connection evicts the oldest one.
 const MAX_CLIENTS: usize = 32;
@@ -59,8 +61,10 @@ pub struct HttpServer {
 impl HttpServer {
     /// Listens on the first address that can be bound.
     pub(crate) fn start(addr: impl ToSocketAddrs, routes: Arc<Routes>) -> Result<Self> {
-        let failed = |e| Error::io("listen for HTTP", e);
-        let listener = TcpListener::bind(addr).map_err(failed)?;
+        let addrs: Vec<_> = addr.to_socket_addrs().map_err(invalid_address)?.collect();
+        let failed = |e| cannot_listen(&addrs, e);
+
+        let listener = TcpListener::bind(&*addrs).map_err(failed)?;
         listener.set_nonblocking(true).map_err(failed)?;
         let addr = listener.local_addr().map_err(failed)?;
         let (stop, stopped) = UnixStream::pair().map_err(failed)?;
@@ -84,6 +88,20 @@ impl HttpServer {
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
+}
+
+/// `ToSocketAddrs` has no text, so this error cannot name the address.
+fn invalid_address(cause: io::Error) -> Error {
+    let message = "cannot listen on an address that does not resolve";
+    Error::new(ErrorKind::Io, OPERATION, message)
+        .with_source(cause)
+        .with_advice("use a host and a port, such as 0.0.0.0:9464".into())
+}
+
+fn cannot_listen(addrs: &[SocketAddr], cause: io::Error) -> Error {
+    let addrs: Vec<_> = addrs.iter().map(SocketAddr::to_string).collect();
+    let message = format!("cannot listen on {}", addrs.join(" or "));
+    Error::new(ErrorKind::Io, OPERATION, message).with_source(cause)
 }
 
 impl Drop for HttpServer {

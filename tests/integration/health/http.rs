@@ -268,3 +268,22 @@ fn liveness_passes_when_blocked_stopped_or_disconnected() {
     wait_until("readiness to fail", || get(addr, "/readyz").0 == 503);
     assert_eq!(get(addr, "/healthz").0, 200, "live while disconnected");
 }
+
+#[test]
+fn failure_to_listen_names_the_address() {
+    let server = server();
+    let streams = Streams::connect(server.url()).unwrap();
+    let first = streams.serve_http("127.0.0.1:0").unwrap();
+    let in_use = first.addr().to_string();
+
+    for (address, cause) in [
+        (&*in_use, &*format!("cannot listen on {in_use}: Address")),
+        ("192.0.2.1:9464", "cannot listen on 192.0.2.1:9464: "),
+        (":9464", "such as 0.0.0.0:9464"),
+        ("127.0.0.1", "such as 0.0.0.0:9464"),
+    ] {
+        let text = streams.serve_http(address).unwrap_err().to_string();
+        assert!(text.contains("cannot listen"), "{text}");
+        assert!(text.contains(cause), "{text}");
+    }
+}
