@@ -14,6 +14,24 @@ mod service {
     }
 
     include!("tutorial/main.rs");
+
+    #[test]
+    fn table_outside_of_the_settings_is_refused() -> anyhow::Result<()> {
+        let service = include_str!("production/service.toml");
+        let file = format!("probes = ''\n[streamlane]\n{service}");
+        let nested = file.replace("\n[topics", "\n[streamlane.topics");
+        let nested = nested.replace("\n[consumers", "\n[streamlane.consumers");
+
+        let config: Config = toml::from_str(&nested)?;
+        assert_eq!(config.streamlane.topic("orders").wait_for_replicas, 1);
+
+        for table in ["topics.orders]", "consumers.billing]"] {
+            let file = nested.replace(&format!("\n[streamlane.{table}"), &format!("\n[{table}"));
+            let error = toml::from_str::<Config>(&file).err();
+            assert!(error.is_some_and(|e| e.to_string().contains(table)));
+        }
+        Ok(())
+    }
 }
 
 use std::{

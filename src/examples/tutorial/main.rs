@@ -97,6 +97,7 @@ fn notifier(
 }
 
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Config {
     probes: String,
     streamlane: Settings,
