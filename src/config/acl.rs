@@ -149,10 +149,7 @@ impl AclRules {
         self.with(AclRole::Publisher, true)
             .with(AclRole::Packed, topic.is_packed())
             .with(AclRole::ClaimCheck, topic.claim_check_above.is_some())
-            .with(
-                AclRole::WaitForReplicas,
-                topic.is_durable() && !topic.wait_for_fsync,
-            )
+            .with(AclRole::WaitForReplicas, topic.wait_for_replicas > 0)
     }
 
     pub(crate) fn consumer(self, consumer: &ConsumerSettings) -> Self {

@@ -34,8 +34,8 @@ pub(crate) struct PublisherConnections {
     max_silence: Duration,
     /// By cluster node. The only key outside a cluster is `None`.
     nodes: Mutex<Vec<(Option<Address>, Weak<MultiplexedNode>)>>,
-    /// For sockets that were checked for no wait command, for `WAIT` and for `WAITAOF`.
-    pools: [Arc<Pool>; 3],
+    /// For sockets that were checked for no wait command, for `WAIT`, for `WAITAOF` and for both.
+    pools: [Arc<Pool>; 4],
 }
 
 impl PublisherConnections {
@@ -58,7 +58,8 @@ impl PublisherConnections {
 
     /// Returns the pool whose sockets support the topic's durability.
     pub(super) fn pool(&self, settings: &TopicSettings) -> &Arc<Pool> {
-        &self.pools[usize::from(settings.is_durable()) + usize::from(settings.wait_for_fsync)]
+        let has_replicas = settings.wait_for_replicas > 0;
+        &self.pools[usize::from(has_replicas) + 2 * usize::from(settings.wait_for_fsync)]
     }
 
     fn node(&self, address: Option<Address>) -> Arc<MultiplexedNode> {

@@ -8,7 +8,7 @@ use std::{slice, sync::Arc, time::Duration};
 
 use super::{
     delayed::{self, DeliveryTime, ScheduledMessage, ScriptReply},
-    durability::{encode_first_wait, not_durable},
+    durability::not_durable,
     encoder::Encoder,
     marker::Dedupe,
     pipeline::Pipeline,
@@ -79,22 +79,15 @@ impl DelayCall {
             .map_err(|e| encoder.add_context(e, partition))?;
 
         let deadline = self.deadline;
-        let settings = &encoder.context().topic.settings;
         let marker = Dedupe {
             id: &self.marker_id,
             ttl: self.marker_ttl,
         };
-        let has_wait = settings.is_durable();
         let mut wait = FirstWait::default();
         let reply = with_eval_fallback(|mode| {
-            let encode = |out: &mut Vec<u8>| {
-                encode(out, marker, mode);
-                if has_wait {
-                    encode_first_wait(out, settings, deadline);
-                }
-            };
+            let encode = |out: &mut Vec<u8>| encode(out, marker, mode);
             let by = reply_deadline(bytes, deadline);
-            let reply = pipeline.run_one(connection, by, has_wait, encode, |reply| {
+            let reply = pipeline.run_one(connection, by, deadline, encode, |reply| {
                 let reply = ScriptReply::parse(encoder, reply)?;
                 Ok((parse(reply)?, reply.is_repeated))
             });

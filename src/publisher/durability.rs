@@ -83,6 +83,85 @@ pub(crate) fn wait_for_replica(connection: &mut Connection, key: &str, by: Deadl
     DurableWait::new(settings, connection).run(by)
 }
 
+/// The command of one step of a wait.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum WaitCommand {
+    Wait,
+    WaitAof,
+}
+
+impl WaitCommand {
+    /// Returns the steps of a wait, in order. Only the last one confirms the writes.
+    ///
+    /// A replica that receives the request of `WAITAOF` together with the write replies before its fsync, and then not
+    /// again for up to a second. After `WAIT`, it already has the write.
+    ///
+    /// A cluster must skip that step, because its router sends no further wait to a node that has confirmed one.
+    fn steps(settings: &TopicSettings, connection: &Connection) -> &'static [Self] {
+        if !settings.wait_for_fsync {
+            &[Self::Wait]
+        } else if settings.wait_for_replicas == 0 || connection.is_in_cluster() {
+            &[Self::WaitAof]
+        } else {
+            &[Self::Wait, Self::WaitAof]
+        }
+    }
+
+    fn encode(self, out: &mut Vec<u8>, replicas: u32, time: Duration) {
+        let name: &[&[u8]] = match self {
+            Self::Wait => &[b"WAIT"],
+            Self::WaitAof => &[b"WAITAOF", b"1"],
+        };
+
+        resp::command(out, name.len() + 2);
+        for arg in name {
+            resp::arg(out, arg);
+        }
+        resp::arg_number(out, replicas.into());
+        resp::arg_number(out, clock::ceil_ms(time).max(1)); // Zero would mean no limit.
+    }
+
+    /// Fails if `reply` belongs to the other command.
+    fn parse(self, reply: Reply<'_>) -> Result<WaitReply> {
+        reply.check()?;
+
+        // `WAIT` reports only the replicas, so the primary counts as confirmed.
+        let mut counts = [u64::from(self == Self::Wait), 0];
+        let mut store = |i: usize, n: &[u8]| counts[i] = decimal::parse(n).unwrap_or(0);
+        match self {
+            Self::Wait => store(1, reply.text()?),
+            Self::WaitAof => reply.for_each_value(2, store)?,
+        }
+
+        let [primary, replicas] = counts;
+        Ok(WaitReply {
+            has_primary: primary > 0,
+            replicas,
+        })
+    }
+
+    /// Adds the setting that needs this command to the error of a check.
+    fn explain_rejection(self, e: Error) -> Error {
+        let is_unsupported = e.server_error_kind() == Some(ServerErrorKind::UnknownCommand)
+            || e.reply_contains("appendonly");
+        let cause = e.message();
+        let message = match self {
+            Self::Wait => format!("wait_for_replicas requires the WAIT command: {cause}"),
+            Self::WaitAof if is_unsupported => format!(
+                "wait_for_fsync requires Redis 7.2 or Valkey, and an AOF: {cause}; if the AOF is off, {ENABLE_AOF}"
+            ),
+            Self::WaitAof => format!("wait_for_fsync requires the WAITAOF command: {cause}"),
+        };
+        let e = e.with_outcome(Outcome::NotApplied);
+
+        match e.kind() {
+            _ if is_unsupported => e.with_kind(ErrorKind::Config).with_message(message),
+            ErrorKind::Server if !e.is_retryable() => e.with_message(message),
+            _ => e,
+        }
+    }
+}
+
 /// The reply to one `WAIT` or `WAITAOF`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WaitReply {
@@ -90,31 +169,16 @@ pub(super) struct WaitReply {
     replicas: u64,
 }
 
-impl WaitReply {
-    fn parse(settings: &TopicSettings, reply: Reply<'_>) -> Result<Self> {
-        reply.check()?;
-
-        // `WAIT` reports only the replicas, so the primary counts as confirmed.
-        let mut counts = [u64::from(!settings.wait_for_fsync), 0];
-        let mut store = |i: usize, n: &[u8]| counts[i] = decimal::parse(n).unwrap_or(0);
-        if settings.wait_for_fsync {
-            reply.for_each_value(2, store)?;
-        } else {
-            store(1, reply.text()?);
-        }
-
-        let [primary, replicas] = counts;
-        Ok(Self {
-            has_primary: primary > 0,
-            replicas,
-        })
-    }
-}
-
 /// Encodes the first part of a wait, to follow writes in their pipeline. [`DurableWait::read_first`] reads its reply.
-pub(super) fn encode_first_wait(out: &mut Vec<u8>, settings: &TopicSettings, until: Deadline) {
+pub(super) fn encode_first_wait(
+    out: &mut Vec<u8>,
+    settings: &TopicSettings,
+    connection: &Connection,
+    until: Deadline,
+) {
+    let command = WaitCommand::steps(settings, connection)[0];
     let time = until.remaining().min(FIRST_WAIT);
-    encode_wait(out, settings, settings.wait_for_replicas, time);
+    command.encode(out, settings.wait_for_replicas, time);
 }
 
 /// Sends `out`, which has one script or transaction, and reads `n` replies. If `has_wait`, the first wait follows in `out`,
@@ -137,21 +201,6 @@ pub(crate) fn exchange_write(
     c.read_replies(n, deadline.io_timeout())
 }
 
-fn encode_wait(out: &mut Vec<u8>, settings: &TopicSettings, replicas: u32, time: Duration) {
-    let name: &[&[u8]] = if settings.wait_for_fsync {
-        &[b"WAITAOF", b"1"]
-    } else {
-        &[b"WAIT"]
-    };
-
-    resp::command(out, name.len() + 2);
-    for arg in name {
-        resp::arg(out, arg);
-    }
-    resp::arg_number(out, replicas.into());
-    resp::arg_number(out, clock::ceil_ms(time).max(1)); // Zero would mean no limit.
-}
-
 /// One wait, on the connection that made the writes.
 pub(crate) struct DurableWait<'a> {
     settings: &'a TopicSettings,
@@ -166,33 +215,18 @@ impl<'a> DurableWait<'a> {
         }
     }
 
-    /// Fails if the server rejects the wait command, so that no message is stored without it.
+    fn steps(&self) -> &'static [WaitCommand] {
+        WaitCommand::steps(self.settings, self.connection)
+    }
+
+    /// Fails if the server rejects a command of the wait, so that no message is stored without it.
     #[cold]
     pub(crate) fn check_supported(&mut self, deadline: Deadline) -> Result<()> {
-        let Err(e) = self.query(0, Duration::ZERO, deadline) else {
-            return Ok(());
-        };
-
-        let requirement = if self.settings.wait_for_fsync {
-            "wait_for_fsync requires Redis 7.2 or Valkey, and an AOF"
-        } else {
-            "wait_for_replicas requires the WAIT command"
-        };
-        let is_unsupported = e.server_error_kind() == Some(ServerErrorKind::UnknownCommand)
-            || e.reply_contains("appendonly");
-        let cause = e.message();
-        let message = if is_unsupported && self.settings.wait_for_fsync {
-            format!("{requirement}: {cause}; if the AOF is off, {ENABLE_AOF}")
-        } else {
-            format!("{requirement}: {cause}")
-        };
-        let e = e.with_outcome(Outcome::NotApplied);
-
-        Err(match e.kind() {
-            _ if is_unsupported => e.with_kind(ErrorKind::Config).with_message(message),
-            ErrorKind::Server if !e.is_retryable() => e.with_message(message),
-            _ => e,
-        })
+        for &command in self.steps() {
+            self.query(command, 0, Duration::ZERO, deadline)
+                .map_err(|e| command.explain_rejection(e))?;
+        }
+        Ok(())
     }
 
     /// Writes the short-lived `key`, so that the wait also covers earlier writes of other connections.
@@ -227,14 +261,29 @@ impl<'a> DurableWait<'a> {
 
     /// Reads the reply to [`encode_first_wait`].
     pub(super) fn read_first(&mut self, deadline: Deadline) -> Result<WaitReply> {
+        let command = self.steps()[0];
         let reply = self.connection.read_reply(reply_timeout(deadline).into())?;
-        WaitReply::parse(self.settings, reply)
+        command.parse(reply)
     }
 
     /// Like [`Self::run`], but stops waiting for replicas and disks at `until`. Only a server that
     /// does not reply can use the time until `deadline`. `first` is the reply to a wait that has followed all writes.
     pub(super) fn run_until(
         &mut self,
+        mut first: Option<WaitReply>,
+        until: Deadline,
+        deadline: Deadline,
+    ) -> Result<()> {
+        for &command in self.steps() {
+            self.run_step(command, first.take(), until, deadline)?;
+        }
+        Ok(())
+    }
+
+    /// Repeats `command` until it reports the required replicas.
+    fn run_step(
+        &mut self,
+        command: WaitCommand,
         mut first: Option<WaitReply>,
         until: Deadline,
         deadline: Deadline,
@@ -247,7 +296,7 @@ impl<'a> DurableWait<'a> {
                 replicas,
             } = match first.take() {
                 Some(reply) => reply,
-                None => self.query(required, until.remaining().min(part), deadline)?,
+                None => self.query(command, required, until.remaining().min(part), deadline)?,
             };
             if has_primary && replicas >= required.into() {
                 return Ok(());
@@ -271,10 +320,16 @@ impl<'a> DurableWait<'a> {
         }
     }
 
-    fn query(&mut self, replicas: u32, time: Duration, deadline: Deadline) -> Result<WaitReply> {
-        let encode = |out: &mut Vec<u8>| encode_wait(out, self.settings, replicas, time);
+    fn query(
+        &mut self,
+        command: WaitCommand,
+        replicas: u32,
+        time: Duration,
+        deadline: Deadline,
+    ) -> Result<WaitReply> {
+        let encode = |out: &mut Vec<u8>| command.encode(out, replicas, time);
         let reply = self.connection.request(reply_timeout(deadline), encode)?;
-        WaitReply::parse(self.settings, reply)
+        command.parse(reply)
     }
 }
 

@@ -11,7 +11,7 @@ use std::{ops::Range, ptr, time::Duration};
 
 use super::{
     dedupe::{self, PUBLISH_DEDUPED, PublishAck},
-    durability::{WaitReply, encode_first_wait},
+    durability::WaitReply,
     encoder::{Encoder, ScriptCall, encode_fields, protocol_error},
     marker::Dedupe,
     packer::{Packer, Slot},
@@ -293,7 +293,7 @@ impl Pipeline {
         while self.plan(encoder, mode) {
             self.encode(encoder, mode);
             if let Some(until) = wait_until {
-                encode_first_wait(&mut self.out, settings, until);
+                connection.append_wait(&mut self.out, until);
             }
             let failure = self.send(connection, encoder, timeouts.reply);
 
@@ -569,19 +569,21 @@ impl Pipeline {
         }));
     }
 
-    /// Runs one command, without the bookkeeping of a chunk. If `has_wait`, `encode` also writes the first wait, whose
-    /// reply is left to read.
+    /// Runs one command, without the bookkeeping of a chunk. On a durable topic, it is followed by the first wait,
+    /// whose reply is left to read.
     #[inline(always)]
     pub(super) fn run_one<T>(
         &mut self,
         connection: &mut TopicConnection,
         deadline: Deadline,
-        has_wait: bool,
+        wait_until: Deadline,
         encode: impl FnOnce(&mut Vec<u8>),
         parse: impl FnOnce(Reply<'_>) -> Result<T>,
     ) -> Result<T> {
         self.out.clear();
         encode(&mut self.out);
+        let has_wait = connection.append_wait(&mut self.out, wait_until);
+
         let reply = match connection.send(&self.out, deadline) {
             Ok(()) => connection.read_reply(deadline).map_err(unanswered),
             // The failure may have cut off only the wait.

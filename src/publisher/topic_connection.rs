@@ -195,7 +195,7 @@ impl TopicConnection {
     /// Waits until this connection's writes are as durable as the topic requires. Never reconnects.
     ///
     /// Pass the partition as `repeated_in` if the result depends on a write by an earlier call.
-    /// Otherwise no request is needed if the `first` wait has succeeded.
+    /// Otherwise the wait continues from the reply to `first`.
     #[inline]
     pub(crate) fn confirm(
         &mut self,
@@ -219,13 +219,15 @@ impl TopicConnection {
     }
 
     /// On a durable topic, appends the first wait to the writes in `out` and returns `true`. Call [`Self::read_wait`]
-    /// after their replies.
+    /// after their replies. The command depends on the server, so connect first.
     pub(crate) fn append_wait(&self, out: &mut Vec<u8>, deadline: Deadline) -> bool {
         let settings = &self.context.topic.settings;
-        if settings.is_durable() {
-            encode_first_wait(out, settings, deadline);
-        }
-        settings.is_durable()
+        let Some(connection) = self.connection.as_ref().filter(|_| settings.is_durable()) else {
+            return false;
+        };
+
+        encode_first_wait(out, settings, connection, deadline);
+        true
     }
 
     /// Reads the reply to [`Self::append_wait`], which arrives even if the writes were rejected.

@@ -63,8 +63,16 @@ impl TransactionScope {
     }
 
     fn target(&self) -> Arc<Target> {
-        let rules = AclRules::of(AclRole::TransactionalHandler).with(AclRole::Publisher, true);
-        let rules = rules.any_topic(self.context.keys.prefix());
+        // The handler can publish to any topic.
+        let topics = || self.context.settings.topics.values();
+        let waits_for_replicas = topics().any(|topic| topic.wait_for_replicas > 0);
+        let waits_for_fsync = topics().any(|topic| topic.wait_for_fsync);
+
+        let rules = AclRules::of(AclRole::TransactionalHandler)
+            .with(AclRole::Publisher, true)
+            .with(AclRole::WaitForReplicas, waits_for_replicas)
+            .with(AclRole::WaitForFsync, waits_for_fsync)
+            .any_topic(self.context.keys.prefix());
         self.context.topics.server(&self.topic).with_acl(rules)
     }
 }

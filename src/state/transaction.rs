@@ -269,6 +269,7 @@ impl TransactionConnection {
         let begun = self.connection.request(Repeat::Always, deadline, |c, by| {
             begin(c, &parts.conditions, &checks, by)
         });
+        let has_wait = self.connection.append_wait(&mut self.out, deadline);
 
         // On an early return or a panic, dropping the connection discards its `WATCH` and `MULTI`
         // state.
@@ -296,7 +297,6 @@ impl TransactionConnection {
 
         c.check_idle()
             .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
-        let has_wait = self.connection.append_wait(&mut self.out, deadline);
         let queued = parts.commands.len() + parts.messages.len() + routes.updates.len();
         let replies = exchange_write(&mut c, &self.out, queued + 1, has_wait, deadline)?;
         let executed = parse_exec_replies(replies);

@@ -40,6 +40,18 @@ pub fn call_count(server: &PrivateServer, command: &str) -> u64 {
     found.map_or(0, |rest| rest.split(',').next().unwrap().parse().unwrap())
 }
 
+/// Returns the call counts of `WAIT` and `WAITAOF`.
+pub fn wait_counts(server: &PrivateServer) -> [u64; 2] {
+    ["wait", "waitaof"].map(|command| call_count(server, command))
+}
+
+/// Returns whether the server's version has the command.
+pub fn knows(server: &PrivateServer, command: &str) -> bool {
+    !run_command(server, &["COMMAND", "INFO", command]).items()[0]
+        .items()
+        .is_empty()
+}
+
 pub fn stream_len(server: &PrivateServer, topic: &str, partition: u32) -> i64 {
     let len = server.command(&["XLEN", &stream_key(topic, partition)]);
     len.unwrap().int().unwrap()

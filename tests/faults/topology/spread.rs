@@ -7,7 +7,7 @@ use streamlane::{
     consumer::LaneState,
     health::Status,
     publisher::DeliveryTime,
-    testing::{PrivateServer, eventually},
+    testing::{Aof, PrivateServer, eventually},
 };
 
 use super::serial_guard;
@@ -729,6 +729,65 @@ fn durable_publish_waits_on_the_node_of_each_partition() {
     cluster.nodes()[2 + primary].restart().unwrap();
     let ids = waiting.iter_mut().map(|r| r.wait(LONG).unwrap());
     assert!(ids.is_sorted());
+}
+
+#[test]
+fn durable_publish_waits_for_the_disks_of_its_own_node() {
+    let _serial = serial_guard();
+    if !knows(&server(), "waitaof") {
+        return;
+    }
+    let builder = PrivateServer::builder().aof(Aof::Always);
+    let cluster = PrivateCluster::start_with(&builder, 2, 1).unwrap();
+    let topic = spread().wait_for_replicas(1).wait_for_fsync(true);
+    let settings = Settings::default().url(cluster.url());
+    let settings = settings.with_topic("orders", topic);
+    let streams = Streams::open(settings.publish_timeout(3 * SECOND)).unwrap();
+    let publisher = streams.publisher("orders").unwrap();
+
+    // One of the two is the home node of the connection.
+    let (primaries, replicas) = cluster.nodes().split_at(2);
+    for (primary, replica) in primaries.iter().zip(replicas) {
+        wait_until("both nodes to confirm", || {
+            let results = publisher.send_batch(&to_each_partition("x"));
+            results.iter().all(Result::is_ok)
+        });
+        run_command(replica, &["CONFIG", "SET", "appendonly", "no"]);
+
+        let owner = |p| cluster.owner(&stream("orders", p)).unwrap();
+        let is_on_disk = |p| owner(p).port() != primary.port();
+        let check = |p, result: streamlane::Result<()>| {
+            let expected = (!is_on_disk(p)).then_some(ErrorKind::NotDurable);
+            assert_eq!(result.err().map(|e| e.kind()), expected, "partition {p}");
+        };
+        std::thread::scope(|s| {
+            for p in 0..PARTITIONS {
+                let (check, publisher) = (&check, &publisher);
+                let record = move || Record::new("T", "x").partition(p);
+                let later = DeliveryTime::After(HOUR);
+                s.spawn(move || check(p, publisher.send(&record()).map(drop)));
+                s.spawn(move || check(p, publisher.schedule(&record(), later).map(drop)));
+            }
+
+            let results = publisher.send_batch(&to_each_partition("x"));
+            for (p, result) in (0..).zip(results) {
+                check(p, result.map(drop));
+            }
+        });
+
+        // The sender has waited for the first message when it confirms the second.
+        let buffered = streams.buffered("orders").unwrap();
+        let [mut waiting, mut confirmed] = [false, true].map(|expected| {
+            let p = (0..PARTITIONS).find(|p| is_on_disk(*p) == expected);
+            let record = Record::new("T", "x").partition(p.unwrap());
+            buffered.enqueue_tracked(&record).unwrap()
+        });
+        confirmed.wait(WAIT_TIMEOUT).unwrap();
+        assert!(waiting.wait(SHORT).is_err() && !waiting.is_final());
+
+        run_command(replica, &["CONFIG", "SET", "appendonly", "yes"]);
+        waiting.wait(LONG).unwrap();
+    }
 }
 
 #[test]

@@ -24,12 +24,6 @@ pub(super) fn set_user(server: &PrivateServer, user: &str, rules: &str) {
     assert_eq!(command_text(server, &command), "OK");
 }
 
-pub(super) fn knows(server: &PrivateServer, command: &str) -> bool {
-    !run_command(server, &["COMMAND", "INFO", command]).items()[0]
-        .items()
-        .is_empty()
-}
-
 /// Returns the key rules that the guide lists for `role`.
 pub(super) fn documented_keys(role: AclRole, topic: &str) -> String {
     let start = match role {

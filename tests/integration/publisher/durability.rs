@@ -290,10 +290,154 @@ fn fsync_is_awaited_or_refused_before_storing() {
     assert!(e.to_string().contains("appendonly yes"), "{e}");
     assert_eq!(stream_len(&without_aof, "t", 0), 0);
 
-    if harness::Engine::of(&pair.primary).unwrap().version >= (7, 2, 0) {
+    if knows(&pair.primary, "waitaof") {
         publish(&pair.primary).unwrap();
-        run_command(&pair.replica, &["CONFIG", "SET", "appendonly", "no"]);
-        unconfirmed(publish(&pair.primary));
+    } else {
+        let result = publish(&pair.primary);
+        let e = assert_publish_fails(result, ErrorKind::Config, Outcome::NotApplied);
+        assert!(e.to_string().contains("Redis 7.2"), "{e}");
+    }
+}
+
+/// Returns a pair that syncs each write to disk, or `None` if the server cannot wait for that.
+fn synced_pair() -> Option<Replicated> {
+    let pair = Replicated::start_with(|server| server.aof(Aof::Always));
+    knows(&pair.primary, "waitaof").then_some(pair)
+}
+
+fn on_disks(replicas: u32) -> TopicSettings {
+    let topic = claim_check_settings().wait_for_replicas(replicas);
+    topic.wait_for_fsync(true)
+}
+
+type Call = Box<dyn Fn() -> Result<()>>;
+
+/// Returns a call of each API that writes to the topic `t`.
+fn durable_calls(streams: &Streams) -> Vec<(&'static str, Call)> {
+    let mut calls: Vec<(_, Call)> = Vec::new();
+    for (name, publish) in publish_apis(streams, "t") {
+        calls.push((name, Box::new(move || publish(message("")).map(drop))));
+    }
+
+    let publisher = streams.publisher("t").unwrap();
+    let later = DeliveryTime::After(HOUR);
+    let schedule = move || publisher.schedule(&Record::new("T", ""), later).map(drop);
+    calls.push(("schedule", Box::new(schedule)));
+
+    // Another client schedules the message, so that only the cancellation waits.
+    let publisher = streams.publisher("t").unwrap();
+    let settings = streams.settings().clone();
+    let other = Streams::open(settings.with_topic("t", claim_check_settings())).unwrap();
+    let cancel = move || {
+        let record = Record::new("T", "");
+        let scheduled = other.publisher("t")?.schedule(&record, later)?;
+        publisher.cancel(&scheduled).map(drop)
+    };
+    calls.push(("cancel", Box::new(cancel)));
+    calls
+}
+
+/// A replica answers a `WAITAOF` that arrives with the write before its fsync, and does not answer again afterwards.
+#[test]
+fn every_api_waits_for_the_replicas_before_the_disks() {
+    let Some(pair) = synced_pair() else { return };
+    let second = PrivateServer::builder().aof(Aof::Always).start().unwrap();
+    demote(&second, &pair.primary);
+
+    for (topic, expected) in [
+        (on_disks(1), [1, 1]),
+        (on_disks(2), [1, 1]),
+        (on_disks(0), [0, 1]),
+        (one_replica(), [1, 0]),
+    ] {
+        let streams = open_durable(&pair.primary, topic, WAIT_TIMEOUT);
+        for (name, call) in durable_calls(&streams) {
+            // A new connection or a slow disk adds commands.
+            wait_until(&format!("{name} to send {expected:?} waits"), || {
+                run_command(&pair.primary, &["CONFIG", "RESETSTAT"]);
+                call().unwrap();
+                wait_counts(&pair.primary) == expected
+            });
+        }
+    }
+
+    let streams = open_durable(&pair.primary, on_disks(2), WAIT_TIMEOUT);
+    let publisher = streams.publisher("t").unwrap();
+    pair.stall();
+    run_command(&pair.primary, &["CONFIG", "RESETSTAT"]);
+    thread::scope(|s| {
+        let call = s.spawn(|| publisher.publish("", "T", ""));
+        let is_repeated = testing::eventually(WAIT_TIMEOUT, || wait_counts(&pair.primary)[0] > 1);
+        let [_, for_disks] = wait_counts(&pair.primary);
+
+        pair.catch_up();
+        call.join().unwrap().unwrap();
+        assert!(is_repeated && for_disks == 0, "{for_disks}");
+    });
+}
+
+#[test]
+fn replica_that_is_missing_or_has_no_aof_confirms_nothing() {
+    let Some(pair) = synced_pair() else { return };
+    run_command(&pair.replica, &["CONFIG", "SET", "appendonly", "no"]);
+
+    for (replicas, cause) in [(1, "0 of 1 replicas"), (2, " of 2 replicas")] {
+        let streams = open_durable(&pair.primary, on_disks(replicas), 2 * SECOND);
+        thread::scope(|s| {
+            for api in 0..durable_calls(&streams).len() {
+                let streams = &streams;
+                s.spawn(move || {
+                    let own = Streams::open(streams.settings().clone()).unwrap();
+                    let (name, call) = durable_calls(&own).swap_remove(api);
+                    let e = assert_publish_fails(call(), ErrorKind::NotDurable, Outcome::Unknown);
+                    assert!(e.to_string().contains(cause), "{name}: {e}");
+                });
+            }
+        });
+    }
+}
+
+#[test]
+fn denied_wait_is_refused_before_storing_unless_no_replica_is_required() {
+    let Some(pair) = synced_pair() else { return };
+    let server = &pair.primary;
+    let settings = settings(&server.url(), "t", 1).with_topic("t", on_disks(1));
+    let settings = settings.with_topic("local", on_disks(0));
+
+    for (denied, other) in [("wait", "waitaof"), ("waitaof", "wait")] {
+        let rules = [format!("-{denied}"), format!("+{other}")];
+        run_command(server, &["ACL", "SETUSER", "default", &rules[0], &rules[1]]);
+        let streams = Streams::open(settings.clone()).unwrap();
+
+        // The connections of this topic have not been checked for `WAIT`.
+        if denied == "wait" {
+            for (name, publish) in publish_apis(&streams, "local") {
+                assert!(publish(message("")).is_ok(), "{name}");
+            }
+        }
+
+        let record = || Record::new("T", "");
+        let source = ("s", StreamId::new(1, 0));
+        let calls: [&dyn Fn() -> Result<()>; 4] = [
+            &|| streams.publisher("t")?.send(&record()).map(drop),
+            &|| forward_at(&streams.forwarder("t")?, source, &[record()]).map(drop),
+            &|| {
+                let outbox = streams.outbox("t")?;
+                outbox.transaction().send(&record()).commit().map(drop)
+            },
+            &|| {
+                let store = streams.event_store("t")?;
+                store.append_always("s", &[record()]).map(drop)
+            },
+        ];
+        for call in calls {
+            let e = assert_publish_fails(call(), ErrorKind::Server, Outcome::NotApplied);
+            let text = e.to_string();
+            let cause = format!("requires the {} command", denied.to_uppercase());
+            assert!(text.contains(&cause), "{e}");
+            assert!(text.contains(" +wait +waitaof "), "{e}");
+        }
+        assert_eq!(stream_len(server, "t", 0), 0);
     }
 }
 

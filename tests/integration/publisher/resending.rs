@@ -815,8 +815,8 @@ fn wait_that_reaches_a_demoted_primary_is_repeated() {
         (true, "ERR WAITAOF cannot be used with replica instances."),
         (false, "UNBLOCKED force unblock from blocking operation"),
     ] {
-        // The first wait checks that the command is supported, and the others follow a write.
-        for failing in 1..=3 {
+        // The first wait of each kind checks that the command is supported, and the others follow a write.
+        for failing in 1..=3 + usize::from(waits_for_fsync) {
             for_each_api(|api| {
                 let server = server();
                 let stub = fail_one_wait(&server, failing, error);

@@ -10,7 +10,7 @@ use streamlane::{
 
 use super::features::{FEATURES, Feature};
 use crate::{
-    config::acl::{documented_keys, knows, set_user},
+    config::acl::{documented_keys, set_user},
     support::{queue::xinfo_field, *},
 };
 

@@ -400,6 +400,41 @@ fn commit_waits_for_the_replicas_of_an_output_topic() {
 }
 
 #[test]
+fn commit_waits_for_the_replica_and_then_for_the_disks() {
+    let pair = Replicated::start_with(|server| server.aof(testing::Aof::Always));
+    let server = &pair.primary;
+    if !knows(server, "waitaof") {
+        return;
+    }
+    let durable = TopicSettings::default().partitions(1).wait_for_replicas(1);
+    let settings = Bank::settings(&server.url()).publish_timeout(2 * SECOND);
+    let bank = Bank::with(settings.with_topic("payments", durable.wait_for_fsync(true)));
+
+    run_command(server, &["ACL", "SETUSER", "default", "-wait"]);
+    let consumer = bank.start(book);
+    bank.order(&["a"]);
+    let reason = bank.wait_for_state(LaneState::Blocked);
+    assert!(reason.contains(" +wait +waitaof "), "{reason}");
+    assert_eq!(stream_len(server, "payments", 0), 0);
+
+    run_command(server, &["ACL", "SETUSER", "default", "+wait"]);
+    bank.assert_booked(&["a"]);
+    wait_until("a commit with one wait of each kind", || {
+        run_command(server, &["CONFIG", "RESETSTAT"]);
+        let id = bank.order(&["b"])[0];
+        wait_until("the commit", || {
+            stored_position(server, "orders", "c", 0) == Some(id)
+        });
+        wait_counts(server) == [1, 1]
+    });
+
+    run_command(&pair.replica, &["CONFIG", "SET", "appendonly", "no"]);
+    bank.order(&["c"]);
+    wait_for_missing_replica(&bank.streams);
+    drop(consumer);
+}
+
+#[test]
 fn consumer_is_ready_without_a_replica_but_not_without_the_primary() {
     let server = server();
     let durable = TopicSettings::default().partitions(1).wait_for_replicas(1);
