@@ -86,6 +86,24 @@ impl RawConnection {
         Ok(())
     }
 
+    /// Receives replies that have `n` lines in total. Fails unless they end with `expected`.
+    pub(crate) fn lines_ending_with(&mut self, n: usize, expected: &[u8]) -> io::Result<()> {
+        loop {
+            self.receive()?;
+            let bytes = &self.buffer[..self.filled];
+            let lines = || bytes.split_inclusive(|b| *b == b'\n');
+            let has_error = lines().any(|line| line.starts_with(b"-"));
+            let is_complete = lines().filter(|line| line.ends_with(b"\n")).count() >= n;
+
+            if has_error || is_complete && !bytes.ends_with(expected) {
+                return Err(server_error(bytes));
+            }
+            if is_complete {
+                return Ok(());
+            }
+        }
+    }
+
     /// Receives the replies to `n` `XADD` commands.
     pub(crate) fn ids(&mut self, n: usize) -> io::Result<()> {
         let mut at = 0;

@@ -2,7 +2,7 @@
 
 use crate::{
     Bench, BenchResult,
-    paced::{self, BODY_BYTES, Client, Latencies, Load, PARTITIONS, RATE},
+    paced::{self, BODY_BYTES, Client, Durability, Latencies, Load, PARTITIONS, RATE},
     report::{self, Case, Samples, column, print_table, spread_with_digits},
 };
 
@@ -40,6 +40,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
             duration: bench.options.event_second * RUN_SECONDS,
             rate: RATE,
             event: None,
+            durability: Durability::Primary,
         };
         eprintln!("\nstep {step} of {}: {}", LOADS.len(), load.label());
 

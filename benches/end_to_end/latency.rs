@@ -7,7 +7,7 @@ use streamlane::config::{BufferedPublisherSettings, ConsumerSettings, Delivery};
 use crate::{
     Bench, BenchResult,
     buffered::LINGER,
-    paced::{self, Client, Load, PARTITIONS, RATE},
+    paced::{self, Client, Durability, Load, PARTITIONS, RATE},
     report::{Case, compare},
 };
 
@@ -81,6 +81,7 @@ fn compare_with_defaults(
             duration: bench.options.event_second,
             rate: RATE,
             event: None,
+            durability: Durability::Primary,
         };
         let mut cases = vec![Case::baseline("defaults", move || {
             round(bench, load, &Client::default())

@@ -16,6 +16,7 @@ mod buffered;
 mod cluster;
 mod contention;
 mod drain;
+mod durable;
 mod fleet;
 #[path = "../../tests/support/harness/mod.rs"]
 mod harness;
@@ -94,6 +95,7 @@ const GROUPS: &[fn(&Bench) -> BenchResult<()>] = &[
     outage::measure,
     holds::measure,
     persistence::measure,
+    durable::measure,
 ];
 
 pub(crate) struct Bench {

@@ -17,7 +17,7 @@ It repeats the runs that the host of a virtual machine disturbs, which can take 
   --unix           over a Unix socket instead of loopback TCP
   --tls            over TLS, compared with a bare rustls socket (needs --features tls)
   --cores 1|1+1|2  server and client together on one core, on one each (default, if there are two), or together on two
-  --rounds N       interleaved rounds (default 3, or 5 with --all or --only, except --only persistence:)
+  --rounds N       interleaved rounds (default 3, or 5 with --all or --only, except for persistence: and durable:)
   --entries N      messages in a drained stream of 100 B bodies (default 300000)
 
 With --only or --all:
@@ -30,7 +30,7 @@ With --only or --all:
 
 Groups for --only:
 
-  publishing       'one publisher:' 'shared publisher:' buffered: enqueue: outage: 'full topics:' packed:
+  publishing       'one publisher:' 'shared publisher:' buffered: enqueue: outage: 'full topics:' packed: durable:
   consuming        drain: group: polling: JSON: read-ahead: lanes: large: workers: spin: 'slow jobs:'
   state            transactions: wallet timers: positions:
   operations       pauses: holds: persistence: 'round trips:' scale: fleet: idle: renewals: cluster:
@@ -38,6 +38,7 @@ Groups for --only:
 Set STREAMLANE_TEST_SERVER to use a server other than `redis-server`.";
 
 pub(crate) const PERSISTENCE_GROUP: &str = "persistence:";
+pub(crate) const DURABLE_GROUP: &str = "durable:";
 
 /// For the benchmarks whose rounds take a minute or more. With three, each client runs first once, and the median is a measured value.
 const FEW_ROUNDS: usize = 3;
@@ -132,8 +133,8 @@ impl Options {
             Self::smoke()
         };
         let is_headline = !given("--all") && !given("--only");
-        let is_persistence = args.iter().any(|a| a.starts_with(PERSISTENCE_GROUP));
-        if measures && (is_headline || is_persistence) {
+        let selects = |group: &str| args.iter().any(|a| a.starts_with(group));
+        if measures && (is_headline || selects(PERSISTENCE_GROUP) || selects(DURABLE_GROUP)) {
             options.rounds = FEW_ROUNDS;
         }
 

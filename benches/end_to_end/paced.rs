@@ -57,6 +57,25 @@ impl MessageType for OrderPlaced {
 /// Starts work on the server, and returns when it has ended.
 pub(crate) type Event = fn(&PrivateServer) -> BenchResult<()>;
 
+/// When a publish succeeds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Durability {
+    /// The primary has the message.
+    Primary,
+    /// One replica has it too.
+    Replica,
+    /// Both have it on disk.
+    Disks,
+}
+
+impl Durability {
+    pub(crate) fn apply(self, topic: TopicSettings) -> TopicSettings {
+        topic
+            .wait_for_replicas((self != Self::Primary).into())
+            .wait_for_fsync(self == Self::Disks)
+    }
+}
+
 /// The conditions of a run, which are the same for each client.
 #[derive(Clone, Copy)]
 pub(crate) struct Load {
@@ -70,6 +89,7 @@ pub(crate) struct Load {
     pub(crate) rate: u64,
     /// Starts after the warm-up, and must end before the last message is due.
     pub(crate) event: Option<Event>,
+    pub(crate) durability: Durability,
 }
 
 impl Load {
@@ -185,6 +205,7 @@ pub(crate) fn library(bench: &Bench, load: Load, client: &Client) -> BenchResult
         .streams
         .settings()
         .clone()
+        .with_topic(TOPIC, load.durability.apply(TopicSettings::default()))
         .with_consumer(client.consumer.clone());
     if let Some(buffer) = &client.buffer {
         settings = settings.with_buffered_publisher(TOPIC, buffer.clone());
@@ -265,6 +286,8 @@ pub(crate) fn bare(bench: &Bench, load: Load) -> BenchResult<Latencies> {
 }
 
 /// Returns a function that appends to the partitions in turn, and trims with each `XADD`.
+///
+/// It sends `WAIT` with the write, and `WAITAOF` after their replies.
 fn bare_sender(
     mut connection: RawConnection,
     load: Load,
@@ -288,6 +311,10 @@ fn bare_sender(
     };
     let heads: Vec<_> = (0..load.partitions).map(head).collect();
 
+    let timeout = TIMEOUT.as_millis().to_string();
+    let wait = command(&[b"WAIT", b"1", timeout.as_bytes()]);
+    let wait_aof = command(&[b"WAITAOF", b"1", b"1", timeout.as_bytes()]);
+
     let mut body = Vec::new();
     let mut bytes = Vec::new();
     move |key, order| {
@@ -304,8 +331,20 @@ fn bare_sender(
         bytes.extend_from_slice(&body);
         bytes.extend_from_slice(b"\r\n");
 
+        if load.durability == Durability::Primary {
+            connection.send(&bytes)?;
+            return Ok(connection.ids(1)?);
+        }
+
+        bytes.extend_from_slice(&wait);
         connection.send(&bytes)?;
-        Ok(connection.ids(1)?)
+        connection.lines_ending_with(3, b":1\r\n")?;
+
+        if load.durability == Durability::Disks {
+            connection.send(&wait_aof)?;
+            connection.lines_ending_with(3, b":1\r\n:1\r\n")?;
+        }
+        Ok(())
     }
 }
 

@@ -28,7 +28,7 @@ use crate::{
     load,
     machine::describe_file_system,
     options::{Options, PERSISTENCE_GROUP},
-    paced::{self, BODY_BYTES, Client, Event, Latencies, Load, PARTITIONS, RATE},
+    paced::{self, BODY_BYTES, Client, Durability, Event, Latencies, Load, PARTITIONS, RATE},
     packed, publish,
     report::{Case, Samples, column, compare, print_table},
 };
@@ -67,29 +67,31 @@ const COLUMNS: [&str; 7] = [
 ];
 
 /// The state of the server during a run.
-struct Condition {
-    label: &'static str,
+pub(crate) struct Condition {
+    pub(crate) label: &'static str,
     /// `None` turns the AOF off.
-    appendfsync: Option<&'static str>,
-    event: Option<Event>,
+    pub(crate) appendfsync: Option<&'static str>,
+    pub(crate) event: Option<Event>,
+    pub(crate) durability: Durability,
 }
 
-const NO_PERSISTENCE: Condition = Condition {
+pub(crate) const NO_PERSISTENCE: Condition = Condition {
     label: "no persistence",
     appendfsync: None,
     event: None,
+    durability: Durability::Primary,
 };
 
-const BETWEEN_REWRITES: Condition = Condition {
+pub(crate) const BETWEEN_REWRITES: Condition = Condition {
     label: "AOF, between rewrites",
     appendfsync: Some("everysec"),
-    event: None,
+    ..NO_PERSISTENCE
 };
 
-const SYNCED: Condition = Condition {
+pub(crate) const SYNCED: Condition = Condition {
     label: "AOF, appendfsync always",
     appendfsync: Some("always"),
-    event: None,
+    ..NO_PERSISTENCE
 };
 
 const CONDITIONS: [Condition; 5] = [
@@ -146,7 +148,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         .any(|(label, _)| options.wants(&old_aof_title, label));
     let wants_others = wants_latency(options, &headline_title, &HEADLINE_CONDITIONS)
         || CONDITIONS.iter().any(|condition| {
-            wants_latency(options, &title(condition.label), &[condition])
+            condition.is_wanted(options, PERSISTENCE_GROUP)
                 || options.wants(&throughput_title, condition.label)
         });
     if !wants_old_aof && !wants_others {
@@ -175,7 +177,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
 
     let headline = load_at(options, RATE);
     compare_latency(bench, &headline_title, headline, &HEADLINE_CONDITIONS)?;
-    compare_conditions(bench)?;
+    compare_conditions(bench, PERSISTENCE_GROUP, &CONDITIONS)?;
 
     let publisher = &bench.streams.buffered(publish::TOPIC)?;
     let saturate = |condition: &Condition| {
@@ -234,28 +236,30 @@ fn delete_old_aof(bench: &Bench, megabytes: u64) -> BenchResult<Vec<f64>> {
     })
 }
 
-/// Runs each of the [`CONDITIONS`] at a rate that leaves the sender mostly idle.
+/// Runs each condition at a rate that leaves the sender mostly idle.
 ///
 /// A busier sender catches up so slowly after a pause that the percentiles show its own backlog.
-fn compare_conditions(bench: &Bench) -> BenchResult<()> {
-    // The conditions in which no call waits for the disk share a rate, so that they are comparable.
+pub(crate) fn compare_conditions(
+    bench: &Bench,
+    group: &str,
+    conditions: &[Condition],
+) -> BenchResult<()> {
+    // The conditions in which no call waits for a disk or a replica share a rate, so that they are comparable.
     let mut rates = BTreeMap::new();
-    for condition in &CONDITIONS {
-        let title = title(condition.label);
-        if !wants_latency(&bench.options, &title, &[condition]) {
+    for condition in conditions {
+        if !condition.is_wanted(&bench.options, group) {
             continue;
         }
 
-        let probed = if condition.appendfsync == SYNCED.appendfsync {
-            &SYNCED
-        } else {
-            &BETWEEN_REWRITES
-        };
+        let waits = condition.appendfsync == SYNCED.appendfsync
+            || condition.durability != Durability::Primary;
+        let probed = if waits { condition } else { &BETWEEN_REWRITES };
         let rate = match rates.entry(probed.label) {
             Entry::Occupied(known) => *known.get(),
             Entry::Vacant(unknown) => *unknown.insert(probe_rate(bench, probed)?),
         };
 
+        let title = condition.title(group);
         let load = load_at(&bench.options, rate);
         let least_idle = compare_latency(bench, &title, load, &[condition])?;
         if least_idle < MIN_IDLE_SHARE {
@@ -273,6 +277,7 @@ fn compare_conditions(bench: &Bench) -> BenchResult<()> {
 fn probe_rate(bench: &Bench, condition: &Condition) -> BenchResult<u64> {
     let load = Load {
         duration: bench.options.event_second,
+        durability: condition.durability,
         ..load_at(&bench.options, PROBE_RATE)
     };
     condition.apply(&bench.server)?;
@@ -294,6 +299,7 @@ fn load_at(options: &Options, rate: u64) -> Load {
         duration: needed.max(options.event_second * RUN_SECONDS),
         rate,
         event: None,
+        durability: Durability::Primary,
     }
 }
 
@@ -329,6 +335,7 @@ fn compare_latency(
     let run = &|label: &str, condition: &Condition, client: &str| {
         let load = Load {
             event: condition.event,
+            durability: condition.durability,
             ..load
         };
         condition.apply(&bench.server)?;
@@ -403,7 +410,7 @@ fn columns(latencies: &Latencies) -> Vec<f64> {
 }
 
 /// Creates a directory on a disk. `TMPDIR` is often in memory, which is good enough only for a smoke test.
-fn create_data_dir(options: &Options) -> BenchResult<TempDir> {
+pub(crate) fn create_data_dir(options: &Options) -> BenchResult<TempDir> {
     if options.is_smoke {
         return Ok(TempDir::with_prefix("streamlane-")?);
     }
@@ -421,7 +428,7 @@ fn create_data_dir(options: &Options) -> BenchResult<TempDir> {
 }
 
 /// Starts a server that keeps its files in `dir`.
-fn start_server(bench: &Bench, dir: &Path) -> BenchResult<Bench> {
+pub(crate) fn start_server(bench: &Bench, dir: &Path) -> BenchResult<Bench> {
     let options = Options {
         window: bench.options.event_second * THROUGHPUT_SECONDS,
         ..bench.options.clone()
@@ -466,7 +473,16 @@ fn scaled(options: &Options, amount: u64) -> u64 {
 }
 
 impl Condition {
-    fn apply(&self, server: &PrivateServer) -> BenchResult<()> {
+    fn title(&self, group: &str) -> String {
+        format!("{group} {}", self.label)
+    }
+
+    /// Returns whether `--only` selects a row of this condition's latency table.
+    pub(crate) fn is_wanted(&self, options: &Options, group: &str) -> bool {
+        wants_latency(options, &self.title(group), &[self])
+    }
+
+    pub(crate) fn apply(&self, server: &PrivateServer) -> BenchResult<()> {
         let Some(appendfsync) = self.appendfsync else {
             return set_config(server, "appendonly", "no");
         };

@@ -21,7 +21,9 @@ use streamlane::{
     testing::PrivateServer,
 };
 
-use crate::{Bench, BenchResult, KEY, TYPE, options::Options, report::spread, slow_link::SlowLink};
+use crate::{
+    Bench, BenchResult, KEY, TYPE, options::Options, report::spread, setup, slow_link::SlowLink,
+};
 
 const TITLE: &str = "round trips: replies delayed by 10 ms";
 const DELAY: Duration = Duration::from_millis(10);
@@ -366,14 +368,8 @@ fn mean(values: &[f64]) -> f64 {
 /// Starts a replica, and waits until it confirms writes.
 fn replica_of(primary: &PrivateServer) -> BenchResult<PrivateServer> {
     let replica = PrivateServer::start()?;
-    replica.command(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()])?;
-
-    let mut client = primary.client()?;
-    client.command(&["INCR", "replicated"])?;
-    let is_confirmed = client.command(&["WAIT", "1", "4000"])?.int() == Some(1);
-    Ok(is_confirmed
-        .then_some(replica)
-        .ok_or("the replica does not confirm writes")?)
+    setup::replicate(primary, &replica)?;
+    Ok(replica)
 }
 
 /// Repeats a call during an outage. Returns the time from the end of the outage to the first success.

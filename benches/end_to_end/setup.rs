@@ -1,11 +1,15 @@
-//! Fills streams and creates consumers for the read benchmarks.
+//! Fills streams, creates consumers and connects replicas.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-use streamlane::{config::StartFrom, consumer::ConsumerBuilder};
+use streamlane::{
+    config::StartFrom,
+    consumer::ConsumerBuilder,
+    testing::{PrivateServer, eventually},
+};
 
 use crate::{
-    Bench, BenchResult,
+    Bench, BenchResult, TIMEOUT,
     baseline::{RawConnection, command, fields},
 };
 
@@ -54,6 +58,22 @@ pub(crate) fn destroy_groups(bench: &Bench, key: &str) -> BenchResult<()> {
         bench
             .server
             .command(&["XGROUP", "DESTROY", key, &group.items()[1].text()])?;
+    }
+    Ok(())
+}
+
+/// Makes `replica` follow `primary`, and waits until it confirms writes.
+pub(crate) fn replicate(primary: &PrivateServer, replica: &PrivateServer) -> BenchResult<()> {
+    replica.command(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()])?;
+
+    let mut client = primary.client()?;
+    client.command(&["INCR", "replicated"])?;
+    let is_confirmed = || {
+        let reply = client.command(&["WAIT", "1", "100"]);
+        reply.is_ok_and(|reply| reply.int() == Some(1))
+    };
+    if !eventually(TIMEOUT, is_confirmed) {
+        return Err("the replica does not confirm writes".into());
     }
     Ok(())
 }
