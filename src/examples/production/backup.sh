@@ -1,6 +1,6 @@
 #!/bin/sh
-# Saves a snapshot of this host's server, and prints the name of the backup. If a step fails, for example because
-# another save is running, it exits with an error and leaves earlier backups intact.
+# Saves a snapshot of this host's server, prints the name of the backup, and then deletes the oldest backups. If the
+# backup fails, for example because another save is running, it exits with an error and leaves earlier backups intact.
 #
 # The server can be the primary or one of its direct replicas. The script fails on a replica that is cut off. A replica
 # may take `repl-timeout` (60 s) to notice that, and a replica of a replica never does.
@@ -10,6 +10,9 @@
 set -eu
 dump=/var/lib/redis/dump.rdb
 backups=/var/backups/redis
+
+# The number of backups to keep, including the new one. To keep a backup permanently, rename it.
+keep=7
 
 # Without TLS, leave `tls` empty. Without a password, leave `user` empty and delete the line after it.
 tls="--tls --cacert /etc/redis/tls/ca.pem --cert /etc/redis/tls/host.pem --key /etc/redis/tls/host.key"
@@ -45,6 +48,14 @@ cp "$dump" "$copy"
 redis-check-rdb "$copy" >&2
 sync "$copy"
 
-backup=$backups/$(date -u +%Y%m%dT%H%M%SZ).rdb
-mv "$copy" "$backup"
-echo "$backup"
+name=$(date -u +%Y%m%dT%H%M%SZ).rdb
+mv "$copy" "$backups/$name"
+sync "$backups"
+echo "$backups/$name"
+
+# Only backups with an earlier name count, so neither a wrong clock nor a parallel run can delete the newest one.
+earlier=$(ls -r "$backups" | grep -Ex '[0-9]{8}T[0-9]{6}Z\.rdb' | awk -v name="$name" '$0 < name')
+expired=$(echo "$earlier" | tail -n "+$keep")
+for old in $expired; do
+    rm -f "$backups/$old"
+done

@@ -1,6 +1,10 @@
-//! Failures of the backup script.
+//! Failures of the backup script, and its deletion of old backups.
 
-use std::{collections::BTreeMap, fs, path::PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::PathBuf,
+};
 
 use streamlane::testing::PrivateServer;
 
@@ -37,6 +41,53 @@ fn read_backups(server: &PrivateServer) -> BTreeMap<PathBuf, Vec<u8>> {
         .collect()
 }
 
+/// Returns more names than the script keeps, oldest first.
+fn old_backups() -> Vec<String> {
+    let name = |day| format!("2020010{day}T030000Z.rdb");
+    (1..=9).map(name).collect()
+}
+
+fn add_files(server: &PrivateServer, names: &[String]) {
+    let backups = server.dir().join("backups");
+    fs::create_dir_all(&backups).unwrap();
+    for name in names {
+        fs::write(backups.join(name), name).unwrap();
+    }
+}
+
+#[test]
+fn backup_deletes_only_its_oldest_backups() {
+    if !has_redis_cli() {
+        return;
+    }
+
+    let server = PrivateServer::builder().tcp().start().unwrap();
+    let old = old_backups();
+    let others = [
+        ".incomplete.abcdef",
+        "0.rdb",
+        "20190101T030000Z.rdb.gz",
+        "1-20190101T030000Z.rdb",
+        "29990101T030000Z.rdb", // From a parallel run, or a wrong clock.
+    ];
+    let others = others.map(String::from);
+    add_files(&server, &old);
+    add_files(&server, &others);
+
+    let mut page = Procedure::new(TITLE, &server);
+    install(&page, &server);
+    let new = page.run();
+    page.skip_rest();
+
+    let kept = old[3..].iter().chain(&others);
+    let kept = kept.map(|name| server.dir().join("backups").join(name));
+    let mut expected: BTreeSet<_> = kept.collect();
+    expected.insert(server.dir().join(new.trim()));
+
+    let actual: BTreeSet<_> = read_backups(&server).into_keys().collect();
+    assert_eq!(actual, expected);
+}
+
 #[test]
 fn failed_backup_exits_with_an_error_and_keeps_earlier_backups() {
     const SLOW: &str = "CONFIG SET rdb-key-save-delay 500000";
@@ -65,8 +116,9 @@ fn failed_backup_exits_with_an_error_and_keeps_earlier_backups() {
         install(&page, &server);
         page.run();
         page.skip_rest();
+        add_files(&server, &old_backups());
         let before = read_backups(&server);
-        assert_eq!(before.len(), 1);
+        assert_eq!(before.len(), 10);
 
         // The server notices the end of a save only periodically.
         crate::time::wait_until("the end of the save", || {
