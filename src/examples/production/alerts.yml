@@ -50,6 +50,7 @@ groups:
         labels: { severity: warning }
 
   # One lost host stops nothing, but the next one does. These rules wait for longer than a reboot of two minutes.
+  # For a data host, they wait another minute, because its sentinel starts 60 s after the boot.
   - name: streamlane-redundancy
     interval: 15s
     rules:
@@ -61,16 +62,16 @@ groups:
       # The other rules use the metrics of redis_exporter. This one also fires if the exporter is down.
       - alert: RedisDown
         expr: up{job=~"redis|sentinel"} == 0 or redis_up{job=~"redis|sentinel"} == 0
-        for: 2m30s
+        for: 3m30s
         labels: { severity: warning }
       - alert: RedisReplicaMissing
         expr: redis_connected_slaves{job="redis"} < 2 and on (job, instance) redis_instance_info{role="master"}
-        for: 2m30s
+        for: 3m30s
         labels: { severity: warning }
       # A retired sentinel counts towards the majority that a failover needs, until `SENTINEL RESET`.
       - alert: RedisSentinelMissing
         expr: >
           redis_sentinel_master_ok_sentinels{job="sentinel"} < 3
           or redis_sentinel_master_ok_sentinels{job="sentinel"} < redis_sentinel_master_sentinels
-        for: 2m30s
+        for: 3m30s
         labels: { severity: warning }

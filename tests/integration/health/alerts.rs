@@ -116,7 +116,7 @@ fn each_counter_fires_its_alert_only_after_an_event() {
 }
 
 #[test]
-fn lost_host_fires_within_three_minutes_but_a_reboot_does_not() {
+fn lost_host_fires_within_four_minutes_but_a_reboot_does_not() {
     const REPLICAS: &str = r#"redis_connected_slaves{job="redis",instance="primary"}"#;
     const HEALTHY_SENTINELS: &str = r#"redis_sentinel_master_ok_sentinels{job="sentinel"}"#;
     const KNOWN_SENTINELS: &str = r#"redis_sentinel_master_sentinels{job="sentinel"}"#;
@@ -154,17 +154,20 @@ fn lost_host_fires_within_three_minutes_but_a_reboot_does_not() {
 
     let mut cases = Vec::new();
     for (faulty, _, bad, alert) in faults {
-        // With a sample every 15 s, a reboot lasts from 1:00 to 3:15, and the host is lost at 5:00.
+        // With a sample every 15 s, a reboot lasts from 1:00 to 3:15, and the host is lost at 6:00.
+        // On a data host, the sentinel's delay adds a minute.
+        let delay = if alert.starts_with("Redis") { 60 } else { 0 };
+        let (down, up) = (9 + delay / 15, 9 - delay / 15);
         let history = |series, good| {
             let bad = if series == faulty { bad } else { good };
-            format!("{good}+0x3 {bad}+0x9 {good}+0x5 {bad}+0x20")
+            format!("{good}+0x3 {bad}+0x{down} {good}+0x{up} {bad}+0x20")
         };
         let all = faults.map(|(series, good, ..)| (series, good));
         let input = all.into_iter().chain(constants);
         let input = input.map(|(s, good)| json!({ "series": s, "values": history(s, good) }));
 
-        let times = (0..=300).step_by(15).map(|seconds| (seconds, None));
-        let checks = times.chain([(465, Some(alert))]);
+        let times = (0..=360).step_by(15).map(|seconds| (seconds, None));
+        let checks = times.chain([(525 + delay, Some(alert))]);
         let checks = checks.map(|(seconds, alert)| expect_firing(seconds, alert));
         cases.push(json!({
             "name": faulty,
