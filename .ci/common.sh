@@ -80,6 +80,7 @@ require_server() {
 # Installs the other programs that the tests run.
 require_test_tools() {
     has redis-cli || apt_install redis-tools || skip "cannot test the documented procedures (requires redis-cli)"
+    has openssl || apt_install openssl || skip "cannot test the production set-up (requires openssl)"
     # The conda-forge package of Prometheus does not include promtool.
     has promtool || apt_install prometheus || skip "cannot check metrics (requires promtool)"
     has chromium || apt_install chromium || skip "cannot test the dashboard in a browser (requires chromium)"

@@ -93,6 +93,7 @@ macro_rules! pages {
 [changes#repair-the-aof]: crate::guide::changes#repair-the-aof
 [changes#store-a-server-setting]: crate::guide::changes#store-a-server-setting
 [changes#turn-on-the-aof]: crate::guide::changes#turn-on-the-aof
+[changes#with-sentinel]: crate::guide::changes#with-sentinel
 [changes#without-sentinel]: crate::guide::changes#without-sentinel
 [checklist#redis]: crate::guide::checklist#redis
 [cluster#limits]: crate::guide::cluster#limits
@@ -138,6 +139,7 @@ macro_rules! pages {
 [performance#persistence]: crate::guide::performance#persistence
 [performance#running-the-benchmarks]: crate::guide::performance#running-the-benchmarks
 [performance#tuning]: crate::guide::performance#tuning
+[production#delay-every-start]: crate::guide::production#delay-every-start
 [production#start-and-check]: crate::guide::production#start-and-check
 [publishing#buffered-publishing]: crate::guide::publishing#buffered-publishing
 [publishing#durable-publishing]: crate::guide::publishing#durable-publishing
@@ -251,9 +253,13 @@ production_files!(
     "users.acl",
     "sentinel.conf",
     "sentinel-users.acl",
+    "systemd/redis-server.conf",
+    "systemd/redis-sentinel.conf",
     "service.toml",
     "tool.toml",
     "prometheus.yml",
     "alerts.yml",
+    "copy.sh",
+    "certificates.sh",
     "backup.sh"
 );

@@ -45,11 +45,20 @@ pub(crate) fn program(args: &[&str]) -> Command {
 
 /// Returns whether `redis-cli` is installed. If not, reports that a test is skipped, or fails in CI.
 pub(crate) fn has_redis_cli() -> bool {
-    let is_installed = Command::new("redis-cli").arg("--version").output().is_ok();
+    has_program("redis-cli")
+}
+
+/// Like [`has_redis_cli`], for `openssl`.
+pub(crate) fn has_openssl() -> bool {
+    has_program("openssl")
+}
+
+fn has_program(name: &str) -> bool {
+    let is_installed = Command::new(name).arg("--version").output().is_ok();
     if !is_installed {
         let is_ci = std::env::var("CI").as_deref() == Ok("true");
-        assert!(!is_ci, "CI requires redis-cli");
-        eprintln!("SKIPPED: redis-cli is not installed");
+        assert!(!is_ci, "CI requires {name}");
+        eprintln!("SKIPPED: {name} is not installed");
     }
     is_installed
 }

@@ -3,15 +3,17 @@
 #
 #   REDIS_PASSWORD=EXPORTER_PASSWORD prometheus-redis-exporter -web.listen-address 127.0.0.1:9121 \
 #     -redis.addr '' -redis.user exporter -config-command - -connection-timeout 3s \
-#     -tls-ca-cert-file /etc/streamlane/ca.pem \
-#     -tls-client-cert-file /etc/streamlane/client.pem -tls-client-key-file /etc/streamlane/client.key
+#     -tls-ca-cert-file /etc/prometheus/ca.pem \
+#     -tls-client-cert-file /etc/prometheus/client.pem -tls-client-key-file /etc/prometheus/client.key
+#
+# Its user lacks `+slowlog|get`, which shows message bodies. The exporter still tries it, so `ACL LOG` lists it as denied.
 global:
   scrape_interval: 15s
 
 rule_files: [alerts.yml]
 
 scrape_configs:
-  # The instances of the service, which call `serve_http`.
+  # The instances of the service, which need the `http` feature and call `serve_http`.
   - job_name: billing
     static_configs:
       - targets: ["10.0.1.1:9464", "10.0.1.2:9464"]

@@ -1,5 +1,6 @@
 //! Runs the files of `src/examples/production` and the commands of their page, while a service publishes.
 
+mod scripts;
 mod service;
 mod site;
 
@@ -7,12 +8,13 @@ use std::{collections::BTreeSet, fs, sync::Arc};
 
 use serde_json::Value;
 use streamlane::config::AclRole;
+use tempfile::TempDir;
 
 use self::{
     service::{Instance, Ledger, stored},
-    site::{Site, documented, edit, field},
+    site::{FILES, Site, documented, edit, field, shell},
 };
-use crate::{certificates::Pki, changes::page::install_tool, support::*};
+use crate::{changes::page::install_tool, support::*};
 
 const DOCTOR: &str = "doctor --settings";
 
@@ -40,7 +42,7 @@ fn assert_nothing_was_denied(site: &Site) {
 
 #[test]
 fn publishing_survives_new_passwords_and_the_loss_of_each_host() {
-    if !has_redis_cli() {
+    if !has_redis_cli() || !has_openssl() {
         return;
     }
 
@@ -130,7 +132,7 @@ fn rotate_passwords(site: &Site, old_instance: Instance, ledger: &Arc<Ledger>) -
 
 #[test]
 fn set_up_passes_doctor_and_survives_a_new_ca_and_a_restore() {
-    if !has_redis_cli() {
+    if !has_redis_cli() || !has_openssl() {
         return;
     }
 
@@ -141,6 +143,10 @@ fn set_up_passes_doctor_and_survives_a_new_ca_and_a_restore() {
         let found = problems(&site, command);
         assert!(found.is_empty(), "{found:?}");
     }
+
+    // The slow log has the arguments of commands, and so the bodies of messages.
+    let slow_log = site.query(&site.hosts[0].server, "ACL DRYRUN exporter SLOWLOG GET");
+    assert!(slow_log.text().contains("no permissions"), "{slow_log:?}");
 
     rotate_certificates(&site, &ledger);
     ledger.check(&site, 0);
@@ -178,12 +184,15 @@ fn rotate_certificates(site: &Site, ledger: &Ledger) {
         ledger.wait_for_progress(site);
     };
 
-    let new = Pki::new();
-    site.write_ca(&(site.pki.ca() + &new.ca()));
+    let old_ca = site.read("ca.pem");
+    fs::rename(site.path("tls"), site.path("old-tls")).unwrap();
+    let new_ca = site.create_certificates();
+
+    site.install_ca(&(old_ca + &new_ca));
     reload();
-    site.write_certificates(&new);
+    site.install_certificates();
     reload();
-    site.write_ca(&new.ca());
+    site.install_ca(&new_ca);
     reload();
 
     // Only new connections use the new certificates.
@@ -232,6 +241,25 @@ fn restore(site: &Site, backup: &str) {
     site.wait_for_replicas(0);
     for host in &site.hosts {
         host.sentinel.restart().unwrap();
+    }
+}
+
+#[test]
+fn drop_ins_have_the_delays_of_the_page() {
+    for (unit, command) in [
+        ("redis-server", "/etc/redis/redis.conf"),
+        ("redis-sentinel", "/etc/redis/sentinel.conf"),
+    ] {
+        let root = TempDir::new().unwrap();
+        let install = documented(&format!("{unit}.service.d"));
+        let install = install.replace(" systemd/", &format!(" '{FILES}'/systemd/"));
+        shell(root.path(), &install.replace("/etc/systemd/system/", "")).stdout(0);
+
+        let installed = root.path().join(format!("{unit}.service.d/delay.conf"));
+        let drop_in = fs::read_to_string(installed).unwrap();
+        let (sleep, _) = documented(command).split_once(" && ").unwrap();
+        let line = format!("\nExecStartPre=+/bin/{sleep}\n");
+        assert!(drop_in.contains(&line), "{drop_in}");
     }
 }
 

@@ -13,10 +13,11 @@ use streamlane::{
 };
 use tempfile::TempDir;
 
-use crate::{certificates::Pki, support::*};
+use crate::support::*;
 
-const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/examples/production");
+pub(super) const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/examples/production");
 const PAGE: &str = include_str!("../../../src/docs/production.md");
+const ADDRESSES: [&str; 3] = ["10.0.0.1", "10.0.0.2", "10.0.0.3"];
 
 /// Exceeds a second election, and the 30 s for which a sentinel stays passive after a stall.
 const RECOVERY_TIMEOUT: Duration = Duration::from_mins(2);
@@ -29,6 +30,22 @@ pub(super) fn documented(text: &str) -> &'static str {
     let line = lines.next().expect(text);
     assert_eq!(lines.next(), None);
     line.trim()
+}
+
+/// Runs a script in `dir`, which is also the home directory, and the first in `PATH`.
+pub(super) fn shell(dir: &Path, script: &str) -> CliOutput {
+    let tool = Path::new(env!("CARGO_BIN_EXE_streamlane"));
+    let tools = tool.parent().unwrap().display();
+    let path = env::var("PATH").unwrap();
+    let output = Command::new("sh")
+        .args(["-ec", script])
+        .env("PATH", format!("{}:{tools}:{path}", dir.display()))
+        .env("HOME", dir)
+        .env_remove("STREAMLANE_URL")
+        .current_dir(dir)
+        .stdin(Stdio::null())
+        .output();
+    CliOutput::of(&output.unwrap())
 }
 
 /// Replaces every occurrence of `old` in a file, if there is any.
@@ -72,22 +89,25 @@ impl Host {
 
 pub(super) struct Site {
     pub(super) hosts: [Host; 3],
-    pub(super) pki: Pki,
     /// The operator's copy of the files, which is also `/etc/streamlane`.
-    dir: TempDir,
+    copy: PathBuf,
+    home: TempDir,
 }
 
 impl Site {
     /// Follows the page up to the creation of the topic.
     pub(super) fn start() -> Self {
+        let home = TempDir::new().unwrap();
         let site = Self {
             hosts: [(); 3].map(|()| Host::new()),
-            pki: Pki::new(),
-            dir: TempDir::new().unwrap(),
+            copy: home.path().join("production"),
+            home,
         };
         site.prepare_files();
-        site.write_ca(&site.pki.ca());
-        site.write_certificates(&site.pki);
+
+        let ca = site.create_certificates();
+        site.install_ca(&ca);
+        site.install_certificates();
 
         for host in &site.hosts {
             host.server.restart().unwrap();
@@ -103,21 +123,16 @@ impl Site {
     }
 
     fn prepare_files(&self) {
-        let generate = documented("openssl rand");
-        let copy = format!("cp '{FILES}'/* .\n{generate}");
-        self.shell(&copy).stdout(0);
-
-        // The exception is a variable of the exporter.
-        let placeholders = self.shell("grep -oh '[A-Z]*_PASSWORD' *").stdout(0);
-        assert_eq!(placeholders, "REDIS_PASSWORD\n");
+        let copy = documented("copy.sh").replace("src/examples/production", &format!("'{FILES}'"));
+        shell(self.home.path(), &copy).stdout(0);
 
         for name in ["service.toml", "tool.toml"] {
-            let text = fs::read_to_string(self.path(name)).unwrap();
+            let text = self.read(name);
             fs::write(self.path(name), self.localize(0, &text)).unwrap();
         }
 
         for (n, host) in self.hosts.iter().enumerate() {
-            let read = |name| self.localize(n, &fs::read_to_string(self.path(name)).unwrap());
+            let read = |name| self.localize(n, &self.read(name));
             for name in ["users.acl", "sentinel-users.acl", "backup.sh"] {
                 fs::write(host.path(name), read(name)).unwrap();
             }
@@ -157,7 +172,7 @@ impl Site {
             .replace("/etc/redis", &host_dir)
             .replace("/var/lib/redis", &host_dir)
             .replace("/var/backups/redis", "backups")
-            .replace("/etc/streamlane", self.dir.path().to_str().unwrap());
+            .replace("/etc/streamlane", self.copy.to_str().unwrap());
         for (n, host) in self.hosts.iter().enumerate() {
             let address = format!("127.0.0.1:{}", host.sentinel.port());
             text = text.replace(&format!("10.0.0.{}:26379", n + 1), &address);
@@ -166,63 +181,66 @@ impl Site {
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+        self.copy.join(name)
     }
 
-    pub(super) fn write_ca(&self, pem: &str) {
+    pub(super) fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap()
+    }
+
+    /// Creates a CA and all certificates in the folder `tls` of the copy, and returns the CA's certificate.
+    pub(super) fn create_certificates(&self) -> String {
+        let create = |command: &str| {
+            let output = shell(&self.copy, command);
+            assert_eq!(output.status, 0, "{output:?}");
+        };
+
+        create(documented("certificates.sh ca"));
+        create(documented("certificates.sh client"));
+        for address in ADDRESSES {
+            create(&documented("certificates.sh host").replace(ADDRESSES[0], address));
+        }
+
+        self.read("tls/ca/ca.pem")
+    }
+
+    pub(super) fn install_ca(&self, pem: &str) {
         replace_file(&self.path("ca.pem"), pem);
         for host in &self.hosts {
             replace_file(&host.path("tls/ca.pem"), pem);
         }
     }
 
-    pub(super) fn write_certificates(&self, pki: &Pki) {
-        let write = |path: PathBuf, name| {
-            let (certificate, key) = pki.issue(&[name], 2999);
-            replace_file(&path.with_extension("pem"), &certificate);
-            replace_file(&path.with_extension("key"), &key);
-        };
+    pub(super) fn install_certificates(&self) {
+        for name in ["client.pem", "client.key"] {
+            replace_file(&self.path(name), &self.read(&format!("tls/billing/{name}")));
+        }
 
-        write(self.path("client"), "client");
-        for host in &self.hosts {
-            write(host.path("tls/host"), "redis.internal");
+        for (host, address) in self.hosts.iter().zip(ADDRESSES) {
+            for name in ["host.pem", "host.key"] {
+                let text = self.read(&format!("tls/{address}/{name}"));
+                replace_file(&host.path("tls").join(name), &text);
+            }
         }
     }
 
     /// Returns the password that was generated for a user.
     pub(super) fn password(&self, user: &str) -> String {
-        let read = |name| fs::read_to_string(self.path(name)).unwrap();
-        let users = read("users.acl") + &read("sentinel-users.acl");
+        let users = self.read("users.acl") + &self.read("sentinel-users.acl");
         let (_, rest) = users.split_once(&format!("user {user} on >")).unwrap();
         rest.split(' ').next().unwrap().to_owned()
     }
 
     pub(super) fn service_settings(&self) -> Settings {
-        toml::from_str(&fs::read_to_string(self.path("service.toml")).unwrap()).unwrap()
-    }
-
-    fn shell(&self, script: &str) -> CliOutput {
-        let tool = Path::new(env!("CARGO_BIN_EXE_streamlane"));
-        let tools = tool.parent().unwrap().display();
-        let path = env::var("PATH").unwrap();
-        let output = Command::new("sh")
-            .args(["-ec", script])
-            .env(
-                "PATH",
-                format!("{}:{tools}:{path}", self.dir.path().display()),
-            )
-            .env_remove("STREAMLANE_URL")
-            .current_dir(self.dir.path())
-            .stdin(Stdio::null())
-            .output();
-        CliOutput::of(&output.unwrap())
+        toml::from_str(&self.read("service.toml")).unwrap()
     }
 
     /// Runs a command in the operator's shell, with the host `n` in place of `10.0.0.1`.
     pub(super) fn try_run(&self, n: usize, command: &str) -> CliOutput {
         let login = documented("export").replace("ADMIN_PASSWORD", &self.password("admin"));
         let alias = documented("alias");
-        self.shell(&self.localize(n, &format!("{login}\n{alias}\n{command}")))
+        let script = self.localize(n, &format!("{login}\n{alias}\n{command}"));
+        shell(&self.copy, &script)
     }
 
     /// Like [`try_run`](Self::try_run), but expects success and returns stdout.

@@ -1,0 +1,22 @@
+#!/bin/sh
+# Copies these files to a new folder that only you can read, and replaces each placeholder with a random password.
+# If a step fails, it exits with an error and leaves no copy.
+set -eu
+umask 077
+copy=${1:?usage: copy.sh NEW_FOLDER}
+
+mkdir "$copy"
+trap 'rm -rf "$copy"' EXIT
+trap 'exit 1' HUP INT TERM
+
+cp -R "$(dirname "$0")/." "$copy"
+
+# In the copy, this script would find no placeholders, and give a second site the same passwords.
+rm "$copy/copy.sh"
+
+for user in ADMIN REPLICA SENTINEL EXPORTER BACKUP BILLING TOOL WATCHER; do
+    password=$(openssl rand -hex 24)
+    find "$copy" -type f -exec sed -i "s/${user}_PASSWORD/$password/g" {} +
+done
+
+trap - EXIT
