@@ -239,6 +239,11 @@ fn move_by_replication_keeps_all_messages() {
         let mut page = Procedure::new(REPLICATION, &old);
         replicate(&mut page, &old, &new);
         if has_sentinel {
+            let mut old_priority = String::new();
+            page.follow("`CONFIG GET replica-priority`", || {
+                old_priority = priority(&new);
+            });
+
             let prefer = "CONFIG SET replica-priority 1";
             page.follow(prefer, || _ = query(&new, prefer));
             let sentinel = start_sentinel(&old);
@@ -248,13 +253,25 @@ fn move_by_replication_keeps_all_messages() {
             page.follow("check that no replica still follows the old server", || {
                 wait_for_info(&other, &[&format!("master_port:{}", new.port())]);
             });
+
+            let setting = format!("replica-priority {old_priority}");
+            page.follow("restore the old `replica-priority`", || {
+                query(&new, &format!("CONFIG SET {setting}"));
+            });
+            page.follow("[store that value]", || store(&new, &setting));
         } else {
             fail_over(&mut Procedure::new(FAILOVER, &old), &old, &new, &[&other]);
         }
         page.follow("shut it down", || old.stop().unwrap());
 
+        assert_eq!(priority(&new), priority(&other));
         assert_survives_restarts(&new, &[&other]);
+        assert_eq!(priority(&new), priority(&other), "after a restart");
     }
+}
+
+fn priority(server: &PrivateServer) -> String {
+    query(server, "CONFIG GET replica-priority").items()[1].text()
 }
 
 fn knows_priority(sentinel: &PrivateServer) -> bool {
