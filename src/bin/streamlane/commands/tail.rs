@@ -40,7 +40,9 @@ const MAX_RECENT: usize = 1000;
 ///
 /// With --from start, it exits with status 2 if messages are deleted before it
 /// reads them. It cannot detect that from another position, with --follow, or if
-/// --lines ends the output.
+/// --lines ends the output. On a busy topic with when_full = "drop_oldest", even
+/// a fast reader can fail, because the oldest messages are deleted first. Pause
+/// the publishers during such an export.
 ///
 /// External payloads are fetched. Expired payloads are shown as missing.
 ///
