@@ -3,7 +3,7 @@
 //! streamlane provides partitioned topics with per-key ordering and at-least-once delivery, and
 //! work queues with retries and dead letters. It requires Redis 7.0 or later, or Valkey.
 //!
-//! In a benchmark over loopback without persistence, the median blocking publish takes 61 to 87 µs, at most 23 µs longer than on a bare socket.
+//! In a benchmark over loopback, at 1,697 messages per second with the AOF, the median blocking publish takes 90 µs, against 89 µs on a bare socket.
 //! The [performance](guide::performance) page has the method, and the pauses that the AOF, deployments and failovers add.
 //!
 //! # Example

@@ -134,6 +134,7 @@ macro_rules! pages {
 [operations#dashboard]: crate::guide::operations#dashboard
 [operations#logs]: crate::guide::operations#logs
 [other languages#java-clients]: crate::guide::other_languages#java-clients
+[performance#durable-publishing]: crate::guide::performance#durable-publishing
 [performance#other-results]: crate::guide::performance#other-results
 [performance#packed-topics]: crate::guide::performance#packed-topics
 [performance#persistence]: crate::guide::performance#persistence
@@ -145,6 +146,7 @@ macro_rules! pages {
 [publishing#durable-publishing]: crate::guide::publishing#durable-publishing
 [publishing#reliable-publishing]: crate::guide::publishing#reliable-publishing
 [publishing#sharing-a-handle]: crate::guide::publishing#sharing-a-handle
+[publishing#timeouts]: crate::guide::publishing#timeouts
 [recipes#the-latest-value-per-key]: crate::guide::recipes#the-latest-value-per-key
 [recipes#totals-per-time-window]: crate::guide::recipes#totals-per-time-window
 [retention#changing-the-limits]: crate::guide::retention#changing-the-limits
