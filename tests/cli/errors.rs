@@ -202,7 +202,8 @@ fn server_and_prefix_are_read_from_environment_or_file() {
     );
 
     let file = server.dir().join("settings.toml");
-    let text = format!("port = 1\n[streamlane]\nurl = '{url}'\nkey_prefix = 'other:'");
+    let own = "port = 1\ntopics.orders = 'in another system'";
+    let text = format!("{own}\n[streamlane]\nurl = '{url}'\nkey_prefix = 'other:'");
     std::fs::write(&file, text).unwrap();
     let file = file.to_str().unwrap();
 
@@ -232,6 +233,18 @@ fn server_and_prefix_are_read_from_environment_or_file() {
     for (text, expected) in [
         ("pasword = 'hush'", "did you mean password?"),
         ("\npassword = 'hush", "invalid TOML in line 2"),
+        (
+            "[streamlane]\npassword = 'hush'\n[topics.t]\nwait_for_replicas = 1",
+            "`topics` is outside",
+        ),
+        (
+            "[streamlane]\n[consumers.c]\ntopic = 't'",
+            "`consumers` is outside",
+        ),
+        (
+            "[streamlane]\n[buffered_publishers.t]\nlinger = '5ms'",
+            "`buffered_publishers` is outside",
+        ),
     ] {
         std::fs::write(file, text).unwrap();
         let error = run(&server, &["status", "t", "c", "--settings", file]).stderr(64);

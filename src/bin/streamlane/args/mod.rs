@@ -215,8 +215,29 @@ fn read_settings(path: &Path) -> Result<Settings> {
         let line = before.split(|b| *b == b'\n').count();
         error(&format!("invalid TOML in line {line}: {}", e.message()))
     })?;
-    let settings = table.remove("streamlane").unwrap_or(table.into());
+
+    let settings = match table.remove("streamlane") {
+        None => table.into(),
+        Some(_) if let Some(name) = find_misplaced_table(&table) => {
+            return Err(error(&format!(
+                "the table `{name}` is outside of [streamlane]; rename it to `streamlane.{name}`"
+            )));
+        }
+        Some(nested) => nested,
+    };
     Settings::deserialize(settings).map_err(|e| error(e.message()))
+}
+
+/// Returns a table of the file that contains valid settings. An application can have its own tables with these names.
+fn find_misplaced_table(file: &toml::Table) -> Option<&'static str> {
+    let has_settings = |name: &&str| {
+        let mut alone = file.clone();
+        alone.retain(|key, _| key == *name);
+        !alone.is_empty() && Settings::deserialize(alone).is_ok()
+    };
+
+    let names = ["topics", "consumers", "buffered_publishers"];
+    names.into_iter().find(has_settings)
 }
 
 /// Parses a number of bytes, such as `4096` or `256MiB`.
