@@ -22,13 +22,18 @@ mod service {
         let nested = file.replace("\n[topics", "\n[streamlane.topics");
         let nested = nested.replace("\n[consumers", "\n[streamlane.consumers");
 
-        let config: Config = toml::from_str(&nested)?;
-        assert_eq!(config.streamlane.topic("orders").wait_for_replicas, 1);
+        let settings = parse_config(&nested)?.streamlane;
+        assert_eq!(settings.topic("orders").wait_for_replicas, 1);
 
-        for table in ["topics.orders]", "consumers.billing]"] {
-            let file = nested.replace(&format!("\n[streamlane.{table}"), &format!("\n[{table}"));
-            let error = toml::from_str::<Config>(&file).err();
-            assert!(error.is_some_and(|e| e.to_string().contains(table)));
+        for (right, wrong, named) in [
+            ("\n[streamlane.topics", "\n[topics", "`topics`"),
+            ("\n[streamlane.consumers", "\n[consumers", "`consumers`"),
+            ("\n[streamlane]", "", "unknown field"),
+        ] {
+            let error = parse_config(&nested.replace(right, wrong)).err();
+            let text = format!("{error:?}");
+            assert!(text.contains(named), "{text}");
+            assert!(!text.contains("_PASSWORD"), "{text}");
         }
         Ok(())
     }

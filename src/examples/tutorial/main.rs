@@ -103,9 +103,14 @@ struct Config {
     streamlane: Settings,
 }
 
+fn parse_config(text: &str) -> anyhow::Result<Config> {
+    // The full error quotes a line of the file, which may contain a password.
+    toml::from_str(text).map_err(|e| anyhow::anyhow!("meter.toml: {}", e.message()))
+}
+
 fn main() -> anyhow::Result<()> {
     env_logger::init();
-    let config: Config = toml::from_str(&fs::read_to_string("meter.toml")?)?;
+    let config = parse_config(&fs::read_to_string("meter.toml")?)?;
     let streams = Streams::open(config.streamlane)?;
     let http = streams.serve_http(&config.probes)?;
 
