@@ -11,7 +11,7 @@ set -eu
 dump=/var/lib/redis/dump.rdb
 backups=/var/backups/redis
 
-# The number of backups to keep, including the new one. To keep a backup permanently, rename it.
+# The number of backups to keep, including the new one, so at least 1. To keep a backup permanently, rename it.
 keep=7
 
 # Without TLS, leave `tls` empty. Without a password, leave `user` empty and delete the line after it.

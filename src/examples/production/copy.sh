@@ -9,7 +9,9 @@ mkdir "$copy"
 trap 'rm -rf "$copy"' EXIT
 trap 'exit 1' HUP INT TERM
 
-cp -R "$(dirname "$0")/." "$copy"
+# The copy must have no symbolic link, because `find` would skip it.
+script=$(readlink -f "$0")
+cp -RL --no-preserve=mode "$(dirname "$script")/." "$copy"
 
 # In the copy, this script would find no placeholders, and give a second site the same passwords.
 rm "$copy/copy.sh"

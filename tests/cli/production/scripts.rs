@@ -32,7 +32,7 @@ fn assert_private(dir: &Path, folder: &str) {
 }
 
 #[test]
-fn copy_is_private_and_has_no_placeholder_even_in_a_folder() {
+fn copy_is_private_and_has_no_placeholder_even_in_a_folder_or_a_link() {
     if !has_openssl() {
         return;
     }
@@ -43,11 +43,15 @@ fn copy_is_private_and_has_no_placeholder_even_in_a_folder() {
     fs::create_dir(dir.join("original/a folder")).unwrap();
     fs::write(dir.join("original/a folder/tool"), "TOOL_PASSWORD").unwrap();
 
-    shell(dir, "sh original/copy.sh copy").stdout(0);
+    let links =
+        "mv original/users.acl . && ln -s ../users.acl original && ln -s original/copy.sh .";
+    shell(dir, links).stdout(0);
+
+    shell(dir, "sh copy.sh copy").stdout(0);
     assert_private(dir, "copy");
 
     // The exception is a variable of the exporter.
-    let placeholders = shell(dir, "grep -roh '[A-Z]*_PASSWORD' copy");
+    let placeholders = shell(dir, "grep -Roh '[A-Z]*_PASSWORD' copy");
     assert_eq!(placeholders.stdout(0), "REDIS_PASSWORD\n");
 
     // A second run keeps the passwords.
