@@ -99,6 +99,10 @@ fn invalid_address(cause: io::Error) -> Error {
 }
 
 fn cannot_listen(addrs: &[SocketAddr], cause: io::Error) -> Error {
+    if addrs.is_empty() {
+        return invalid_address(cause);
+    }
+
     let addrs: Vec<_> = addrs.iter().map(SocketAddr::to_string).collect();
     let message = format!("cannot listen on {}", addrs.join(" or "));
     Error::new(ErrorKind::Io, OPERATION, message).with_source(cause)
