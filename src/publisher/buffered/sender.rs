@@ -33,7 +33,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a chunk of a spread topic waits for replicas before the sender continues with the other nodes.
 /// It is short because their messages wait meanwhile.
 const REPLICA_WAIT: Duration = Duration::from_millis(500);
-/// The same for `wait_for_fsync`, which can take that long with `appendfsync everysec`.
+/// The same for `wait_for_fsync`, which can take up to 2 s with `appendfsync everysec`.
 const FSYNC_WAIT: Duration = Duration::from_secs(2);
 
 /// How often an idle sender checks the queue while a cluster node is unreachable.
