@@ -75,7 +75,7 @@ fn slow_clients_do_not_block_others_or_shutdown() {
     let server = HttpServer::start("127.0.0.1:0", Arc::new(test_routes)).unwrap();
     let addr = server.addr();
     let taken = HttpServer::start(addr, Arc::new(test_routes)).unwrap_err();
-    assert!(taken.to_string().contains("listen for HTTP"), "{taken}");
+    assert!(taken.to_string().contains("cannot listen on"), "{taken}");
 
     // Slow clients send nothing, send a partial request, or never read the response.
     let mut slow = Vec::new();
