@@ -127,8 +127,12 @@ fn only_partitions_with_a_backlog_are_rejected_after_a_warning() {
     let running = Seen::default();
     start("slow", &stopped).stop().into_result().unwrap();
     let slow = streams.publisher("slow").unwrap();
+
+    // While a consumer is starting, that is the first cause of the health report.
+    let fast_consumer = start("fast", &running);
+    wait_until_running(&fast_consumer);
+
     let mut has_warned = false;
-    let _running = start("fast", &running);
     let (count, e) = fill(|| {
         has_warned |= streams.health().cause == Cause::Full;
         slow.publish("k", "T", BODY)
