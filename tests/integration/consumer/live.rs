@@ -164,6 +164,12 @@ fn paused_reader_does_not_hold_back_retention() {
 
     for n in 0..50 {
         publish_batch(&streams, "t", n * 100..(n + 1) * 100);
+
+        // A consumer that falls behind would fill the topic.
+        let (newest, _) = entries(&server, "t", 0).pop().unwrap();
+        wait_until("the consumer to commit", || {
+            stored_position(&server, "t", "c", 0) == newest.parse().ok()
+        });
     }
 
     reader.resume();
