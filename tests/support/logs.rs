@@ -51,7 +51,17 @@ pub fn capture_logs() {
     }
 }
 
+/// A level counts only at the start of a line, because the random name of a directory can contain it.
+fn line_matches(line: &str, text: &str) -> bool {
+    if log::Level::iter().any(|level| level.as_str() == text) {
+        line.starts_with(text)
+    } else {
+        line.contains(text)
+    }
+}
+
 /// Returns the log lines that contain all of `texts`. Each line starts with its level.
+/// A text such as `WARN` selects that level.
 pub fn logged(texts: &[&str]) -> Vec<String> {
     thread_local! {
         /// The number of lines searched and the matches so far, by query.
@@ -70,7 +80,7 @@ pub fn logged(texts: &[&str]) -> Vec<String> {
 
         let wanted = new
             .iter()
-            .filter(|line| texts.iter().all(|t| line.contains(t)));
+            .filter(|line| texts.iter().all(|t| line_matches(line, t)));
         matches.extend(wanted.map(ToString::to_string));
         matches.clone()
     })

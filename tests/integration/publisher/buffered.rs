@@ -1030,8 +1030,8 @@ fn queued_and_returned_messages_are_reported_as_errors() {
 fn temporary_auth_failure_loses_no_messages() {
     let server = server();
     let user = |words: &[&str]| server.command(&[&["ACL", "SETUSER", "app"], words].concat());
-    user(&["on", ">old", "~*", "&*", "+@all"]).unwrap();
-    let url = server.url().replacen("://", "://app:old@", 1);
+    user(&["on", ">old-password", "~*", "&*", "+@all"]).unwrap();
+    let url = server.url().replacen("://", "://app:old-password@", 1);
     let all = settings(&url, "orders", 1).with_buffered_publisher(
         "orders",
         BufferedPublisherSettings::default().batch_size(10),
@@ -1057,9 +1057,9 @@ fn temporary_auth_failure_loses_no_messages() {
     });
     let e = e.unwrap();
     assert_eq!(e.server_error_kind(), Some(ServerErrorKind::Auth), "{e}");
-    assert!(!e.to_string().contains("old"), "{e}");
+    assert!(!e.to_string().contains("old-password"), "{e}");
 
-    user(&["resetpass", ">old"]).unwrap();
+    user(&["resetpass", ">old-password"]).unwrap();
     assert_eq!(
         report_counts(&orders.flush(WAIT_TIMEOUT)),
         [99, 0, 0, 0, 0, 0]

@@ -3,6 +3,7 @@
 
 mod checker;
 mod event_log;
+mod logs;
 mod prometheus;
 mod stub;
 
