@@ -286,4 +286,8 @@ fn failure_to_listen_names_the_address() {
         assert!(text.contains("cannot listen"), "{text}");
         assert!(text.contains(cause), "{text}");
     }
+
+    let none: &[SocketAddr] = &[];
+    let text = streams.serve_http(none).unwrap_err().to_string();
+    assert!(text.contains("such as 0.0.0.0:9464"), "{text}");
 }
