@@ -29,6 +29,7 @@ mod service {
             ("\n[streamlane.topics", "\n[topics", "`topics`"),
             ("\n[streamlane.consumers", "\n[consumers", "`consumers`"),
             ("\n[streamlane]", "", "unknown field"),
+            ("\n[streamlane]", "\n'OTHER_PASSWORD", "line 2:"),
         ] {
             let error = parse_config(&nested.replace(right, wrong)).err();
             let text = format!("{error:?}");

@@ -105,7 +105,11 @@ struct Config {
 
 fn parse_config(text: &str) -> anyhow::Result<Config> {
     // The full error quotes a line of the file, which may contain a password.
-    toml::from_str(text).map_err(|e| anyhow::anyhow!("meter.toml: {}", e.message()))
+    toml::from_str(text).map_err(|e| {
+        let before = text.bytes().take(e.span().map_or(0, |span| span.start));
+        let line = 1 + before.filter(|byte| *byte == b'\n').count();
+        anyhow::anyhow!("meter.toml, line {line}: {}", e.message())
+    })
 }
 
 fn main() -> anyhow::Result<()> {
