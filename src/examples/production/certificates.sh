@@ -26,7 +26,7 @@ esac
 
 folder=tls/$name
 mkdir -p tls
-mkdir "$folder"
+mkdir -m 700 "$folder"
 trap 'rm -rf "$folder"' EXIT
 trap 'exit 1' HUP INT TERM
 

@@ -5,7 +5,7 @@ set -eu
 umask 077
 copy=${1:?usage: copy.sh NEW_FOLDER}
 
-mkdir "$copy"
+mkdir -m 700 "$copy"
 trap 'rm -rf "$copy"' EXIT
 trap 'exit 1' HUP INT TERM
 
@@ -20,5 +20,11 @@ for user in ADMIN REPLICA SENTINEL EXPORTER BACKUP BILLING TOOL WATCHER; do
     password=$(openssl rand -hex 24)
     find "$copy" -type f -exec sed -i "s/${user}_PASSWORD/$password/g" {} +
 done
+
+# REDIS_PASSWORD is a variable of the exporter.
+if grep -Roh '[A-Z]*_PASSWORD' "$copy" | grep -vx REDIS_PASSWORD >&2; then
+    echo "error: these placeholders were not replaced; add their users to copy.sh" >&2
+    exit 1
+fi
 
 trap - EXIT

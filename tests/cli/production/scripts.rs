@@ -59,6 +59,12 @@ fn copy_is_private_and_has_no_placeholder_even_in_a_folder_or_a_link() {
     let password = fs::read_to_string(dir.join("copy/a folder/tool")).unwrap();
     let users = fs::read_to_string(dir.join("copy/users.acl")).unwrap();
     assert!(users.contains(&format!("user tool on >{password} ")));
+
+    fs::write(dir.join("original/added"), "SHIPPING_PASSWORD").unwrap();
+    let output = shell(dir, "sh copy.sh other");
+    assert_ne!(output.status, 0);
+    assert!(output.err.contains("SHIPPING_PASSWORD"), "{output:?}");
+    assert!(!dir.join("other").exists());
 }
 
 #[test]
