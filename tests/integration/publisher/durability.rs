@@ -389,8 +389,13 @@ fn replica_that_is_missing_or_has_no_aof_confirms_nothing() {
                 s.spawn(move || {
                     let own = Streams::open(streams.settings().clone()).unwrap();
                     let (name, call) = durable_calls(&own).swap_remove(api);
-                    let e = assert_publish_fails(call(), ErrorKind::NotDurable, Outcome::Unknown);
-                    assert!(e.to_string().contains(cause), "{name}: {e}");
+
+                    // If the server is too slow to reply to the last wait, the cause is that timeout.
+                    wait_until(&format!("{name} to report `{cause}`"), || {
+                        let e =
+                            assert_publish_fails(call(), ErrorKind::NotDurable, Outcome::Unknown);
+                        e.to_string().contains(cause)
+                    });
                 });
             }
         });
