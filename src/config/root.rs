@@ -76,7 +76,7 @@ section! {
         connect_timeout: Option<Duration> = None, Opt(duration(MILLISECOND, 600 * SECOND)),
             set(timeout: Duration) Some(timeout);
         /// Total timeout for one publish call. A publisher handle can have its own. A durable publish with a timeout of
-        /// 250 ms or more can exceed it by 250 ms.
+        /// 250 ms or more can exceed it by 250 ms, or by 500 ms if it waits for the disks of replicas.
         publish_timeout: Duration = 5 * SECOND, duration(MILLISECOND, HOUR);
         /// Maximum message size. Larger messages are rejected before sending. A consumer stops the partition at a
         /// larger message, until you raise the limit or skip it. Raise the limit before you replay such a message.

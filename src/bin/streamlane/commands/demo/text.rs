@@ -59,7 +59,7 @@ fn write_latencies(report: &DemoReport, f: &mut Formatter<'_>) -> fmt::Result {
 
     writeln!(
         f,
-        "  The README's figures are from `cargo bench`, at a fixed rate. This load"
+        "  The README's figures are from a benchmark at a fixed rate. This load"
     )?;
     writeln!(
         f,
