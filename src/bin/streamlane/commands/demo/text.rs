@@ -59,11 +59,11 @@ fn write_latencies(report: &DemoReport, f: &mut Formatter<'_>) -> fmt::Result {
 
     writeln!(
         f,
-        "  The README's figures are from a benchmark at a fixed rate. This load"
+        "  The README has fixed-rate figures from `cargo bench -- --only durable:`."
     )?;
     writeln!(
         f,
-        "  runs at full speed, and .ci/demo uses a quick, less optimized build."
+        "  This load runs at full speed, and .ci/demo uses a less optimized build."
     )
 }
 
