@@ -23,7 +23,7 @@ mod service {
         let nested = nested.replace("\n[consumers", "\n[streamlane.consumers");
 
         let settings = parse_config(&nested)?.streamlane;
-        assert_eq!(settings.topic("orders").wait_for_replicas, 1);
+        assert_eq!(settings.topic("orders").partitions, Some(8));
 
         for (right, wrong, named) in [
             ("\n[streamlane.topics", "\n[topics", "`topics`"),

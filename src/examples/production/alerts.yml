@@ -49,7 +49,7 @@ groups:
         for: 2m
         labels: { severity: warning }
 
-  # One lost host stops nothing, but the next one does. These rules wait for longer than a reboot of two minutes.
+  # One lost host causes a pause, and the next an outage. These rules wait for longer than a reboot of two minutes.
   # For a data host, they wait another minute, because its sentinel starts 60 s after the boot.
   - name: streamlane-redundancy
     interval: 15s
