@@ -6,6 +6,7 @@
 //! - `failover`, `planned_failover`: failovers that keep all writes.
 //! - `lost_history`, `unclean_failover`: failovers that lose writes.
 //! - `random_faults`: random faults in each kind of deployment.
+//! - `replicas_in_sync`: the default wait for replicas, during failovers and replica outages.
 
 mod clean_stop;
 mod cluster;
@@ -18,6 +19,7 @@ mod planned_failover;
 mod primary_switch;
 #[cfg(feature = "tls")]
 mod random_faults;
+mod replicas_in_sync;
 mod spread;
 mod unclean_failover;
 
