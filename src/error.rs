@@ -50,8 +50,9 @@ pub enum ErrorKind {
     Cancelled,
     /// A handler failed and the error policy stopped the consumer.
     Handler,
-    /// The primary executed the write, but the wait for replicas (`wait_for_replicas`) or disk
-    /// (`wait_for_fsync`) failed. [`Unconfirmed::of`](crate::publisher::Unconfirmed::of) returns the IDs.
+    /// The wait for replicas (`wait_for_replicas`) or disk (`wait_for_fsync`) failed. With [`Outcome::Unknown`], the
+    /// primary executed the write, and [`Unconfirmed::of`](crate::publisher::Unconfirmed::of) returns the IDs. With
+    /// [`Outcome::NotApplied`], the message was not sent, because earlier ones were still waiting.
     NotDurable,
     /// Other writers kept changing the state that [`Outbox::update`](crate::state::Outbox::update)
     /// read, or an ID is already [claimed](crate::idempotency::Idempotency::claim). Nothing was applied.

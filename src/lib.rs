@@ -145,7 +145,7 @@ pub mod __private {
             entries::tail::initial_lengths,
             session::{
                 Session, check_aof_replay, current_endpoint, known_replicas, primary_conflict,
-                session_for_key, try_commit,
+                session_for_key, try_commit, try_wait,
             },
             status::{StatusReader, TopicReader},
             write_rejection::WriteRejection,

@@ -8,6 +8,7 @@ use std::{
 
 use super::cache::Cache;
 use crate::{
+    background::ServiceHandle,
     base::{Deadline, clock},
     config::{AclRole, AclRules, Address, Settings},
     error::Result,
@@ -40,6 +41,8 @@ pub(super) struct AdminContext {
     pub(super) cache: Option<Arc<MonitoringCache>>,
     /// The callback set by `on_progress`.
     pub(super) on_progress: Option<Arc<ProgressCallback>>,
+    /// Keeps the replicas in sync up to date, even if the `Admin` outlives its `Streams`.
+    pub(super) _watcher: Arc<ServiceHandle>,
 }
 
 /// The connections and costly results that repeated calls share.

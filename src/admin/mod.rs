@@ -84,6 +84,7 @@ impl Admin {
                 require_complete_scan: false,
                 cache: None,
                 on_progress: None,
+                _watcher: Arc::clone(&client.watcher),
             }),
         }
     }

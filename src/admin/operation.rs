@@ -1,6 +1,6 @@
 //! The options and the entry point that all admin calls on a topic share.
 
-use std::{fmt, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use super::{Admin, client::TopicClient};
 use crate::{
@@ -62,6 +62,15 @@ impl Operation {
     pub(super) fn per_round_trip(mut self) -> Self {
         self.per_round_trip = true;
         self
+    }
+
+    /// Returns this operation with new connections, whose writes can wait for the replicas in sync.
+    pub(super) fn with_replicas(&self) -> Self {
+        let mut operation = self.clone();
+        let context = Arc::make_mut(&mut operation.admin.context);
+        context.target = context.target.with_replicas(true);
+        context.cache = None;
+        operation
     }
 
     pub(super) fn timeout(&self) -> Duration {

@@ -1,6 +1,6 @@
 //! Background work for a whole client, which starts on first use and stops when its handle is dropped.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, mem, sync::Arc, time::Duration};
 
 use super::{
     lock::{BackgroundLock, release_locks},
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     base::{OutageLog, clock, fork, lock::Mutex, log},
-    error::Error,
+    error::{Error, Result},
     net::{Interrupt, PooledConnection, STOP, Target, signals::WAKE},
     wire::client_name,
 };
@@ -45,12 +45,13 @@ pub(crate) trait Service: Send + 'static {
 /// Starts a service on its own thread. Dropping the handle stops the service and waits for it.
 pub(crate) struct ServiceHandle {
     name: &'static str,
-    /// Has only one task, so it needs no standby thread.
+    /// Needs a standby thread only while it has helpers.
     pool: Arc<TaskPool>,
     target: Arc<Target>,
     timeout: Duration,
     interrupt: Arc<Interrupt>,
     task: Mutex<Option<RunningTask>>,
+    helpers: Mutex<Vec<(Arc<Interrupt>, ExitSignal)>>,
 }
 
 struct RunningTask {
@@ -74,6 +75,7 @@ impl ServiceHandle {
             timeout,
             interrupt: Arc::default(),
             task: Mutex::default(),
+            helpers: Mutex::default(),
         }
     }
 
@@ -111,6 +113,24 @@ impl ServiceHandle {
         }
     }
 
+    /// Runs another task on the service's threads and connections, so that a long round does not delay it. Dropping
+    /// the handle aborts it.
+    pub(crate) fn spawn_helper<T: Task>(
+        &self,
+        new_task: impl FnOnce(PooledConnection) -> T,
+    ) -> Result<()> {
+        let interrupt = Arc::default();
+        let task = new_task(self.pool.connection(&self.target, &interrupt));
+        let exit = self
+            .pool
+            .spawn(format_args!("service={}", self.name), task)?;
+
+        let mut helpers = self.helpers.lock();
+        helpers.retain(|(_, exit)| !exit.wait_until(clock::now()));
+        helpers.push((interrupt, exit));
+        Ok(())
+    }
+
     /// Starts the next round immediately.
     pub(crate) fn wake(&self) {
         self.interrupt.set(WAKE);
@@ -129,19 +149,28 @@ impl ServiceHandle {
 
 impl Drop for ServiceHandle {
     fn drop(&mut self) {
-        let Some(RunningTask { exit, grace }) = self.task.get_mut().take() else {
-            return;
-        };
+        let task = self.task.get_mut().take();
+        let helpers = mem::take(self.helpers.get_mut());
         if self.target.process().is_forked() {
-            fork::leak(exit);
+            fork::leak((task, helpers));
             return;
         }
+
         self.interrupt.set(STOP);
+        for (interrupt, _) in &helpers {
+            interrupt.abort(STOP);
+        }
 
         // A task can drop the last reference to a client, and must not wait for itself.
-        if !TaskPool::is_pool_thread() {
+        if TaskPool::is_pool_thread() {
+            return;
+        }
+        if let Some(RunningTask { exit, grace }) = task {
             exit.wait_until(clock::after(grace));
             self.interrupt.abort(STOP);
+            exit.wait_until(clock::after(ABORT_TIMEOUT));
+        }
+        for (_, exit) in helpers {
             exit.wait_until(clock::after(ABORT_TIMEOUT));
         }
     }

@@ -31,8 +31,8 @@ macro_rules! roles {
 roles! {
     Publisher, "Publisher":
         "client|setname eval evalsha exec exists hget hgetall hmget hset hsetnx info memory|usage multi ping \
-         scan script|load time xadd xgroup|create xgroup|destroy xinfo|groups xinfo|stream xlen xpending xrange \
-         xrevrange xtrim zadd";
+         scan script|load set time wait xadd xgroup|create xgroup|destroy xinfo|groups xinfo|stream xlen xpending \
+         xrange xrevrange xtrim zadd";
     KillConnections, "Optional for publishers, to kill their own failed connections before a resend. Also allows \
         killing any other connection": "client|kill client|list";
     OrderedConsumer, "Ordered consumer":
@@ -51,8 +51,8 @@ roles! {
          xrevrange";
     Admin, "Admin API and command-line tool":
         "client|setname del eval evalsha exists get getrange hdel hget hgetall hkeys hlen hmget \
-         hrandfield hset hsetnx info memory|usage pexpiretime ping pttl scan set strlen time unlink xack xadd xdel \
-         xgroup|create xgroup|destroy xgroup|setid xinfo|consumers xinfo|groups xinfo|stream xlen \
+         hrandfield hset hsetnx info memory|usage pexpiretime ping pttl scan set strlen time unlink wait xack xadd \
+         xdel xgroup|create xgroup|destroy xgroup|setid xinfo|consumers xinfo|groups xinfo|stream xlen \
          xpending xrange xread xrevrange xtrim zadd zcard zrange zrem zscan zscore";
     FieldExpiry, "Consumers on Redis 7.4, Valkey 9 or later. Older servers reject these rules":
         "hpexpire hpttl";
@@ -73,7 +73,7 @@ roles! {
         "eval evalsha exists hget hgetall hmget hsetnx info memory|usage scan time xdel \
          xinfo|groups xinfo|stream xlen xpending xrange xrevrange xtrim";
     RateLimit, "`rate_limit`": "get set";
-    WaitForReplicas, "`wait_for_replicas`, and consumers of a spread topic": "set wait";
+    WaitForReplicas, "A number in `wait_for_replicas`, and consumers of a spread topic": "set wait";
     WaitForFsync, "`wait_for_fsync`, on Redis 7.2 or later and Valkey": "set waitaof";
     ExistingStreams, "Existing streams": "type xinfo|groups";
     ServerCheck, "Optional checks of persistence and replicas. `CONFIG GET` also reveals passwords in the server's configuration":
@@ -109,7 +109,9 @@ impl AclRole {
     /// Returns `true` if clients of this role still run when `command` is denied, without the checks or features that use it.
     pub fn is_optional(self, command: &str) -> bool {
         OPTIONAL.contains(&command)
-            || self == Self::Publisher && matches!(command, "exec" | "multi" | "time")
+            || self == Self::Publisher
+                && matches!(command, "exec" | "multi" | "set" | "time" | "wait")
+            || self == Self::Admin && command == "wait"
             || self == Self::OrderedConsumer && command == "pexpire"
             || self == Self::QueueConsumer && command == "xread"
     }
@@ -149,7 +151,10 @@ impl AclRules {
         self.with(AclRole::Publisher, true)
             .with(AclRole::Packed, topic.is_packed())
             .with(AclRole::ClaimCheck, topic.claim_check_above.is_some())
-            .with(AclRole::WaitForReplicas, topic.wait_for_replicas > 0)
+            .with(
+                AclRole::WaitForReplicas,
+                topic.durability().counts_replicas(),
+            )
     }
 
     pub(crate) fn consumer(self, consumer: &ConsumerSettings) -> Self {

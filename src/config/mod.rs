@@ -57,7 +57,7 @@ pub(crate) use self::{
     credentials::CredentialsProvider,
     root::Settings,
     suggestion::command_builder,
-    topic::expiry_interval,
+    topic::{Durability, expiry_interval},
     url::{Address, ConnectOptions},
 };
 pub use crate::base::thread::{ThreadRole, on_thread_start};

@@ -15,7 +15,7 @@ section! {
         linger: Option<Duration> = None, Opt(duration(Duration::ZERO, HOUR)),
             set(time: Duration) Some(time);
         /// Maximum number of messages queued in memory, including their bodies. The current batch
-        /// holds up to `batch_size` more. While a partition is full or its cluster node is unreachable, up to
+        /// holds up to `batch_size` more, or eight times that if it waits for replicas. While a partition is full or its cluster node is unreachable, up to
         /// about twice this number are held.
         buffer_size: u32 = 100_000, integer(1, 10_000_000);
         /// The action when the buffer is full. If true, the oldest queued message is dropped. If

@@ -64,13 +64,15 @@ section! {
         /// Whether all partitions share one hash slot. If false, transactions cannot span
         /// partitions. Set it to false to spread a topic over the nodes of a cluster.
         co_locate_partitions: bool = true, FLAG;
-        /// Number of replicas that must receive a message before a publish succeeds (`WAIT`), like
-        /// Kafka's `acks`. Otherwise the publish fails as `NotDurable` after `publish_timeout`.
+        /// Number of replicas that must receive a message before a publish succeeds (`WAIT`). Unset: every replica
+        /// that is in sync, like Kafka's `acks=all`, so none if the server has none. With 0 or too low a number, a failover
+        /// can lose acknowledged messages. A publish that is not confirmed in time fails as `NotDurable`.
         /// Applies only to this process: to its publishers, and to the retries and dead letters of its queues on a spread
         /// topic. On a busy Redis 7.0 primary, a replica that lags by more than 2 s may confirm no publish.
-        wait_for_replicas: u32 = 0, integer(0, 100);
-        /// Whether a publish also waits until the primary and `wait_for_replicas` replicas have
-        /// flushed the message to disk (`WAITAOF`). Requires Redis 7.2 or Valkey, and
+        wait_for_replicas: Option<u32> = None, Opt(integer(0, 100)),
+            set(replicas: u32) Some(replicas);
+        /// Whether a publish also waits until the primary has flushed the message to disk (`WAITAOF`). If
+        /// `wait_for_replicas` is set, it also waits for the disks of that many replicas. Requires Redis 7.2 or Valkey, and
         /// an AOF on those servers: see "Turn on the AOF" in the guide.
         wait_for_fsync: bool = false, FLAG;
         /// Whether state streams also store each event's correlation ID, trace context and headers.
@@ -161,16 +163,45 @@ impl TopicSettings {
         (!interval.is_zero()).then_some(interval)
     }
 
-    /// Returns whether publishes wait for replicas or disk.
     #[inline]
-    pub(crate) fn is_durable(&self) -> bool {
-        self.wait_for_replicas > 0 || self.wait_for_fsync
+    pub(crate) fn durability(&self) -> Durability {
+        Durability {
+            replicas: self.wait_for_replicas,
+            fsync: self.wait_for_fsync,
+        }
     }
 
     /// Returns the size of the largest body that is stored inline.
     pub(crate) fn max_inline(&self) -> usize {
         self.claim_check_above
             .map_or(usize::MAX, |bytes| bytes as usize)
+    }
+}
+
+/// What a write waits for before it is acknowledged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Durability {
+    /// `None` for the replicas that are in sync.
+    pub(crate) replicas: Option<u32>,
+    pub(crate) fsync: bool,
+}
+
+impl Durability {
+    #[inline]
+    pub(crate) fn follows_in_sync(self) -> bool {
+        self.replicas.is_none()
+    }
+
+    /// Returns whether a number of replicas is required.
+    #[inline]
+    pub(crate) fn counts_replicas(self) -> bool {
+        self.replicas > Some(0)
+    }
+
+    /// Returns whether a write waits even on a server without replicas.
+    #[inline]
+    pub(crate) fn always_waits(self) -> bool {
+        self.counts_replicas() || self.fsync
     }
 }
 

@@ -69,8 +69,8 @@ fn check_fence(message: &Message<'_>) -> Result<(), StoreError> {
 /// A view is not committed together with the consumer's progress. **To accumulate values, such as a total, use a
 /// [transactional handler](crate::guide::event_sourcing#projections) instead.**
 ///
-/// - A crash or failover of Redis can lose the latest writes, without a redelivery of their events. A view is then
-///   outdated until it is replaced.
+/// - A write waits for replicas like a publish to the outbox's topic. If Redis [loses it](crate::guide::guarantees#durability)
+///   anyway, its event is not redelivered, and the view is outdated until it is replaced.
 /// - After a topic has grown, or when a dead letter is replayed, an older event can arrive after a newer one and
 ///   overwrite its view. A view that ignores older message IDs misses that event instead.
 #[derive(Debug)]

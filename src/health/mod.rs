@@ -45,7 +45,10 @@ pub(crate) use self::{
     rules::{earlier_losses, liveness_failure},
     sampler::{SampleTarget, Sampler},
 };
-pub use crate::metrics::{
-    cause::Cause,
-    partition_status::{PartitionStatus, Thresholds},
+pub use crate::{
+    metrics::{
+        cause::Cause,
+        partition_status::{PartitionStatus, Thresholds},
+    },
+    net::ReplicaStatus,
 };

@@ -7,6 +7,7 @@ use serde::{Serialize, Serializer};
 use crate::{
     base::clock,
     metrics::{Backlog, Cause},
+    net::ReplicaStatus,
     topic::Ownership,
     wire::StreamId,
 };
@@ -41,6 +42,8 @@ pub struct HealthContext {
     pub problems: Vec<Problem>,
     /// The backlogs of the topics in use.
     pub backlogs: Vec<Backlog>,
+    /// The replicas of each primary, which are reported as they are.
+    pub replicas: Vec<ReplicaStatus>,
     /// The consumers (`topic/consumer`) whose start is in progress.
     pub starting: Vec<String>,
     /// The consumers whose last start failed.
@@ -93,6 +96,9 @@ pub struct Health {
     pub problems: Vec<Problem>,
     /// Descriptions of failures that require a process restart. See [`is_live`](Self::is_live).
     pub liveness_failures: Vec<String>,
+    /// The replicas of each primary on which this client's writes wait for the replicas in sync. They do not affect
+    /// the status.
+    pub replicas: Vec<ReplicaStatus>,
     pub(super) is_ready: bool,
 }
 

@@ -113,6 +113,7 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
         description: describe(&problems),
         is_ready: can_use_redis(partitions, context) && has_started(&problems, context),
         liveness_failures,
+        replicas: context.replicas.clone(),
         problems,
     }
 }

@@ -443,9 +443,9 @@ impl ForwardState {
             ScriptReply::Done(result) => result,
             ScriptReply::Behind { mark } => forwarder.resolve_behind(source, mark)?,
         };
-        for (i, p) in partitions.iter().enumerate() {
+        for p in &partitions {
             match &result {
-                ForwardResult::Forwarded(ids) => encoder.count_stored(*p, ids[i]),
+                ForwardResult::Forwarded(_) => encoder.count_stored(*p),
                 ForwardResult::AlreadyForwarded => encoder.count_repeated(),
             }
         }

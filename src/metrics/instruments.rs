@@ -92,6 +92,15 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         }),
     ),
     Metric::new(
+        Gauge.named("streams.replicas.in_sync", "replicas"),
+        "Replicas that are in sync with a primary, and that publishes wait for by default.",
+        Custom(&["server"], |snapshot, out| {
+            for primary in &snapshot.replicas {
+                out.number(&[&primary.server], u64::from(primary.in_sync));
+            }
+        }),
+    ),
+    Metric::new(
         Gauge.named("streams.buffer.queued", MESSAGES),
         "Messages queued in a buffered publisher; absent after it is closed.",
         Topic(|t| t.has_queue.then_some(t.published.queued)),

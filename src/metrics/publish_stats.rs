@@ -5,7 +5,7 @@ use std::{
     fmt::{Display, Write},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Instant,
 };
@@ -30,8 +30,10 @@ pub(crate) struct PublishCounts {
     /// The duration of each blocking call, in ns.
     pub(crate) durations: Histogram,
     last_failure: Mutex<Option<LastFailure>>,
-    /// The number of successful waits for durability, if the topic waits.
-    confirmed: Mutex<Option<u64>>,
+    /// Whether a wait for durability has ever failed.
+    has_failed_wait: AtomicBool,
+    /// The number of calls and chunks that were confirmed since then.
+    confirmed: AtomicU64,
     /// Limits the warnings about resends that are not safe.
     pub(crate) resend_log: Mutex<LogThrottle>,
 }
@@ -190,14 +192,20 @@ impl PublishCounts {
             .then(|| (last.cause, last.reason.clone()))
     }
 
-    /// Counts a wait for durability. From then on, storing a message does not count as recovery.
-    pub(crate) fn count_wait(&self, succeeded: bool) {
-        *self.confirmed.lock().get_or_insert(0) += u64::from(succeeded);
+    /// Counts writes that are as durable as the topic requires, even if they needed no wait, or whose wait has failed.
+    /// After the first failure, storing a message no longer counts as recovery.
+    #[inline]
+    pub(crate) fn count_confirmation(&self, succeeded: bool) {
+        if !succeeded {
+            self.has_failed_wait.store(true, Ordering::Relaxed);
+        } else if self.has_failed_wait.load(Ordering::Relaxed) {
+            self.confirmed.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     fn successes(&self) -> u64 {
-        if let Some(confirmed) = *self.confirmed.lock() {
-            return confirmed;
+        if self.has_failed_wait.load(Ordering::Relaxed) {
+            return self.confirmed.load(Ordering::Relaxed);
         }
         let stored = self.stored.lock();
         let stored: u64 = stored.iter().map(|n| n.load(Ordering::Relaxed)).sum();

@@ -11,6 +11,7 @@ use super::{
     publish_stats::PublishStats,
     trim_stats::TrimStats,
 };
+use crate::net::ReplicaStatus;
 
 #[derive(Default)]
 pub(crate) struct MetricsSnapshot {
@@ -21,6 +22,7 @@ pub(crate) struct MetricsSnapshot {
     pub(crate) dead_letters: Vec<((String, String), DeadLetterCounts)>,
     pub(crate) trimmed: Vec<TrimStats>,
     pub(crate) backlogs: Vec<Backlog>,
+    pub(crate) replicas: Vec<ReplicaStatus>,
     /// The number of problems that health reports for each cause.
     pub(crate) problems: Vec<(Cause, usize)>,
 }

@@ -93,6 +93,7 @@ fn full() -> MetricsSnapshot {
 
     let topic: Arc<str> = SPECIAL_CHARS.into();
     MetricsSnapshot {
+        replicas: Vec::new(),
         problems: vec![(Cause::Blocked, 1)],
         topics: vec![TopicSnapshot {
             published: published(SPECIAL_CHARS),

@@ -6,11 +6,12 @@
 //!
 //! 1. `transport`: sockets, TLS, DNS, interrupts and the circuit breaker.
 //! 2. `handshake`: authentication, and checks of the server's role and version.
-//! 3. `connection`: requests and replies.
-//! 4. `routing`: finds the server of a [`Target`], and routes commands in a cluster.
-//! 5. `pool`: keeps connections for reuse.
-//! 6. `scripts`: declares and runs Lua scripts.
-//! 7. `commands`: typed Redis commands, for use outside the hot paths.
+//! 3. `replicas`: the replicas that are in sync with each primary.
+//! 4. `connection`: requests and replies.
+//! 5. `routing`: finds the server of a [`Target`], and routes commands in a cluster.
+//! 6. `pool`: keeps connections for reuse.
+//! 7. `scripts`: declares and runs Lua scripts.
+//! 8. `commands`: typed Redis commands, for use outside the hot paths.
 //!
 //! # Sending a request
 //!
@@ -36,12 +37,14 @@ mod connection;
 pub(crate) mod fuzzing;
 mod handshake;
 mod pool;
+mod replicas;
 mod routing;
 pub(crate) mod scripts;
 mod transport;
 
 pub use self::handshake::server_bugs::KnownServerBug;
 pub(crate) use self::handshake::server_bugs::replays_aof_as_default_user;
+pub use self::replicas::ReplicaStatus;
 #[cfg(feature = "tls")]
 pub(crate) use self::transport::{check_tls_options, is_certificate_error};
 pub(crate) use self::{
@@ -54,8 +57,10 @@ pub(crate) use self::{
         IdleConnection, Pool, PooledConnection, Repeat, SURPLUS_TIMEOUT, is_silent,
         retry_on_dead_socket,
     },
+    replicas::{Evidence, REPLICA_POLL_INTERVAL, Refusal, ReplicaSet, ReplicationReport},
     routing::{
-        Dialer, RedirectState, Target, TopologyProblem, follow_redirects, is_redirect, retry_write,
+        Dialer, IN_SYNC, IN_SYNC_THEN_MORE, RedirectState, Target, TopologyProblem,
+        follow_redirects, is_redirect, retry_write,
     },
     transport::{DialTicket, Interrupt, MIN_UPLOAD_BYTES, STOP, signals},
 };

@@ -1,7 +1,8 @@
 //! The connections that all `Publisher`s of one client share.
 //!
-//! Only single, small messages are multiplexed across topics. Topic creation, `WAIT`, batches and redirected messages
-//! use pooled sockets. One topic therefore cannot block another, as long as the server accepts new connections.
+//! Only single, small messages are multiplexed across topics. Topic creation, batches and redirected messages use
+//! pooled sockets. A `WAIT` blocks its connection, so only topics with the same `wait_for_replicas` share one. One topic
+//! therefore cannot block another, as long as the server accepts new connections.
 
 use std::{
     array,
@@ -13,17 +14,21 @@ use super::{
     call_slots::CallSlots,
     context::PublishContext,
     encoder::{Encoder, parse_xadd_reply},
+    group_wait::GroupWait,
     multiplexer::{Multiplexer, Transport},
     shared_search::SharedSearch,
     topic_connection::requires_reconnect,
 };
 use crate::{
     base::{Deadline, MIN_SILENCE, attempt_timeout, lock::Mutex},
-    config::{Address, TopicSettings},
+    config::{Address, Durability},
     error::{Error, Result},
     net::{Connection, Dialer, Duplex, Pool, Target},
     services::Context,
-    wire::{StreamId, resp::Head},
+    wire::{
+        StreamId,
+        resp::{Head, Reply},
+    },
 };
 
 type SharedMultiplexer = Arc<Multiplexer<XaddTransport>>;
@@ -32,11 +37,13 @@ type SharedMultiplexer = Arc<Multiplexer<XaddTransport>>;
 pub(crate) struct PublisherConnections {
     /// How long a multiplexed connection may leave its requests without any reply.
     max_silence: Duration,
-    /// By cluster node. The only key outside a cluster is `None`.
-    nodes: Mutex<Vec<(Option<Address>, Weak<MultiplexedNode>)>>,
-    /// For sockets that were checked for no wait command, for `WAIT`, for `WAITAOF` and for both.
-    pools: [Arc<Pool>; 4],
+    nodes: Mutex<Vec<(NodeKey, Weak<MultiplexedNode>)>>,
+    /// For each kind of wait, because a new socket is prepared and checked for it.
+    pools: [Arc<Pool>; 6],
 }
+
+/// The cluster node, which is `None` outside a cluster, and the wait of the topics that share a connection to it.
+type NodeKey = (Option<Address>, Durability);
 
 impl PublisherConnections {
     pub(crate) fn new(client_name: &str, context: &Context) -> Self {
@@ -57,22 +64,26 @@ impl PublisherConnections {
     }
 
     /// Returns the pool whose sockets support the topic's durability.
-    pub(super) fn pool(&self, settings: &TopicSettings) -> &Arc<Pool> {
-        let has_replicas = settings.wait_for_replicas > 0;
-        &self.pools[usize::from(has_replicas) + 2 * usize::from(settings.wait_for_fsync)]
+    pub(super) fn pool(&self, durability: Durability) -> &Arc<Pool> {
+        let replicas = match durability.replicas {
+            None => 0,
+            Some(0) => 1,
+            Some(_) => 2,
+        };
+        &self.pools[replicas + 3 * usize::from(durability.fsync)]
     }
 
-    fn node(&self, address: Option<Address>) -> Arc<MultiplexedNode> {
+    fn node(&self, key: NodeKey) -> Arc<MultiplexedNode> {
         let mut nodes = self.nodes.lock();
         nodes.retain(|(_, node)| node.strong_count() > 0);
-        if let Some((_, known)) = nodes.iter().find(|(known, _)| *known == address)
+        if let Some((_, known)) = nodes.iter().find(|(known, _)| *known == key)
             && let Some(node) = known.upgrade()
         {
             return node;
         }
 
         let node = Arc::default();
-        nodes.push((address, Arc::downgrade(&node)));
+        nodes.push((key, Arc::downgrade(&node)));
         node
     }
 
@@ -97,15 +108,24 @@ impl PublisherConnections {
             return Ok(multiplexer);
         }
 
-        let pool = self.pool(&context.topic.settings);
-        let connection = context.dial(&mut dialer, target, Some(pool), None, deadline)?;
-        Ok(self.multiplex(connection))
+        let durability = context.topic.settings.durability();
+        let pool = self.pool(durability);
+        let mut connection = context.dial(&mut dialer, target, Some(pool), None, deadline)?;
+        context.check_waits(&mut connection, deadline)?;
+        Ok(self.multiplex(connection, durability))
     }
 
-    /// Makes `connection` the multiplexed connection to its server.
-    pub(super) fn multiplex(&self, connection: Connection) -> SharedMultiplexer {
+    /// Makes `connection` the multiplexed connection to its server, for the topics with `durability`.
+    pub(super) fn multiplex(
+        &self,
+        connection: Connection,
+        durability: Durability,
+    ) -> SharedMultiplexer {
         let is_in_cluster = connection.is_in_cluster();
-        let node = self.node(is_in_cluster.then(|| connection.address().clone()));
+        let node = self.node((
+            is_in_cluster.then(|| connection.address().clone()),
+            durability,
+        ));
         if let Some(mut dialer) = node.dialer.try_acquire() {
             dialer.clear();
         }
@@ -113,7 +133,8 @@ impl PublisherConnections {
         let transport = XaddTransport {
             connection: Duplex::new(connection),
             is_in_cluster,
-            search: SharedSearch::new(&self.pools[0]),
+            wait: GroupWait::new(durability.replicas),
+            search: SharedSearch::new(self.pool(durability)),
         };
         let multiplexer = Arc::new(Multiplexer::new(transport, self.max_silence));
         let _previous = node.current.lock().replace(Arc::clone(&multiplexer));
@@ -153,7 +174,8 @@ pub(super) struct TopicRoutes {
 
 impl TopicRoutes {
     pub(super) fn new(encoder: Arc<Encoder>, connections: &PublisherConnections) -> Self {
-        let node = |p| connections.node(encoder.target(p).cluster_node());
+        let durability = encoder.context().topic.settings.durability();
+        let node = |p| connections.node((encoder.target(p).cluster_node(), durability));
         Self {
             generation: encoder.context().target.slot_map_generation(),
             nodes: (0..encoder.partitions()).map(node).collect(),
@@ -180,8 +202,26 @@ impl TopicRoutes {
 pub(super) struct XaddTransport {
     connection: Duplex,
     is_in_cluster: bool,
+    wait: GroupWait,
     /// Used once the connection has failed.
     pub(super) search: SharedSearch,
+}
+
+impl XaddTransport {
+    /// Logs what the last calls have found. The multiplexer must not, because a logger can publish.
+    #[inline]
+    pub(super) fn log_refusal(&self) {
+        if let Some(set) = self.connection.replicas() {
+            set.log_refusal();
+        }
+    }
+
+    /// Returns the cause of a call that has timed out behind a wait.
+    #[cold]
+    pub(super) fn missing_replicas(&self, timeout: Duration) -> Error {
+        self.wait
+            .missing_replicas(self.connection.replicas(), timeout)
+    }
 }
 
 impl Transport for XaddTransport {
@@ -216,5 +256,18 @@ impl Transport for XaddTransport {
             requires_reconnect(e) && !(self.is_in_cluster && is_slot_error)
         });
         (id, should_close)
+    }
+
+    #[inline]
+    fn needs_wait(&self) -> bool {
+        self.wait.required(self.connection.replicas()) > 0
+    }
+
+    fn encode_wait(&self, out: &mut Vec<u8>) -> Duration {
+        self.wait.encode(self.connection.replicas(), out)
+    }
+
+    fn parse_wait(&self, reply: Reply<'_>) -> Result<bool> {
+        self.wait.parse(self.connection.replicas(), reply)
     }
 }

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
+    durability::DurableWait,
     marker::{Dedupe, check_marker},
     record::Record,
     routing::{check_partition, check_routing},
@@ -88,15 +89,17 @@ impl PublishContext {
             &topic_settings,
         );
 
-        // `WAIT` blocks its connection, so durable publishes cannot be multiplexed.
-        let min_writer_bytes = if topic_settings.is_durable() {
+        // The multiplexer waits only for replicas.
+        let durability = topic_settings.durability();
+        let min_writer_bytes = if durability.fsync {
             0
         } else {
             MAX_MULTIPLEXED_BYTES.min(topic_settings.max_inline()) + 1
         };
 
+        let target = context.topics.server(topic).with_acl(rules);
         Ok(Self {
-            target: context.topics.server(topic).with_acl(rules),
+            target: target.with_replicas(durability.follows_in_sync()),
             topic: context.watch_topic(topic, &topic_settings),
             client_name: client_name(&[name, topic, &context.pod]),
             connect_timeout: settings.effective_connect_timeout(),
@@ -226,6 +229,13 @@ impl PublishContext {
             topic.tails.on_connect();
         }
         c.map_err(|e| self.add_context(e))
+    }
+
+    /// See [`DurableWait::check_supported`].
+    pub(super) fn check_waits(&self, c: &mut Connection, deadline: Deadline) -> Result<()> {
+        DurableWait::new(self.topic.settings.durability(), c)
+            .check_supported(deadline)
+            .map_err(|e| self.add_context(e))
     }
 
     /// Creates and registers the topic if necessary, and returns its streams.

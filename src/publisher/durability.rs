@@ -1,15 +1,15 @@
 //! Waits until a connection's writes have reached replicas (`WAIT`) or disk (`WAITAOF`).
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use redis::Value;
 
 use super::delayed::ScheduledMessage;
 use crate::{
     base::{Deadline, clock, remedy::ENABLE_AOF},
-    config::TopicSettings,
+    config::Durability,
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
-    net::{Connection, commands},
+    net::{Connection, IN_SYNC, IN_SYNC_THEN_MORE, Refusal, ReplicaSet, commands},
     wire::{
         StreamId, decimal,
         resp::{self, Reply},
@@ -18,8 +18,10 @@ use crate::{
 
 /// Longer waits are split, so that a change of primary ends them. The parts double up to [`MAX_WAIT`], because
 /// Redis 7.0 also waits for the writes that other clients have made since, so one part must cover the replica's lag.
-const FIRST_WAIT: Duration = Duration::from_millis(500);
-const MAX_WAIT: Duration = Duration::from_secs(2);
+pub(super) const FIRST_WAIT: Duration = Duration::from_millis(500);
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(2);
+/// The length of a part while a replica may be about to leave the replicas in sync. Publishing resumes only after it.
+pub(super) const STALLED_WAIT: Duration = Duration::from_millis(100);
 
 /// By default, an idle server checks the timeouts of blocked commands only every 100 ms.
 const REPLY_MARGIN: Duration = Duration::from_millis(250);
@@ -31,7 +33,7 @@ const REPLY_MARGIN: Duration = Duration::from_millis(250);
 #[non_exhaustive]
 pub struct Unconfirmed {
     /// The stream ID of the message, or of each message of a transaction or forward, in order. Empty
-    /// for a delayed message, a cancellation, a failed condition and a repeated forward.
+    /// for a delayed message, a cancellation, a failed condition, a repeated forward and a message that was not sent.
     pub ids: Vec<StreamId>,
     /// The handle of a delayed message.
     pub scheduled: Option<ScheduledMessage>,
@@ -73,84 +75,108 @@ pub(crate) fn not_durable(
         .with_details(Unconfirmed { ids, scheduled })
 }
 
-/// Waits until a replica has this connection's writes to the cluster node of `key`, if that node has a replica.
-pub(crate) fn wait_for_replica(connection: &mut Connection, key: &str, by: Deadline) -> Result<()> {
-    connection.forget_writes();
-    if !commands::has_replica(connection, key, by.remaining())? {
-        return Ok(());
+/// Creates the cause of a wait that has ended with too few acknowledgements. `acknowledged` is `None` if the server has
+/// not reported them yet.
+#[cold]
+pub(super) fn missing_replicas(
+    acknowledged: Option<u64>,
+    required: u64,
+    timeout: Duration,
+    in_sync: &mut dyn Iterator<Item = &ReplicaSet>,
+) -> Error {
+    let ms = clock::ceil_ms(timeout);
+    let count = match acknowledged {
+        Some(acknowledged) => format!("{acknowledged} of {required} replicas acknowledged"),
+        None => "the replicas did not acknowledge".to_owned(),
+    };
+    let lagging: Vec<_> = in_sync.flat_map(ReplicaSet::lagging).collect();
+    let lagging = if lagging.is_empty() {
+        String::new()
+    } else {
+        format!(" (behind: {})", lagging.join(", "))
+    };
+
+    let message = format!("{count} within {ms} ms{lagging}; check `INFO replication`");
+    Error::new(ErrorKind::NotDurable, "publish", message)
+}
+
+/// Creates the error for a message that was not sent, because the wait for earlier ones has failed with `cause`.
+#[cold]
+pub(super) fn not_sent_behind_wait(cause: Error) -> Error {
+    let message = format!(
+        "not sent, because earlier messages are not confirmed as durable: {}",
+        cause.message()
+    );
+    cause
+        .with_outcome(Outcome::NotApplied)
+        .with_message(message)
+        .with_details(Unconfirmed::default())
+}
+
+/// Returns how many replicas of the cluster node of `key` must have a write that another node's commit depends on:
+/// those in sync, and at least one if any is connected. The next wait applies only to that node.
+pub(crate) fn replicas_of_node(c: &mut Connection, key: &str, timeout: Duration) -> Result<u32> {
+    c.forget_writes();
+    let has_replica = commands::has_replica(c, key, timeout)?;
+    let in_sync = c.replicas().map_or(0, |set| set.required());
+    Ok(in_sync.max(has_replica.into()))
+}
+
+/// Appends a `WAIT`.
+pub(super) fn encode_wait(out: &mut Vec<u8>, replicas: u32, time: Duration) {
+    let mut count = itoa::Buffer::new();
+    encode_command(out, &[b"WAIT", count.format(replicas).as_bytes()], time);
+}
+
+fn encode_command(out: &mut Vec<u8>, args: &[&[u8]], time: Duration) {
+    resp::command(out, args.len() + 1);
+    for arg in args {
+        resp::arg(out, arg);
     }
-    let settings = &TopicSettings::default().wait_for_replicas(1);
-    DurableWait::new(settings, connection).run(by)
+    resp::arg_number(out, clock::ceil_ms(time).max(1)); // Zero would mean no limit.
 }
 
-/// The command of one step of a wait.
+/// One step of a wait.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum WaitCommand {
-    Wait,
-    WaitAof,
+pub(super) enum WaitStep {
+    /// `WAIT` for the replicas that are in sync. It is skipped if there are none, or if the server refuses it.
+    InSync,
+    /// `WAIT` for a number of replicas.
+    Replicas(u32),
+    /// `WAITAOF` for the primary and a number of replicas.
+    Disks(u32),
 }
 
-impl WaitCommand {
-    /// Returns the steps of a wait, in order. Only the last one confirms the writes.
+impl WaitStep {
+    /// Returns the steps of a wait, in order.
     ///
     /// A replica that receives the request of `WAITAOF` together with the write replies before its fsync, and then not
     /// again for up to a second. After `WAIT`, it already has the write.
     ///
-    /// A cluster must skip that step, because its router sends no further wait to a node that has confirmed one.
-    fn steps(settings: &TopicSettings, connection: &Connection) -> &'static [Self] {
-        if !settings.wait_for_fsync {
-            &[Self::Wait]
-        } else if settings.wait_for_replicas == 0 || connection.is_in_cluster() {
-            &[Self::WaitAof]
-        } else {
-            &[Self::Wait, Self::WaitAof]
-        }
-    }
-
-    fn encode(self, out: &mut Vec<u8>, replicas: u32, time: Duration) {
-        let name: &[&[u8]] = match self {
-            Self::Wait => &[b"WAIT"],
-            Self::WaitAof => &[b"WAITAOF", b"1"],
+    /// A cluster must skip that step, because its router sends no further wait to a node that has confirmed a number.
+    fn all(durability: Durability, connection: &Connection) -> impl Iterator<Item = Self> + use<> {
+        let Durability { replicas, fsync } = durability;
+        let memory = match replicas {
+            None => Some(Self::InSync),
+            Some(0) => None,
+            Some(_) if fsync && connection.is_in_cluster() => None,
+            Some(n) => Some(Self::Replicas(n)),
         };
-
-        resp::command(out, name.len() + 2);
-        for arg in name {
-            resp::arg(out, arg);
-        }
-        resp::arg_number(out, replicas.into());
-        resp::arg_number(out, clock::ceil_ms(time).max(1)); // Zero would mean no limit.
+        let disks = fsync.then(|| Self::Disks(replicas.unwrap_or(0)));
+        memory.into_iter().chain(disks)
     }
 
-    /// Fails if `reply` belongs to the other command.
-    fn parse(self, reply: Reply<'_>) -> Result<WaitReply> {
-        reply.check()?;
-
-        // `WAIT` reports only the replicas, so the primary counts as confirmed.
-        let mut counts = [u64::from(self == Self::Wait), 0];
-        let mut store = |i: usize, n: &[u8]| counts[i] = decimal::parse(n).unwrap_or(0);
-        match self {
-            Self::Wait => store(1, reply.text()?),
-            Self::WaitAof => reply.for_each_value(2, store)?,
-        }
-
-        let [primary, replicas] = counts;
-        Ok(WaitReply {
-            has_primary: primary > 0,
-            replicas,
-        })
-    }
-
-    /// Adds the setting that needs this command to the error of a check.
+    /// Adds the setting that needs this step to the error of a check.
     fn explain_rejection(self, e: Error) -> Error {
         let is_unsupported = e.server_error_kind() == Some(ServerErrorKind::UnknownCommand)
             || e.reply_contains("appendonly");
         let cause = e.message();
         let message = match self {
-            Self::Wait => format!("wait_for_replicas requires the WAIT command: {cause}"),
-            Self::WaitAof if is_unsupported => format!(
+            Self::Disks(_) if is_unsupported => format!(
                 "wait_for_fsync requires Redis 7.2 or Valkey, and an AOF: {cause}; if the AOF is off, {ENABLE_AOF}"
             ),
-            Self::WaitAof => format!("wait_for_fsync requires the WAITAOF command: {cause}"),
+            Self::Disks(_) => format!("wait_for_fsync requires the WAITAOF command: {cause}"),
+            _ => format!("wait_for_replicas requires the WAIT command: {cause}"),
         };
         let e = e.with_outcome(Outcome::NotApplied);
 
@@ -165,20 +191,126 @@ impl WaitCommand {
 /// The reply to one `WAIT` or `WAITAOF`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WaitReply {
+    step: WaitStep,
     has_primary: bool,
     replicas: u64,
+    required: u64,
 }
 
-/// Encodes the first part of a wait, to follow writes in their pipeline. [`DurableWait::read_first`] reads its reply.
+impl WaitReply {
+    /// Fails if `reply` belongs to another step. `in_sync` are the replicas of the connection's server.
+    fn parse(step: WaitStep, reply: Reply<'_>, in_sync: InSync<'_>) -> Result<Self> {
+        let number = |text: &[u8]| decimal::parse(text).unwrap_or(0);
+        let pair = || {
+            let mut pair = [0; 2];
+            reply.for_each_value(2, |i, text| pair[i] = number(text))?;
+            Ok::<_, Error>(pair)
+        };
+
+        // `WAIT` reports only the replicas, so the primary counts as confirmed.
+        let (has_primary, [replicas, required]) = match (step, in_sync) {
+            (WaitStep::InSync, InSync::ByNode) => (true, pair()?),
+            (WaitStep::InSync, InSync::Of(set)) => {
+                let acknowledged = reply.text().map(number).or_else(|e| match set {
+                    Some(set) if set.tolerate(Refusal::Wait, &e) => {
+                        set.log_refusal();
+                        Ok(0)
+                    }
+                    _ => Err(e),
+                });
+                let required = set.map_or(0, ReplicaSet::required);
+                (true, [acknowledged?, required.into()])
+            }
+            (WaitStep::Replicas(n), _) => (true, [number(reply.text()?), n.into()]),
+            (WaitStep::Disks(n), _) => {
+                let [primary, replicas] = pair()?;
+                (primary > 0, [replicas, n.into()])
+            }
+        };
+
+        Ok(Self {
+            step,
+            has_primary,
+            replicas,
+            required,
+        })
+    }
+}
+
+/// Where the number of replicas in sync comes from.
+#[derive(Clone, Copy)]
+enum InSync<'a> {
+    /// A cluster's router inserts it for each node.
+    ByNode,
+    Of(Option<&'a ReplicaSet>),
+}
+
+impl<'a> InSync<'a> {
+    fn of(connection: &'a Connection) -> Self {
+        if connection.is_in_cluster() {
+            Self::ByNode
+        } else {
+            Self::Of(connection.replicas().map(Arc::as_ref))
+        }
+    }
+}
+
+/// Returns whether a write on `connection` needs a wait. A cluster connection can reach a node with replicas only with
+/// that write, so check again afterwards.
+#[inline]
+pub(crate) fn needs_wait(durability: Durability, connection: &Connection) -> bool {
+    durability.always_waits()
+        || durability.follows_in_sync() && connection.all_replicas().any(|set| set.required() > 0)
+}
+
+/// Encodes the first part of a wait, to follow writes in their pipeline, unless none is needed.
+/// [`DurableWait::read_first`] reads its reply.
+#[inline]
 pub(super) fn encode_first_wait(
     out: &mut Vec<u8>,
-    settings: &TopicSettings,
+    durability: Durability,
     connection: &Connection,
     until: Deadline,
-) {
-    let command = WaitCommand::steps(settings, connection)[0];
+) -> Option<WaitStep> {
+    if !needs_wait(durability, connection) {
+        return None;
+    }
+
+    let step = WaitStep::all(durability, connection).find(|step| is_needed(*step, connection))?;
     let time = until.remaining().min(FIRST_WAIT);
-    command.encode(out, settings.wait_for_replicas, time);
+    encode_step(out, step, durability, InSync::of(connection), time);
+    Some(step)
+}
+
+/// A cluster's router skips the nodes without replicas itself.
+fn is_needed(step: WaitStep, connection: &Connection) -> bool {
+    match (step, InSync::of(connection)) {
+        (WaitStep::InSync, InSync::Of(set)) => set.is_some_and(|set| set.required() > 0),
+        _ => true,
+    }
+}
+
+fn encode_step(
+    out: &mut Vec<u8>,
+    step: WaitStep,
+    durability: Durability,
+    in_sync: InSync<'_>,
+    time: Duration,
+) {
+    match (step, in_sync) {
+        (WaitStep::InSync, InSync::ByNode) if durability.fsync => {
+            encode_command(out, &[b"WAIT", IN_SYNC_THEN_MORE], time);
+        }
+        (WaitStep::InSync, InSync::ByNode) => encode_command(out, &[b"WAIT", IN_SYNC], time),
+        (WaitStep::InSync, InSync::Of(set)) => {
+            encode_wait(out, set.map_or(0, ReplicaSet::required), time);
+        }
+        (WaitStep::Replicas(n), _) => encode_wait(out, n, time),
+        (WaitStep::Disks(n), _) => {
+            let mut count = itoa::Buffer::new();
+            encode_command(out, &[b"WAITAOF", b"1", count.format(n).as_bytes()], time);
+        }
+    }
 }
 
 /// Sends `out`, which has one script or transaction, and reads `n` replies. If `has_wait`, the first wait follows in `out`,
@@ -203,54 +335,74 @@ pub(crate) fn exchange_write(
 
 /// One wait, on the connection that made the writes.
 pub(crate) struct DurableWait<'a> {
-    settings: &'a TopicSettings,
+    durability: Durability,
     pub(super) connection: &'a mut Connection,
 }
 
 impl<'a> DurableWait<'a> {
-    pub(crate) fn new(settings: &'a TopicSettings, connection: &'a mut Connection) -> Self {
+    pub(crate) fn new(durability: Durability, connection: &'a mut Connection) -> Self {
         Self {
-            settings,
+            durability,
             connection,
         }
     }
 
-    fn steps(&self) -> &'static [WaitCommand] {
-        WaitCommand::steps(self.settings, self.connection)
-    }
-
-    /// Fails if the server rejects a command of the wait, so that no message is stored without it.
+    /// Fails if the server rejects a command that the settings ask for, so that no message is stored without it.
     #[cold]
     pub(crate) fn check_supported(&mut self, deadline: Deadline) -> Result<()> {
-        for &command in self.steps() {
-            self.query(command, 0, Duration::ZERO, deadline)
-                .map_err(|e| command.explain_rejection(e))?;
+        for step in WaitStep::all(self.durability, self.connection) {
+            let trial = match step {
+                WaitStep::InSync => continue,
+                WaitStep::Replicas(_) => WaitStep::Replicas(0),
+                WaitStep::Disks(_) => WaitStep::Disks(0),
+            };
+            self.query(trial, Duration::ZERO, deadline)
+                .map_err(|e| step.explain_rejection(e))?;
         }
         Ok(())
     }
 
-    /// Writes the short-lived `key`, so that the wait also covers earlier writes of other connections.
+    /// Writes the short-lived `key`, so that the wait also covers earlier writes of other connections to `stream`.
     ///
     /// Redis waits only up to the last write of the calling connection. Without this, a retry that
     /// finds its dedupe marker would be confirmed immediately.
-    pub(super) fn write_barrier(&mut self, key: &[u8], deadline: Deadline) -> Result<()> {
-        let encode =
-            |out: &mut Vec<u8>| resp::encode_command(out, &[b"SET", key, b"", b"PX", b"1000"]);
-        let timeout = reply_timeout(deadline);
-        self.connection.request(timeout, encode)?;
-        Ok(())
-    }
-
-    /// Fails with `TRYAGAIN` unless the cluster node that has the `barrier` key also has `stream`.
-    ///
-    /// While a slot migrates, a new key is created on the importing node, and the stream may not have moved yet.
-    pub(super) fn check_same_node(
+    pub(crate) fn write_barrier(
         &mut self,
-        barrier: &[u8],
+        key: &[u8],
         stream: &[u8],
         deadline: Deadline,
     ) -> Result<()> {
-        commands::exists((stream, barrier)).run(self.connection, reply_timeout(deadline))?;
+        let encode =
+            |out: &mut Vec<u8>| resp::encode_command(out, &[b"SET", key, b"", b"PX", b"1000"]);
+        if let Err(e) = self.connection.request(reply_timeout(deadline), encode) {
+            return self.skip_barrier(e, stream, deadline);
+        }
+
+        // While a slot migrates, a new key is created on the importing node, and the stream may not have moved yet.
+        // This then fails with `TRYAGAIN`.
+        if self.connection.is_in_cluster() {
+            commands::exists((stream, key)).run(self.connection, reply_timeout(deadline))?;
+        }
+        Ok(())
+    }
+
+    /// Continues without a barrier that the server has rejected with `e`, unless the settings ask for a wait. A full
+    /// server must still accept the calls that free memory.
+    #[cold]
+    fn skip_barrier(&mut self, e: Error, stream: &[u8], deadline: Deadline) -> Result<()> {
+        let is_refused = e.is_permanent_rejection() && !e.is_node_failure();
+        let is_full = e.server_error_kind() == Some(ServerErrorKind::OutOfMemory);
+        if self.durability.always_waits() || !is_refused && !is_full {
+            return Err(e);
+        }
+
+        // A script includes its node in the next wait, which then covers at least this connection's writes.
+        if self.connection.is_in_cluster() {
+            commands::has_replica(self.connection, stream, reply_timeout(deadline))?;
+        }
+        if let Some(set) = self.connection.replicas().filter(|_| is_refused) {
+            set.warn(Refusal::Barrier, &e);
+        }
         Ok(())
     }
 
@@ -260,10 +412,9 @@ impl<'a> DurableWait<'a> {
     }
 
     /// Reads the reply to [`encode_first_wait`].
-    pub(super) fn read_first(&mut self, deadline: Deadline) -> Result<WaitReply> {
-        let command = self.steps()[0];
-        let reply = self.connection.read_reply(reply_timeout(deadline).into())?;
-        command.parse(reply)
+    pub(super) fn read_first(&mut self, step: WaitStep, deadline: Deadline) -> Result<WaitReply> {
+        self.connection.read_reply(reply_timeout(deadline).into())?;
+        self.last_reply(step)
     }
 
     /// Like [`Self::run`], but stops waiting for replicas and disks at `until`. Only a server that
@@ -274,45 +425,38 @@ impl<'a> DurableWait<'a> {
         until: Deadline,
         deadline: Deadline,
     ) -> Result<()> {
-        for &command in self.steps() {
-            self.run_step(command, first.take(), until, deadline)?;
+        for step in WaitStep::all(self.durability, self.connection) {
+            let first = first.take_if(|reply| reply.step == step);
+            self.run_step(step, first, until, deadline)?;
         }
         Ok(())
     }
 
-    /// Repeats `command` until it reports the required replicas.
+    /// Repeats `step` until it reports the required replicas.
     fn run_step(
         &mut self,
-        command: WaitCommand,
+        step: WaitStep,
         mut first: Option<WaitReply>,
         until: Deadline,
         deadline: Deadline,
     ) -> Result<()> {
-        let required = self.settings.wait_for_replicas;
         let mut part = FIRST_WAIT;
         loop {
-            let WaitReply {
-                has_primary,
-                replicas,
-            } = match first.take() {
+            let reply = match first.take() {
                 Some(reply) => reply,
-                None => self.query(command, required, until.remaining().min(part), deadline)?,
+                None if !is_needed(step, self.connection) => return Ok(()),
+                None => {
+                    let is_stalled = step == WaitStep::InSync
+                        && self.connection.all_replicas().any(|set| set.is_stalled());
+                    let time = if is_stalled { STALLED_WAIT } else { part };
+                    self.query(step, until.remaining().min(time), deadline)?
+                }
             };
-            if has_primary && replicas >= required.into() {
+            if reply.has_primary && reply.replicas >= reply.required {
                 return Ok(());
             }
-
             if until.remaining().is_zero() {
-                let ms = deadline.timeout().as_millis();
-                let message = if has_primary {
-                    format!(
-                        "{replicas} of {required} replicas acknowledged within {ms} ms; check \
-                         `INFO replication`"
-                    )
-                } else {
-                    format!("no fsync within {ms} ms; check the disk and `appendfsync`")
-                };
-                return Err(Error::new(ErrorKind::NotDurable, "publish", message));
+                return Err(self.timeout_error(reply, deadline.timeout()));
             }
 
             self.connection.check_idle()?;
@@ -320,16 +464,42 @@ impl<'a> DurableWait<'a> {
         }
     }
 
-    fn query(
-        &mut self,
-        command: WaitCommand,
-        replicas: u32,
-        time: Duration,
-        deadline: Deadline,
-    ) -> Result<WaitReply> {
-        let encode = |out: &mut Vec<u8>| command.encode(out, replicas, time);
-        let reply = self.connection.request(reply_timeout(deadline), encode)?;
-        command.parse(reply)
+    #[cold]
+    fn timeout_error(&self, reply: WaitReply, timeout: Duration) -> Error {
+        if reply.has_primary {
+            let in_sync = &mut self.connection.all_replicas().map(Arc::as_ref);
+            return missing_replicas(Some(reply.replicas), reply.required, timeout, in_sync);
+        }
+
+        let ms = timeout.as_millis();
+        let message = format!("no fsync within {ms} ms; check the disk and `appendfsync`");
+        Error::new(ErrorKind::NotDurable, "publish", message)
+    }
+
+    fn query(&mut self, step: WaitStep, time: Duration, deadline: Deadline) -> Result<WaitReply> {
+        // The connection is borrowed while the command is encoded.
+        let set = self.connection.replicas().cloned();
+        let in_sync = match InSync::of(self.connection) {
+            InSync::ByNode => InSync::ByNode,
+            InSync::Of(_) => InSync::Of(set.as_deref()),
+        };
+
+        let encode = |out: &mut Vec<u8>| {
+            encode_step(out, step, self.durability, in_sync, time);
+            1
+        };
+        let mut parsed = None;
+        self.connection
+            .exchange(reply_timeout(deadline), encode, |_, reply| {
+                parsed = Some(WaitReply::parse(step, reply, in_sync)?);
+                Ok(())
+            })?;
+        Ok(parsed.expect("the exchange has read one reply"))
+    }
+
+    fn last_reply(&self, step: WaitStep) -> Result<WaitReply> {
+        let connection = &*self.connection;
+        WaitReply::parse(step, connection.last_reply(), InSync::of(connection))
     }
 }
 

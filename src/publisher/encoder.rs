@@ -62,7 +62,6 @@ pub(crate) struct Encoder {
     context: Arc<PublishContext>,
     streams: StreamKeys,
     is_spread: bool,
-    is_durable: bool,
     format: EntryFormat,
     limits: RetentionLimits,
     limits_generation: u32,
@@ -185,7 +184,6 @@ impl Encoder {
         let tails = context.topic.tails.for_streams(&streams, &context.target);
 
         Self {
-            is_durable: context.topic.settings.is_durable(),
             is_spread: streams.iter().any(|key| context.target.is_cross_slot(key)),
             format,
             markers: streams.iter().map(|key| marker(key)).collect(),
@@ -523,7 +521,7 @@ impl Encoder {
         messages: u32,
     ) -> Result<StreamId> {
         let id = parse_xadd_reply(head, text).map_err(|e| self.add_context(e, partition))?;
-        self.count_entry(partition, id, messages);
+        self.count_entry(partition, messages);
         Ok(id)
     }
 
@@ -533,36 +531,27 @@ impl Encoder {
         tail
     }
 
-    /// Counts a message that the primary has stored. Call [`Self::record_durable`] after its wait has succeeded.
+    /// Counts a message that the primary has stored. Call [`Self::record_durable`] before it is acknowledged.
     #[inline]
-    pub(crate) fn count_stored(&self, partition: u32, id: StreamId) {
-        self.count_entry(partition, id, 1);
+    pub(crate) fn count_stored(&self, partition: u32) {
+        self.count_entry(partition, 1);
     }
 
     #[inline]
-    fn count_entry(&self, partition: u32, id: StreamId, messages: u32) {
-        let (count, tail) = &self.stored[partition as usize];
-        if !self.is_durable {
-            tail.record(id);
-        }
-
+    fn count_entry(&self, partition: u32, messages: u32) {
+        let (count, _) = &self.stored[partition as usize];
         // Relaxed: the counter does not synchronize other memory.
         count.fetch_add(messages.into(), Ordering::Relaxed);
     }
 
-    /// Watches a confirmed message of a durable topic for a loss. An unconfirmed one is resent or returned as an
+    /// Watches an acknowledged message for a loss. An unconfirmed one is resent or returned as an
     /// error, so a report of its loss would lead to a duplicate.
+    ///
+    /// The outputs of a transactional handler are not watched. A failover that loses one also loses the handler's
+    /// progress, so the lane either writes it again or reports the loss of its source.
+    #[inline]
     pub(crate) fn record_durable(&self, partition: u32, id: StreamId) {
-        if self.is_durable {
-            self.tail(partition).record(id);
-        }
-    }
-
-    /// Counts the output of a transactional handler, without watching it for a loss. A failover that loses it also
-    /// loses the handler's progress, so the lane either writes it again or reports the loss of its source.
-    pub(crate) fn count_output(&self, partition: u32) {
-        let (count, _) = &self.stored[partition as usize];
-        count.fetch_add(1, Ordering::Relaxed);
+        self.tail(partition).record(id);
     }
 
     pub(crate) fn count_repeated(&self) {

@@ -20,7 +20,7 @@
 // Input: `record` and `body`, validated by `context` and `marker`. `routing` selects the
 // partition.
 // Commands and replies: `encoder` (`XADD`), `claim_check`, `dedupe`, `delayed`,
-// `packer` and `durability`.
+// `packer` and `durability`. `group_wait` is the wait of a multiplexer.
 // Delayed messages: `delay_calls` for publishers, and `delay_changes` for transactions.
 // `traits` lets tests replace a publisher.
 
@@ -38,6 +38,7 @@ mod durability;
 mod encoder;
 #[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
+mod group_wait;
 mod marker;
 mod multiplexer;
 mod packer;
@@ -52,8 +53,6 @@ mod topic_connection;
 mod topic_writer;
 mod traits;
 
-#[cfg(feature = "admin")]
-pub(crate) use self::dedupe::PUBLISH_DEDUPED;
 #[cfg(feature = "testing")]
 pub(crate) use self::topic_writer::not_sent_error;
 pub use self::{
@@ -70,7 +69,7 @@ pub(crate) use self::{
     connections::PublisherConnections,
     context::{EncodeBuffers, PublishContext},
     delay_changes::{DelayChange, QueueUpdate},
-    durability::{DurableWait, exchange_write, not_durable, wait_for_replica},
+    durability::{DurableWait, exchange_write, not_durable, replicas_of_node},
     encoder::{Encoder, protocol_error},
     marker::{check_marker, check_ttl},
     record::Record,
@@ -79,4 +78,6 @@ pub(crate) use self::{
     topic_connection::{FORWARD, FirstWait, TopicConnection, release_if_large, requires_reconnect},
     topic_writer::error_of,
 };
+#[cfg(feature = "admin")]
+pub(crate) use self::{dedupe::PUBLISH_DEDUPED, durability::needs_wait};
 pub use crate::{message::encode::Encode, wire::Partitioner};

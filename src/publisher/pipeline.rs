@@ -4,6 +4,7 @@
 //! - Only the last of a partition's consecutive `XADD` commands trims the stream and has a token.
 //! - A command without a reply is [in doubt](Doubt). A failed cluster node affects only its own commands.
 //! - A stored message counts as durable only after a wait on the socket that wrote it. The first wait is sent with the chunk.
+//!   Several chunks can share one wait, as long as all their messages are stored.
 //!
 //! Nothing here resends a command that may have been executed; see [`recovery`](super::recovery).
 
@@ -11,12 +12,13 @@ use std::{ops::Range, ptr, time::Duration};
 
 use super::{
     dedupe::{self, PUBLISH_DEDUPED, PublishAck},
-    durability::WaitReply,
     encoder::{Encoder, ScriptCall, encode_fields, protocol_error},
     marker::Dedupe,
     packer::{Packer, Slot},
     recovery::{Doubt, RoutedResult, SendResult},
-    topic_connection::{Timeouts, TopicConnection, release_if_large, requires_reconnect},
+    topic_connection::{
+        FirstWait, Timeouts, TopicConnection, release_if_large, requires_reconnect,
+    },
 };
 use crate::{
     base::{Deadline, log},
@@ -40,14 +42,17 @@ const CHUNK_MESSAGES: usize = 512;
 /// It is short because it extends the caller's timeout.
 const OTHER_NODES_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// One chunk of messages. Call [`begin`](Self::begin), [admit](Self::admit) and push the messages, and call
-/// [`run`](Self::run).
+/// The messages of one attempt. Call [`begin`](Self::begin), [admit](Self::admit) and push the messages of a chunk, and
+/// call [`run`](Self::run). To add another chunk, first [write](Self::write_ahead) the current one.
 #[derive(Debug, Default)]
 pub(super) struct Pipeline {
     /// The partition of each message, and its command or the reason why it has none.
     messages: Vec<(u32, Result<Slot>)>,
     commands: Vec<Command>,
-    /// The arguments of the commands.
+    /// The number of messages and commands in the earlier chunks, which are stored but not confirmed.
+    written_messages: usize,
+    written_commands: usize,
+    /// The arguments of the current chunk's commands.
     args: Vec<u8>,
     packer: Packer,
     /// The transaction and index of each command, in the order of sending.
@@ -60,6 +65,8 @@ pub(super) struct Pipeline {
     admissions: Vec<Option<Result<()>>>,
     /// Whether the server runs transactions. Until that is known, every entry has a token.
     has_transactions: Option<bool>,
+    /// Whether the socket must be closed after the wait.
+    must_reconnect: bool,
 }
 
 #[derive(Debug)]
@@ -173,10 +180,19 @@ impl Pipeline {
             .clone()
     }
 
-    /// Starts a chunk.
+    /// Starts the first chunk.
     pub(super) fn begin(&mut self, encoder: &Encoder) {
-        self.messages.clear();
-        self.commands.clear();
+        self.written_messages = 0;
+        self.written_commands = 0;
+        self.must_reconnect = false;
+        self.stamps.clear();
+        self.clear_chunk(encoder);
+    }
+
+    /// Removes the messages that are not sent yet.
+    pub(super) fn clear_chunk(&mut self, encoder: &Encoder) {
+        self.messages.truncate(self.written_messages);
+        self.commands.truncate(self.written_commands);
         self.args.clear();
         self.packer.begin(encoder);
     }
@@ -186,7 +202,7 @@ impl Pipeline {
     #[inline]
     pub(super) fn is_full(&self, size: usize) -> bool {
         let bytes = self.bytes();
-        self.messages.len() == CHUNK_MESSAGES
+        self.messages.len() - self.written_messages == CHUNK_MESSAGES
             || bytes >= CHUNK_BYTES
             || size >= CHUNK_BYTES && bytes > 0
     }
@@ -196,7 +212,7 @@ impl Pipeline {
         self.args.len() + self.packer.bytes()
     }
 
-    /// Returns the number of messages, including rejected ones.
+    /// Returns the number of messages in all chunks, including rejected ones.
     pub(super) fn len(&self) -> usize {
         self.messages.len()
     }
@@ -212,7 +228,7 @@ impl Pipeline {
     ) {
         if encoder.format().is_packed() {
             let slot = self.packer.push(partition, entry);
-            self.messages.push((partition, Ok(slot)));
+            self.push_packed(partition, slot);
             return;
         }
 
@@ -241,12 +257,19 @@ impl Pipeline {
     ) {
         if encoder.format().is_packed() {
             let slot = self.packer.push_encoded(partition, pairs, fields);
-            self.messages.push((partition, Ok(slot)));
+            self.push_packed(partition, slot);
             return;
         }
         let start = self.args.len();
         self.args.extend_from_slice(fields);
         self.push_message(partition, CommandKind::Xadd(pairs), start);
+    }
+
+    /// Adds a message that has `slot` among the entries of the current chunk.
+    #[inline(always)]
+    fn push_packed(&mut self, partition: u32, mut slot: Slot) {
+        slot.entry += self.written_commands;
+        self.messages.push((partition, Ok(slot)));
     }
 
     /// Adds a message that has its own command, whose arguments begin at `start`.
@@ -264,14 +287,60 @@ impl Pipeline {
         self.messages.push((partition, Err(e)));
     }
 
-    /// Sends the chunk, and appends the partition and result of each message.
+    /// Sends the chunk, waits as the topic requires, and appends the partition and result of each message.
     pub(super) fn run(
         &mut self,
         connection: &mut TopicConnection,
         encoder: &Encoder,
-        mut timeouts: Timeouts,
+        timeouts: Timeouts,
         results: &mut Vec<RoutedResult>,
     ) {
+        let until = timeouts.start_wait();
+        let first_wait = self.write(connection, encoder, timeouts, Some(until));
+
+        if first_wait.0.is_some() || connection.needs_wait() {
+            self.confirm(connection, encoder, first_wait, until, timeouts.call);
+        } else {
+            self.acknowledge(connection, encoder);
+        }
+        if self.must_reconnect {
+            connection.disconnect();
+        }
+
+        self.collect(results);
+        release_if_large(&mut self.args);
+        release_if_large(&mut self.out);
+    }
+
+    /// Sends the chunk without a wait, and starts the next one. Returns `false` unless every message was stored. The
+    /// next chunk must then stay empty, or it would overtake the others.
+    pub(super) fn write_ahead(
+        &mut self,
+        connection: &mut TopicConnection,
+        encoder: &Encoder,
+        timeouts: Timeouts,
+    ) -> bool {
+        self.write(connection, encoder, timeouts, None);
+
+        let messages = &self.messages[self.written_messages..];
+        let commands = &self.commands[self.written_commands..];
+        let is_stored = messages.iter().all(|(_, slot)| slot.is_ok())
+            && commands.iter().all(|command| command.ack.is_some());
+
+        self.written_messages = self.messages.len();
+        self.written_commands = self.commands.len();
+        self.clear_chunk(encoder);
+        is_stored
+    }
+
+    /// Gives each command of the chunk a reply or an error. With `wait_until`, the first wait follows them if it is needed.
+    fn write(
+        &mut self,
+        connection: &mut TopicConnection,
+        encoder: &Encoder,
+        mut timeouts: Timeouts,
+        wait_until: Option<Deadline>,
+    ) -> FirstWait {
         self.packer
             .finish(encoder, &mut self.args, |partition, messages, args| {
                 let kind = CommandKind::Script(ScriptCall::PACKED);
@@ -282,20 +351,13 @@ impl Pipeline {
             is_atomic: self.has_transactions != Some(false),
             has_scripts: true,
         };
-        let mut must_reconnect = false;
-        self.stamps.clear();
-
-        let settings = &encoder.context().topic.settings;
-        let wait_until = settings.is_durable().then(|| timeouts.start_wait());
-        let mut first_wait = None;
+        let mut first_wait = FirstWait::default();
 
         // A rejection that changes the mode leaves its commands without a result. Each change happens once.
         while self.plan(encoder, mode) {
             self.encode(encoder, mode);
-            if let Some(until) = wait_until {
-                connection.append_wait(&mut self.out, until);
-            }
-            let failure = self.send(connection, encoder, timeouts.reply);
+            let has_wait = wait_until.is_some_and(|by| connection.append_wait(&mut self.out, by));
+            let failure = self.send(connection, encoder, has_wait, timeouts.reply);
 
             let mut replies = Replies {
                 failure,
@@ -305,7 +367,7 @@ impl Pipeline {
                 may_extend: !timeouts.call.is_short(),
                 mode,
                 next_mode: mode,
-                must_reconnect: &mut must_reconnect,
+                must_reconnect: &mut self.must_reconnect,
                 has_transactions: &mut self.has_transactions,
             };
             for transaction in self.order.chunk_by(|a, b| a.transaction == b.transaction) {
@@ -314,7 +376,11 @@ impl Pipeline {
 
             // The wait has a reply even if every write was rejected. The last one covers the earlier passes too.
             let next_mode = replies.next_mode;
-            first_wait = wait_until.map(|_| connection.read_first_wait(timeouts.call));
+            first_wait = if has_wait {
+                connection.read_first_wait(timeouts.call)
+            } else {
+                FirstWait::default()
+            };
 
             if next_mode == mode {
                 break;
@@ -322,22 +388,13 @@ impl Pipeline {
             mode = next_mode;
         }
 
-        for run in self.commands.chunk_by(|a, b| a.partition == b.partition) {
+        let commands = &self.commands[self.written_commands..];
+        for run in commands.chunk_by(|a, b| a.partition == b.partition) {
             let messages = run.iter().map(|command| command.messages).sum();
             let bytes = run.iter().map(|command| command.args.len()).sum();
             encoder.debit_many(run[0].partition, messages, bytes);
         }
-
-        if let Some((first_wait, until)) = first_wait.zip(wait_until) {
-            self.confirm(connection, encoder, first_wait, until, timeouts.call);
-        }
-        if must_reconnect {
-            connection.disconnect();
-        }
-
-        self.collect(results);
-        release_if_large(&mut self.args);
-        release_if_large(&mut self.out);
+        first_wait
     }
 
     /// Groups the commands that have no result into transactions, and assigns their stamps. Returns `false` if there
@@ -350,7 +407,8 @@ impl Pipeline {
         let first_stamp = self.stamps.len();
 
         let is_contiguous = mode.is_atomic && self.has_transactions == Some(true);
-        for (index, command) in self.commands.iter_mut().enumerate().rev() {
+        let commands = self.commands.iter_mut().enumerate();
+        for (index, command) in commands.skip(self.written_commands).rev() {
             if command.ack.is_some() || command.error.is_some() {
                 continue;
             }
@@ -450,6 +508,7 @@ impl Pipeline {
         &self,
         connection: &mut TopicConnection,
         encoder: &Encoder,
+        has_wait: bool,
         by: Deadline,
     ) -> Option<Error> {
         let e = connection.send(&self.out, by).err()?;
@@ -460,23 +519,35 @@ impl Pipeline {
             .iter()
             .all(|planned| planned.transaction == self.order[0].transaction);
         // If a wait follows it, the failure may have cut off only that.
-        let is_last = !encoder.context().topic.settings.is_durable();
-        let is_cut_off = is_one && is_last && !encoder.is_spread();
+        let is_cut_off = is_one && !has_wait && !encoder.is_spread();
         Some(if is_cut_off { cut_off(e) } else { e })
     }
 
+    /// Completes the stored messages without a wait.
+    fn acknowledge(&self, connection: &mut TopicConnection, encoder: &Encoder) {
+        let mut has_stored = false;
+        for command in &self.commands {
+            has_stored |= command.ack.is_some();
+            if let Some(ack) = command.ack.filter(|ack| !ack.repeated) {
+                encoder.record_durable(command.partition, ack.id);
+            }
+        }
+        if has_stored {
+            connection.skip_wait();
+        }
+    }
+
     /// Waits until the stored messages are durable, and otherwise sets their errors.
-    #[cold]
     fn confirm(
         &mut self,
         connection: &mut TopicConnection,
         encoder: &Encoder,
-        first_wait: Result<WaitReply>,
+        FirstWait(first_wait): FirstWait,
         until: Deadline,
         deadline: Deadline,
     ) {
         if self.commands.iter().all(|command| command.ack.is_none()) {
-            if let Err(e) = first_wait {
+            if let Some(Err(e)) = first_wait {
                 connection.on_error(&e);
             }
             return;
@@ -502,7 +573,7 @@ impl Pipeline {
         }
 
         // A wait that was sent before a barrier does not cover it.
-        let first_wait = Some(first_wait).filter(|reply| barrier.is_none() || reply.is_err());
+        let first_wait = first_wait.filter(|reply| barrier.is_none() || reply.is_err());
         let waited = connection.wait_until_durable(first_wait, until, deadline);
         for command in &mut self.commands {
             let Some(socket) = command.ack.and(command.socket) else {
@@ -569,8 +640,8 @@ impl Pipeline {
         }));
     }
 
-    /// Runs one command, without the bookkeeping of a chunk. On a durable topic, it is followed by the first wait,
-    /// whose reply is left to read.
+    /// Runs one command, without the bookkeeping of a chunk. If it needs a wait, the first one follows, and its
+    /// reply is left to read.
     #[inline(always)]
     pub(super) fn run_one<T>(
         &mut self,
@@ -663,11 +734,9 @@ impl Replies<'_> {
             Ok(()) => {
                 *self.has_transactions = Some(true);
                 self.repeat_if_script_is_missing(transaction, commands);
-                if encoder.context().topic.settings.is_durable() {
-                    let socket = self.write_socket();
-                    for planned in transaction {
-                        commands[planned.index].socket = socket;
-                    }
+                let socket = self.write_socket();
+                for planned in transaction {
+                    commands[planned.index].socket = socket;
                 }
             }
             Err(e) => self.fail_transaction(refusal, e, transaction, commands),

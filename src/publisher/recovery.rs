@@ -5,7 +5,7 @@
 //!
 //! 1. Kill the old connection, so that a late request cannot follow the search.
 //! 2. Search the entries after the bound for the token.
-//! 3. If the topic waits for replicas or disk, wait again for the messages that were found.
+//! 3. If writes wait for replicas or disk, wait again for the messages that were found.
 //!
 //! A miss proves nothing if an entry after the bound was deleted, because it may have been the message. If step 1 is not
 //! permitted, the message is resent after a miss, and counts as a possible duplicate.
@@ -53,17 +53,27 @@ pub(super) enum SendResult {
 }
 
 impl SendResult {
-    /// Returns the result of a write of one message, and counts the message if it was stored.
+    /// Returns the result of a multiplexed write, and counts the message if it was stored. After an error, `unconfirmed`
+    /// is the ID that the primary has returned before the wait failed.
     #[inline(always)]
-    pub(super) fn of_write(encoder: &Encoder, stamp: Stamp, id: Result<StreamId>) -> Self {
+    pub(super) fn of_write(
+        encoder: &Encoder,
+        stamp: Stamp,
+        id: Result<StreamId>,
+        unconfirmed: Option<StreamId>,
+    ) -> Self {
+        if let Some(id) = id.as_ref().ok().copied().or(unconfirmed) {
+            encoder.count_stored(stamp.partition);
+            encoder.context().trace.record_stored(stamp.partition, id);
+        }
+
         match id.map_err(|e| encoder.add_context(e, stamp.partition)) {
-            Ok(id) => {
-                encoder.count_stored(stamp.partition, id);
-                encoder.context().trace.record_stored(stamp.partition, id);
-                Self::Stored(PublishAck::new(id))
-            }
+            Ok(id) => Self::Stored(PublishAck::new(id)),
             Err(e) if e.outcome() == Outcome::NotApplied => Self::Unsent(e),
-            Err(e) => Self::InDoubt(Box::new(Doubt::new(stamp, e))),
+            Err(e) => Self::InDoubt(Box::new(Doubt {
+                ack: unconfirmed.map(PublishAck::new),
+                ..Doubt::new(stamp, e)
+            })),
         }
     }
 
@@ -218,7 +228,7 @@ impl Doubt {
         };
 
         if self.ack.is_none() {
-            encoder.count_stored(self.stamp.partition, id);
+            encoder.count_stored(self.stamp.partition);
             encoder
                 .context()
                 .trace
@@ -332,29 +342,21 @@ struct Recovery<'a> {
 impl Recovery<'_> {
     /// `results` are in doubt since the same attempt.
     fn resolve_partition(&mut self, partition: u32, results: &mut [&mut SendResult]) -> Result<()> {
-        let context = self.encoder.context();
         let old = match doubts(results).find(|doubt| doubt.ack.is_none()) {
             Some(unanswered) => self.close_old_connection(unanswered)?,
             None => OldConnection::Closed,
         };
 
-        // `WAIT` only covers the writes up to the last one of its connection.
-        let is_durable = context.topic.settings.is_durable();
-        let by = (self.reply_deadline)();
-        let socket = if is_durable {
-            Some(self.connection.write_barrier(partition, by)?)
-        } else {
-            None
-        };
-
-        if doubts(results).any(|doubt| doubt.ack.is_none() || doubt.socket != socket) {
+        let mut barrier = self.write_barrier(partition)?;
+        let is_on_same_socket = |doubt: &Doubt| barrier.is_some() && doubt.socket == barrier;
+        if doubts(results).any(|doubt| doubt.ack.is_none() || !is_on_same_socket(doubt)) {
             let wanted: Vec<_> = doubts(results).map(Doubt::wanted).collect();
             let findings = self.search(partition)?.find(&wanted)?;
             replace_doubts(results, |doubt| {
                 match doubt.decide(self.encoder, &findings, old) {
                     SendResult::Stored(ack) => {
                         doubt.ack = Some(ack);
-                        doubt.socket = socket;
+                        doubt.socket = barrier;
                         None
                     }
                     miss => Some(miss),
@@ -362,10 +364,20 @@ impl Recovery<'_> {
             });
         }
 
-        if is_durable && doubts(results).next().is_some() {
+        if doubts(results).next().is_none() {
+            return Ok(());
+        }
+
+        // In a cluster, only the search may have reached the node and its replicas.
+        if barrier.is_none() {
+            barrier = self.write_barrier(partition)?;
+        }
+        if barrier.is_some() {
             let timeouts = (self.timeouts)();
             self.connection
                 .wait_until_durable(None, timeouts.start_wait(), timeouts.call)?;
+        } else {
+            self.connection.skip_wait();
         }
 
         let acks = doubts(results).filter_map(|doubt| doubt.ack);
@@ -375,6 +387,15 @@ impl Recovery<'_> {
 
         replace_doubts(results, |doubt| doubt.ack.map(SendResult::Stored));
         Ok(())
+    }
+
+    /// Returns the socket of the barrier, or `None` if no wait is needed. `WAIT` only covers the writes up to the last
+    /// one of its connection.
+    fn write_barrier(&mut self, partition: u32) -> Result<Option<WriteSocket>> {
+        let by = (self.reply_deadline)();
+        let needs_wait = self.connection.needs_wait();
+        let written = needs_wait.then(|| self.connection.write_barrier(partition, by));
+        written.transpose()
     }
 
     fn close_old_connection(&mut self, doubt: &Doubt) -> Result<OldConnection> {

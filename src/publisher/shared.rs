@@ -12,11 +12,12 @@ use std::{
 
 use super::{
     call_slots::{CallSlots, MAX_CONCURRENT_CALLS, SlotGuard},
-    connections::{PublisherConnections, TopicRoutes},
+    connections::{PublisherConnections, TopicRoutes, XaddTransport},
     context::{EncodeBuffers, PublishContext, clamp_timeout},
     dedupe::PublishAck,
     delay_calls,
     delayed::{DeliveryTime, ScheduledMessage},
+    durability::not_sent_behind_wait,
     encoder::Encoder,
     multiplexer::Waiter,
     record::Record,
@@ -26,12 +27,14 @@ use super::{
 };
 use crate::{
     base::{Deadline, lock::Mutex},
-    error::{Error, ErrorKind, Result},
+    config::Durability,
+    error::{Error, ErrorKind, Outcome, Result},
     net::{
         MIN_UPLOAD_BYTES, RedirectState, Target, is_redirect,
         scripts::{EvalMode, is_missing_script},
     },
     services::{Context, SetUp},
+    topic::Stamp,
     wire::StreamId,
 };
 
@@ -43,8 +46,11 @@ use crate::{
 /// All publishers of a [`Streams`](crate::Streams) pipeline their calls over one connection per
 /// server. An uncontended call uses the socket directly. Batches, deduplicated or delayed messages,
 /// and messages larger than 64 KiB or `claim_check_above` (including key and type) take a connection
-/// from a shared pool instead, as does every call with `wait_for_replicas` or `wait_for_fsync`. A publisher
+/// from a shared pool instead, as does every call with `wait_for_fsync`. A publisher
 /// and its clones run [up to 64](crate::guide::publishing#sharing-a-handle) such calls at the same time.
+///
+/// If the server has replicas, a call also [waits for them](crate::guide::publishing#durable-publishing). The calls that
+/// arrive during a wait are sent together after it. Topics with different `wait_for_replicas` have different connections.
 ///
 /// On the shared connection, a caller that waits for a CPU can delay the others. Give each
 /// [latency-critical thread](crate::guide::low_latency) a [`dedicated`](Self::dedicated) publisher.
@@ -137,7 +143,7 @@ impl Publisher {
     /// other RedisEvents clients, although a [buffered](crate::publisher::BufferedPublisher) publisher rejects
     /// that.
     ///
-    /// Blocks for one round trip. During a restart, failover or network outage, blocks for up to `publish_timeout`
+    /// Blocks for one round trip, and until the replicas in sync have the message. During a restart, failover or network outage, blocks for up to `publish_timeout`
     /// (default 5 s), and resends the message only if Redis has not stored it; see [reliable
     /// publishing](crate::guide::publishing#reliable-publishing).
     ///
@@ -166,7 +172,8 @@ impl Publisher {
     ///   sent. [`ErrorKind::TopicFull`] means that a consumer is too far behind.
     /// - [`Unknown`](crate::Outcome::Unknown): the reply was lost, and the publisher could not find out in time
     ///   whether the message is stored. A retry can duplicate it unless it has a
-    ///   [dedupe ID](Record::dedupe). The same applies to [`ErrorKind::NotDurable`].
+    ///   [dedupe ID](Record::dedupe). The same applies if the primary has stored the message, but the
+    ///   replicas have not confirmed it in time ([`ErrorKind::NotDurable`]).
     pub fn publish(
         &self,
         key: impl AsRef<[u8]>,
@@ -406,16 +413,20 @@ impl SetUp for PublisherShared {
     }
 
     fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
-        let pool = self.connections.pool(&self.context.topic.settings);
+        let pool = self.connections.pool(self.durability());
         let encoder = TopicConnection::set_up_pooled(&self.context, pool, deadline)?;
         self.connect(&encoder, deadline)
     }
 }
 
 impl PublisherShared {
+    fn durability(&self) -> Durability {
+        self.context.topic.settings.durability()
+    }
+
     /// Opens the multiplexed connection to each reachable server of the topic.
     fn connect(&self, encoder: &Encoder, deadline: Deadline) -> Result<()> {
-        if self.context.topic.settings.is_durable() {
+        if self.durability().fsync {
             return Ok(()); // No call is multiplexed.
         }
 
@@ -491,17 +502,16 @@ impl PublisherShared {
                 continue;
             }
 
-            let id = match id {
-                Err(e) if state.command.len() >= MIN_UPLOAD_BYTES => Err(e.into_slow_transfer()),
-                id => id,
+            let transport = multiplexer.transport();
+            transport.log_refusal();
+            let result = match id {
+                Ok(id) => SendResult::of_write(encoder, stamp, Ok(id), None),
+                Err(e) => state.resolve_failure(transport, encoder, stamp, e, deadline),
             };
-            let result = match SendResult::of_write(encoder, stamp, id) {
-                SendResult::InDoubt(doubt) => multiplexer
-                    .transport()
-                    .search
-                    .resolve(encoder, doubt, deadline),
-                known => known,
-            };
+            if let SendResult::Stored(ack) = &result {
+                encoder.record_durable(partition, ack.id);
+                self.context.counts.count_confirmation(true);
+            }
             return Ok(RoutedResult::new(partition, result));
         }
     }
@@ -605,7 +615,7 @@ impl PublisherShared {
                 && !writer.connection.is_spread()
                 && let Ok(connection) = writer.connection.take_connection()
             {
-                self.connections.multiplex(connection);
+                self.connections.multiplex(connection, self.durability());
             }
             writer.connection.disconnect();
         }
@@ -622,7 +632,7 @@ impl PublisherShared {
         writers: &'a CallSlots<TopicWriter>,
         deadline: Deadline,
     ) -> Result<PooledWriter<'a>> {
-        let pool = self.connections.pool(&self.context.topic.settings);
+        let pool = self.connections.pool(self.durability());
         let create = || TopicWriter::new(TopicConnection::pooled(&self.context, pool));
         writers
             .acquire(deadline, create)
@@ -649,6 +659,38 @@ impl CallState {
         let mut state = state.ok().flatten().unwrap_or_default();
         let result = call(&mut state);
         let _ = CALL_STATE.try_with(|cell| cell.set(Some(state)));
+        result
+    }
+
+    /// Returns the result of a multiplexed call that has failed with `e`. Searches for the message if that is needed.
+    #[cold]
+    fn resolve_failure(
+        &self,
+        transport: &XaddTransport,
+        encoder: &Encoder,
+        stamp: Stamp,
+        mut e: Error,
+        deadline: Deadline,
+    ) -> SendResult {
+        let unconfirmed = self.waiter.take_unconfirmed();
+        let is_behind_wait = e.kind() == ErrorKind::NotDurable;
+        if is_behind_wait {
+            let cause = transport.missing_replicas(deadline.timeout());
+            e = match e.outcome() {
+                Outcome::NotApplied => not_sent_behind_wait(cause),
+                outcome => cause.with_outcome(outcome),
+            };
+        } else if self.command.len() >= MIN_UPLOAD_BYTES && unconfirmed.is_none() {
+            e = e.into_slow_transfer();
+        }
+
+        let result = match SendResult::of_write(encoder, stamp, Err(e), unconfirmed) {
+            SendResult::InDoubt(doubt) => transport.search.resolve(encoder, doubt, deadline),
+            known => known,
+        };
+        if is_behind_wait || matches!(&result, SendResult::InDoubt(doubt) if doubt.ack.is_some()) {
+            encoder.context().counts.count_confirmation(false);
+        }
         result
     }
 }

@@ -1,8 +1,8 @@
 //! One search per partition for all callers of a multiplexed connection that has failed.
 //!
 //! Each caller registers its message and waits for its turn. The first one connects, closes the old connection, and
-//! searches for all messages that are registered by then. The others only read its findings. If it fails or runs out
-//! of time, the next caller searches.
+//! searches for all messages that are registered by then. It also waits for the replicas to have them. The others only
+//! read its findings. If it fails or runs out of time, the next caller searches.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,6 +11,7 @@ use std::{
 
 use super::{
     call_slots::{CallSlot, CallSlots},
+    durability::{DurableWait, needs_wait},
     encoder::Encoder,
     recovery::{Doubt, SendResult},
     search::{Findings, OldConnection, Search, Wanted},
@@ -59,7 +60,7 @@ impl SharedSearch {
         }
     }
 
-    /// Finds out whether a message was stored. It stays in doubt if that is impossible before the deadline.
+    /// Finds out whether a message was stored and is durable. It stays in doubt if that is impossible before the deadline.
     #[cold]
     pub(super) fn resolve(
         &self,
@@ -77,7 +78,7 @@ impl SharedSearch {
         partition.wanted.lock().push(doubt.wanted());
 
         partition
-            .resolve(&self.pool, encoder, &doubt, deadline)
+            .resolve(&self.pool, encoder, &mut doubt, deadline)
             .unwrap_or_else(|e| {
                 doubt.cause = Some(e);
                 SendResult::InDoubt(doubt)
@@ -90,7 +91,7 @@ impl PartitionSearch {
         &self,
         pool: &Pool,
         encoder: &Encoder,
-        doubt: &Doubt,
+        doubt: &mut Doubt,
         deadline: Deadline,
     ) -> Result<SendResult> {
         let mut turn = self
@@ -124,7 +125,7 @@ impl PartitionSearch {
         dialer: &mut Dialer,
         pool: &Pool,
         encoder: &Encoder,
-        doubt: &Doubt,
+        doubt: &mut Doubt,
         deadline: Deadline,
     ) -> Result<CompletedSearch> {
         // Use a new connection, because the idle ones have probably failed too.
@@ -143,6 +144,29 @@ impl PartitionSearch {
 
         let wanted = self.wanted.lock().clone();
         let findings = search.find(&wanted)?;
+
+        let durability = context.topic.settings.durability();
+        let has_found = wanted.iter().any(|w| findings.id_of(*w).is_some());
+        if has_found && needs_wait(durability, &connection) {
+            let mut wait = DurableWait::new(durability, &mut connection);
+            let waited = wait
+                .write_barrier(
+                    encoder.barrier_key(partition),
+                    encoder.stream(partition),
+                    deadline,
+                )
+                .and_then(|()| wait.run(deadline));
+
+            // The caller's error then has the ID.
+            if waited.is_err()
+                && findings.id_of(doubt.wanted()).is_some()
+                && let SendResult::Stored(ack) = doubt.decide(encoder, &findings, old)
+            {
+                doubt.ack = Some(ack);
+            }
+            waited?;
+        }
+
         if target.refusal().is_some() {
             // The resends may get no other connection.
             pool.put(connection, clock::coarse_ms());

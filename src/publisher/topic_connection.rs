@@ -5,11 +5,12 @@ use std::{sync::Arc, thread, time::Duration};
 use super::{
     context::PublishContext,
     dedupe::PUBLISH_DEDUPED,
-    durability::{DurableWait, WaitReply, encode_first_wait},
+    durability::{DurableWait, WaitReply, WaitStep, encode_first_wait, needs_wait},
     encoder::{Encoder, PUBLISH_EXTERNAL, PUBLISH_PACKED},
 };
 use crate::{
     base::{Deadline, clock},
+    config::Durability,
     error::{Error, ErrorKind, Result},
     net::{
         Connection, Dialer, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Repeat, Routing,
@@ -59,7 +60,7 @@ impl Timeouts {
 
 /// The reply to the wait that was sent with a write, if there was one.
 #[derive(Default)]
-pub(crate) struct FirstWait(Option<Result<WaitReply>>);
+pub(crate) struct FirstWait(pub(super) Option<Result<WaitReply>>);
 
 /// A connection to one topic. One call at a time.
 #[derive(Debug)]
@@ -75,6 +76,8 @@ pub(crate) struct TopicConnection {
     borrowed: Option<u64>,
     /// Whether a reply of the current call was lost. A connection survives the failure of one cluster node.
     has_lost_reply: bool,
+    /// The wait that follows the last writes in their pipeline.
+    first_wait: Option<WaitStep>,
     used_ms: u64,
     interrupt: Option<Arc<Interrupt>>,
 }
@@ -89,6 +92,7 @@ impl TopicConnection {
             pool: None,
             borrowed: None,
             has_lost_reply: false,
+            first_wait: None,
             used_ms: 0,
             interrupt: None,
         }
@@ -192,6 +196,28 @@ impl TopicConnection {
         }
     }
 
+    #[inline]
+    fn durability(&self) -> Durability {
+        self.context.topic.settings.durability()
+    }
+
+    /// See [`needs_wait`]. Without a socket, only the settings decide.
+    #[inline]
+    pub(crate) fn needs_wait(&self) -> bool {
+        let durability = self.durability();
+        let connection = self.connection.as_ref();
+        connection.map_or(durability.always_waits(), |c| needs_wait(durability, c))
+    }
+
+    /// Completes writes that need no wait.
+    #[inline]
+    pub(super) fn skip_wait(&mut self) {
+        self.context.counts.count_confirmation(true);
+        if let Some(connection) = &mut self.connection {
+            connection.forget_writes();
+        }
+    }
+
     /// Waits until this connection's writes are as durable as the topic requires. Never reconnects.
     ///
     /// Pass the partition as `repeated_in` if the result depends on a write by an earlier call.
@@ -203,7 +229,8 @@ impl TopicConnection {
         repeated_in: Option<u32>,
         deadline: Deadline,
     ) -> Result<()> {
-        if !self.context.topic.settings.is_durable() {
+        if first.is_none() && !self.needs_wait() {
+            self.skip_wait();
             return Ok(());
         }
 
@@ -218,26 +245,30 @@ impl TopicConnection {
             .inspect_err(|e| self.on_wait_error(e))
     }
 
-    /// On a durable topic, appends the first wait to the writes in `out` and returns `true`. Call [`Self::read_wait`]
-    /// after their replies. The command depends on the server, so connect first.
-    pub(crate) fn append_wait(&self, out: &mut Vec<u8>, deadline: Deadline) -> bool {
-        let settings = &self.context.topic.settings;
-        let Some(connection) = self.connection.as_ref().filter(|_| settings.is_durable()) else {
-            return false;
-        };
-
-        encode_first_wait(out, settings, connection, deadline);
-        true
+    /// Appends the first wait to the writes in `out` and returns `true`, unless they need none. Call
+    /// [`Self::read_wait`] after their replies. The command depends on the server, so connect first.
+    #[inline]
+    pub(crate) fn append_wait(&mut self, out: &mut Vec<u8>, deadline: Deadline) -> bool {
+        let durability = self.durability();
+        let connection = self.connection.as_ref();
+        self.first_wait = connection.and_then(|c| encode_first_wait(out, durability, c, deadline));
+        self.first_wait.is_some()
     }
 
     /// Reads the reply to [`Self::append_wait`], which arrives even if the writes were rejected.
     pub(crate) fn read_wait(&mut self, deadline: Deadline) -> FirstWait {
-        if !self.context.topic.settings.is_durable() {
-            return FirstWait::default();
-        }
-
         let reply = self.read_first_wait(deadline);
-        FirstWait(Some(reply.inspect_err(|e| self.on_error(e))))
+        if let FirstWait(Some(Err(e))) = &reply {
+            self.on_error(e);
+        }
+        reply
+    }
+
+    /// Like [`Self::read_wait`], but keeps the connection after an error.
+    #[inline]
+    pub(super) fn read_first_wait(&mut self, deadline: Deadline) -> FirstWait {
+        let step = self.first_wait.take();
+        FirstWait(step.map(|step| self.with_wait(|wait, _| wait.read_first(step, deadline))))
     }
 
     /// See [`DurableWait::write_barrier`]. Returns the socket that must be confirmed.
@@ -249,22 +280,12 @@ impl TopicConnection {
     ) -> Result<WriteSocket> {
         self.with_wait(|wait, encoder| {
             let barrier = encoder.barrier_key(partition);
-            wait.write_barrier(barrier, deadline)?;
-            if encoder.context().target.is_in_cluster() {
-                wait.check_same_node(barrier, encoder.stream(partition), deadline)?;
-            }
+            wait.write_barrier(barrier, encoder.stream(partition), deadline)?;
             Ok(wait.connection.write_socket())
         })
     }
 
-    /// See [`DurableWait::read_first`].
-    #[cold]
-    pub(super) fn read_first_wait(&mut self, deadline: Deadline) -> Result<WaitReply> {
-        self.with_wait(|wait, _| wait.read_first(deadline))
-    }
-
     /// See [`DurableWait::run_until`]. Pass an error to [`Self::on_wait_error`].
-    #[cold]
     pub(super) fn wait_until_durable(
         &mut self,
         first: Option<Result<WaitReply>>,
@@ -274,7 +295,7 @@ impl TopicConnection {
         let result = first
             .transpose()
             .and_then(|first| self.with_wait(|wait, _| wait.run_until(first, until, deadline)));
-        self.context.counts.count_wait(result.is_ok());
+        self.context.counts.count_confirmation(result.is_ok());
         result
     }
 
@@ -282,11 +303,12 @@ impl TopicConnection {
         &mut self,
         f: impl FnOnce(&mut DurableWait<'_>, &Encoder) -> Result<T>,
     ) -> Result<T> {
+        let durability = self.durability();
         let disconnected = || self.context.add_context(not_connected());
         let connection = self.connection.as_mut().ok_or_else(disconnected)?;
         let encoder = self.encoder.as_ref().ok_or_else(disconnected)?;
 
-        let mut wait = DurableWait::new(&self.context.topic.settings, connection);
+        let mut wait = DurableWait::new(durability, connection);
         f(&mut wait, encoder).map_err(|e| {
             self.context
                 .add_context(e.with_endpoint(connection.endpoint()))
@@ -441,11 +463,7 @@ impl TopicConnection {
         if self.connection.is_none() {
             let mut connection = self.dial(deadline)?;
             self.used_ms = clock::coarse_ms();
-            if self.context.topic.settings.is_durable() {
-                DurableWait::new(&self.context.topic.settings, &mut connection)
-                    .check_supported(deadline)
-                    .map_err(|e| self.context.add_context(e))?;
-            }
+            self.context.check_waits(&mut connection, deadline)?;
             self.connection = Some(connection);
         }
         self.connection_mut()

@@ -6,6 +6,7 @@
 //! - `reservations`: the keys that transactional lanes reserve after repeated conflicts.
 //! - `topic_watcher`: the service that detects new partitions and changed retention limits, and runs the janitor.
 //! - `registrations`: restores the lost registrations of running consumers, for the topic watcher.
+//! - `replica_watch`: keeps the replicas in sync up to date.
 //! - `state_exchange`: reads stored pauses and stores the state of lanes, after each round of lag sampling.
 //! - `wakeups`: wakes the assignment tasks when members or leases change.
 //! - `setup_queue`: sets up new handles, in the background after an outage.
@@ -19,6 +20,7 @@ mod durability_check;
 mod filter_check;
 mod isolation;
 mod registrations;
+mod replica_watch;
 mod reservations;
 mod setup_queue;
 mod state_exchange;
@@ -127,7 +129,8 @@ impl Context {
             .any_topic(keys.prefix());
         let delays_target = target.with_acl(delay_rules);
         let delays = service("delays", &delays_target);
-        let watcher = service("topics", &target);
+        let watcher = Arc::new(service("topics", &target));
+        replica_watch::poll_replicas(&target, &watcher, settings.effective_connect_timeout());
         let sampler = service("sampler", &target);
 
         let registry_client = client_name(&["streams-topics", &pod]);
@@ -158,7 +161,7 @@ impl Context {
             wakeups: Wakeups::new(&pod),
             flushers: TaskPool::new("positions", &client_name(&["streams-positions", &pod])),
             reclaimers: TaskPool::new("claims", &client_name(&["streams-claims", &pod])),
-            watcher: Arc::new(watcher),
+            watcher,
             delays: Arc::new(delays),
             consumers: Arc::new(ConsumerSet::new(sampler.interrupt())),
             sampler,

@@ -12,6 +12,7 @@ use std::{
 
 use super::{
     consumers::ConsumerSet, counters::TopicCounters, registrations::restore_registrations,
+    replica_watch::find_replicas,
 };
 use crate::{
     background::{Round, RoundErrors, Service},
@@ -105,6 +106,9 @@ impl Service for TopicWatcher {
 
         let checks_idle = self.refreshes.is_multiple_of(IDLE_CHECK_PERIOD);
         self.refreshes += 1;
+        if has_topics {
+            find_replicas(round, &self.target);
+        }
         restore_registrations(round, &self.consumers);
         self.refresh_topics(round, checks_idle);
         refresh_read_only(round, &mut read_only);

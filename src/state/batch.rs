@@ -65,7 +65,7 @@ impl TransactionScope {
     fn target(&self) -> Arc<Target> {
         // The handler can publish to any topic.
         let topics = || self.context.settings.topics.values();
-        let waits_for_replicas = topics().any(|topic| topic.wait_for_replicas > 0);
+        let waits_for_replicas = topics().any(|topic| topic.durability().counts_replicas());
         let waits_for_fsync = topics().any(|topic| topic.wait_for_fsync);
 
         let rules = AclRules::of(AclRole::TransactionalHandler)
@@ -491,10 +491,8 @@ impl BatchTransaction {
         self.unwatch()?;
 
         let (connection, deadline) = self.connection();
-        let settings = &context.topic.settings;
-        if settings.is_durable() {
-            DurableWait::new(settings, connection).check_supported(deadline)?;
-        }
+        let durability = context.topic.settings.durability();
+        DurableWait::new(durability, connection).check_supported(deadline)?;
 
         let encoder = Encoder::load(&context, connection, deadline)?;
         self.topics.push(encoder);
@@ -697,7 +695,7 @@ impl BatchTransaction {
                 }
                 (Ok(Head::Text(text)), Some(output)) => {
                     StreamId::parse(text.of(reply)).ok_or_else(mismatched_reply)?;
-                    self.topics[output.topic].count_output(output.partition);
+                    self.topics[output.topic].count_stored(output.partition);
                 }
                 (Ok(Head::Scalar(took_lock)), _) if let Some(update) = origin.update => {
                     effects.updates[update].finish(took_lock.of(reply) == b"1");
@@ -712,15 +710,16 @@ impl BatchTransaction {
         })
     }
 
-    /// Waits until the last commit is as durable as every output topic requires.
+    /// Waits until the last commit is as durable as the settings of every output topic require.
+    ///
+    /// By default there is no wait, because a failover loses the outputs only together with the mark.
     pub(crate) fn wait_until_durable(&mut self) -> Result<()> {
         let deadline = self.deadline();
         for context in self.topics.iter().map(|encoder| encoder.context()) {
-            let settings = &context.topic.settings;
-            let connection = &mut self.connection;
-            if settings.is_durable() {
-                let result = DurableWait::new(settings, connection).run(deadline);
-                context.counts.count_wait(result.is_ok());
+            let durability = context.topic.settings.durability();
+            if durability.always_waits() {
+                let result = DurableWait::new(durability, &mut self.connection).run(deadline);
+                context.counts.count_confirmation(result.is_ok());
                 result.map_err(|e| context.add_context(e))?;
             }
         }

@@ -131,8 +131,8 @@ impl EventStore {
     /// Waits until the named state is as durable as `wait_for_replicas` and `wait_for_fsync` require. Call it
     /// before you report success for events that an earlier, failed attempt appended.
     ///
-    /// Returns `false` if the version is no longer `expected`. Without those settings, sends nothing and
-    /// returns `true`.
+    /// Returns `false` if the version is no longer `expected`. If there is neither a replica nor a disk to wait for,
+    /// sends nothing and returns `true`.
     ///
     /// # Errors
     ///
@@ -140,7 +140,13 @@ impl EventStore {
     /// `name` is blank.
     pub fn wait_until_durable(&self, name: impl AsRef<str>, expected: u64) -> Result<bool> {
         let key = self.outbox.state_key(name)?;
-        if !self.outbox.context().topic.settings.is_durable() {
+        let context = self.outbox.context();
+        let durability = context.topic.settings.durability();
+        let has_replicas = || {
+            let primaries = context.target.tracked_primaries();
+            primaries.iter().any(|(_, set)| set.required() > 0)
+        };
+        if !(durability.always_waits() || durability.follows_in_sync() && has_replicas()) {
             return Ok(true);
         }
         let check = self

@@ -465,8 +465,8 @@ fn split_exec_reply(
     let ids = replies.drain(parts.commands.len()..);
     let published: Vec<_> = ids.map(|id| parse_xadd_reply(&id)).collect::<Result<_>>()?;
     for (id, partition) in published.iter().zip(&routes.partitions) {
-        if let Some(id) = id {
-            routes.encoder.count_stored(*partition, *id);
+        if id.is_some() {
+            routes.encoder.count_stored(*partition);
         }
     }
 

@@ -112,6 +112,7 @@ fn status(streams: &Streams) -> Value {
         },
         "partitions": streams.partitions().iter().map(partition).collect::<Vec<_>>(),
         "ownership": streams.ownership().iter().map(ownership).collect::<Vec<_>>(),
+        "replicas": health.replicas,
         "published": streams.publish_stats(),
     });
 

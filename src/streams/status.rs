@@ -135,6 +135,7 @@ impl Streams {
             .iter()
             .find_map(|target| target.outage())
             .or(ping_error);
+        let primaries = self.context.target.tracked_primaries();
         let context = HealthContext {
             primary_conflict,
             sentinel_error,
@@ -143,6 +144,7 @@ impl Streams {
             write_rejection,
             problems,
             backlogs: self.backlogs().map(|m| m.backlog).collect(),
+            replicas: primaries.iter().map(|(_, set)| set.status()).collect(),
             consumers: counted().count(),
             consumers_started: counted().filter(|c| c.is_started()).count(),
             liveness_failures: threads.chain(not_running.liveness_failures).collect(),
@@ -185,7 +187,9 @@ impl Streams {
             consumers.insert((snapshot.topic.clone(), snapshot.name.clone()), snapshot);
         }
 
-        let problems = self.health().problems;
+        let Health {
+            problems, replicas, ..
+        } = self.health();
         let count = |cause: &Cause| {
             (
                 *cause,
@@ -195,6 +199,7 @@ impl Streams {
         let causes = Cause::ALL.iter().filter(|cause| **cause != Cause::Healthy);
         MetricsSnapshot {
             problems: causes.map(count).collect(),
+            replicas,
             topics,
             consumers: consumers.into_values().collect(),
             dead_letters: self.context.counters.dead_letters.snapshot(),

@@ -12,7 +12,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use self::replay::{ReplayBudget, ReplayResult, ReplayTo};
+use self::replay::{ReplayResult, ReplayTo};
 use super::{
     Admin, Page,
     client::TopicClient,
@@ -529,6 +529,8 @@ impl DeadLetters {
     /// until it is deleted. Blocks for a few round trips per dead letter. With `co_locate_partitions = false`, a replay
     /// to the topic takes two steps, and a dedupe marker protects the retry for 24 hours.
     ///
+    /// The call returns once the replicas in sync have the replays, unless the topic sets `wait_for_replicas = 0`.
+    ///
     /// A message returns to its original partition, even if the topic has grown and its key has moved.
     ///
     /// A message replayed to the topic is ordered after the newer messages of that partition, and
@@ -538,8 +540,8 @@ impl DeadLetters {
     ///
     /// # Errors
     ///
-    /// Fails if Redis is unreachable or returns an error. Safe to retry. Also fails like
-    /// [`check_replay`](Self::check_replay).
+    /// Fails if Redis is unreachable or returns an error, or with [`ErrorKind::NotDurable`] if the replicas do not
+    /// confirm in time. Safe to retry. Also fails like [`check_replay`](Self::check_replay).
     ///
     /// Returns [`ErrorKind::NotFound`] at the first dead letter whose partition no longer exists, because the topic was
     /// deleted or recreated with fewer partitions. To replay the others, select their [`partition`](Self::partition).
@@ -553,17 +555,14 @@ impl DeadLetters {
     /// can need `SCAN` to find RedisEvents consumers. This handle reuses the result of the scan for
     /// one minute.
     pub fn replay(&self, ids: &[StreamId]) -> Result<ReplaySummary> {
-        self.operation.run("replay a dead letter", |client| {
-            self.check_repeats(client)?;
-
+        self.run_replays("replay a dead letter", |client, budget| {
             let mut done = ReplaySummary::default();
-            let mut budget = ReplayBudget::default();
             for id in ids {
                 if !client.context.report_progress(done.total()) {
                     break;
                 }
                 match self.read(client, *id, *id, 1)?.pop() {
-                    Some(letter) => done.add(self.replay_counted(client, &letter, &mut budget)?),
+                    Some(letter) => done.add(self.replay_counted(client, &letter, budget)?),
                     None => done.not_found.push(*id),
                 }
             }
@@ -591,15 +590,12 @@ impl DeadLetters {
             ));
         }
 
-        self.operation.run("replay dead letters", |client| {
-            self.check_repeats(client)?;
-
+        self.run_replays("replay dead letters", |client, budget| {
             let mut cursor = self.cursor(client, None)?;
             let interval = Duration::from_secs(1) / per_second;
             let pause = Interrupt::default();
             let mut due = clock::now();
             let mut done = ReplaySummary::default();
-            let mut budget = ReplayBudget::default();
             while let Some(letter) = cursor.next(client)? {
                 let was_replayed = letter.replayed.is_some();
                 if !was_replayed {
@@ -613,7 +609,7 @@ impl DeadLetters {
                     continue;
                 }
 
-                let result = self.replay_counted(client, &letter, &mut budget)?;
+                let result = self.replay_counted(client, &letter, budget)?;
                 if result == ReplayResult::Replayed {
                     due = clock::now().max(due) + interval;
                 }

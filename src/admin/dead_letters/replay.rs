@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, collections::BTreeMap};
 
-use super::{DeadLetter, DeadLetters};
+use super::{DeadLetter, DeadLetters, ReplaySummary};
 use crate::{
     admin::{
         client::{StoredLayout, TopicClient},
@@ -10,11 +10,12 @@ use crate::{
         unprocessed,
     },
     base::{Escaped, clock},
+    config::Durability,
     consumer::RetryMetadata,
     error::{Error, ErrorKind, Result},
     metrics::{DURATION_BOUNDS, DeadLetterCounts},
     net::{commands, scripts::scripts},
-    publisher::PUBLISH_DEDUPED,
+    publisher::{DurableWait, PUBLISH_DEDUPED, needs_wait, not_durable},
     topic::{CommitMode, require_time_ids},
     wire::{
         FIRST_ID, Headers, Keys, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE,
@@ -244,6 +245,28 @@ impl DeadLetters {
         counts.count(&self.operation.topic, self.operation.consumer(), change);
     }
 
+    /// Runs `replay` after the checks, and then waits until the replicas have its result.
+    pub(super) fn run_replays(
+        &self,
+        name: &'static str,
+        replay: impl FnOnce(&mut TopicClient<'_>, &mut ReplayBudget) -> Result<ReplaySummary>,
+    ) -> Result<ReplaySummary> {
+        let settings = &self.operation.admin.context.settings;
+        let operation = match settings.topic(&self.operation.topic).wait_for_replicas {
+            Some(0) => self.operation.clone(),
+            _ => self.operation.with_replicas(),
+        };
+
+        operation.run(name, |client| {
+            self.check_repeats(client)?;
+            let done = replay(client, &mut ReplayBudget::default())?;
+            if done.replayed + done.already_replayed > 0 {
+                wait_for_replicas(client, &self.stream_key())?;
+            }
+            Ok(done)
+        })
+    }
+
     pub(super) fn replay_counted(
         &self,
         client: &mut TopicClient<'_>,
@@ -304,15 +327,18 @@ impl DeadLetters {
             return Ok(result);
         }
 
-        let prefix = client
-            .keys
-            .dedupe_marker_prefix(&String::from_utf8_lossy(hash_tag(stream.as_bytes())));
+        let prefix = marker_prefix(client.keys, stream);
         let marker = format!(
             "{prefix}streamlane-replay:{{{}}}:{}:{id}",
             client.topic,
             self.operation.consumer()
         );
         let new_id = entry.publish_once(client, &marker)?;
+
+        // Otherwise a failover could lose the message and keep the record. One server replicates them in order.
+        if client.connection.is_in_cluster() {
+            wait_for_replicas(client, stream)?;
+        }
 
         self.run_step(client, id, ReplayStep::Record(&new_id))
     }
@@ -407,6 +433,30 @@ impl DeadLetters {
             .and_then(|done| done.ok_or_else(missing))
             .map_err(|e| e.with_key(&stream))
     }
+}
+
+/// Returns the prefix of the dedupe markers in the slot of `key`.
+fn marker_prefix(keys: &Keys, key: &str) -> String {
+    keys.dedupe_marker_prefix(&String::from_utf8_lossy(hash_tag(key.as_bytes())))
+}
+
+/// Waits until the replicas in sync have all writes to `key`, including those of an earlier attempt.
+fn wait_for_replicas(client: &mut TopicClient<'_>, key: &str) -> Result<()> {
+    const IN_SYNC: Durability = Durability {
+        replicas: None,
+        fsync: false,
+    };
+    if !needs_wait(IN_SYNC, client.connection) {
+        return Ok(());
+    }
+
+    let deadline = client.deadline();
+    let barrier = marker_prefix(client.keys, key);
+    client.connection.forget_writes();
+    let mut wait = DurableWait::new(IN_SYNC, client.connection);
+    wait.write_barrier(barrier.as_bytes(), key.as_bytes(), deadline)
+        .and_then(|()| wait.run(deadline))
+        .map_err(|e| not_durable(&e, &[], None))
 }
 
 /// Describes those of a topic's `consumers` that have forwarded to a registered topic with the same key prefix.

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     base::log,
-    config::Commit,
+    config::{Commit, Durability},
     consumer::{
         lane::{
             BY_OPERATOR, Control, FetchResult, FetchedBatch, Fetcher, LaneIo, PendingDeadLetter,
@@ -25,7 +25,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     message::IndexEntry,
     net::{HistoryId, scripts::EvalMode},
-    publisher::wait_for_replica,
+    publisher::{DurableWait, replicas_of_node},
     wire::{Position, StreamId},
 };
 
@@ -676,7 +676,7 @@ pub(super) fn commit_error(result: PositionCommit) -> Error {
         .with_outcome(Outcome::NotApplied)
 }
 
-/// Waits until a replica has the latest dead letter, if it can be on another cluster node than the stream. The lane
+/// Waits until the replicas have the latest dead letter, if it can be on another cluster node than the stream. The lane
 /// would not notice a failover of that node, and its next commit would pass the message.
 pub(super) fn wait_for_dead_letter(io: &mut LaneIo, control: &Control) -> Result<()> {
     let env = control.env();
@@ -684,9 +684,11 @@ pub(super) fn wait_for_dead_letter(io: &mut LaneIo, control: &Control) -> Result
     if !env.target.is_cross_slot(control.key()) {
         return Ok(());
     }
-    wait_for_replica(
-        io.connection("store a dead letter")?,
-        key,
-        env.timeout.into(),
-    )
+
+    let connection = io.connection("store a dead letter")?;
+    let durability = Durability {
+        replicas: Some(replicas_of_node(connection, key, env.timeout)?),
+        fsync: false,
+    };
+    DurableWait::new(durability, connection).run(env.timeout.into())
 }

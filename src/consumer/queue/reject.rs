@@ -12,15 +12,15 @@ use super::{
 };
 use crate::{
     base::{Deadline, clock},
-    config::TopicSettings,
+    config::Durability,
     consumer::lane::{Control, FailedMessage, LaneId, LaneIo, RetryMetadata, StoredDeadLetter},
     error::{Error, ErrorKind, Result},
     net::{
         Connection,
-        commands::{self, is_group_missing, xpending},
+        commands::{is_group_missing, xpending},
         scripts::{eval, scripts},
     },
-    publisher::DurableWait,
+    publisher::{DurableWait, replicas_of_node},
     wire::resp,
 };
 
@@ -64,42 +64,37 @@ pub(super) fn send_reject(
         Err(e) => return Err(e),
         Ok(_) => {}
     }
-    let settings = required_durability(group, io.connection(OPERATION)?)?;
+    let durability = required_durability(group, io.connection(OPERATION)?)?;
 
     // Do not store another copy on each attempt while the replicas are missing.
-    wait_until_durable(group, &settings, io)?;
+    wait_until_durable(group, durability, io)?;
     let result = run_script(group, io, control, message, info)?;
 
     // Otherwise a failover could lose the copy and keep the acknowledgement.
-    wait_until_durable(group, &settings, io)?;
+    wait_until_durable(group, durability, io)?;
     Ok(result)
 }
 
-/// Returns the topic's durability, which defaults to one replica if the lease node has any. The next
-/// wait applies only to that node.
-fn required_durability(group: &GroupContext, c: &mut Connection) -> Result<TopicSettings> {
-    let mut settings = group.env.topic_settings.clone();
+/// Returns the topic's durability. In a cluster, it defaults to the replicas of the lease node, and the next wait
+/// applies only to that node.
+fn required_durability(group: &GroupContext, c: &mut Connection) -> Result<Durability> {
+    let mut durability = group.env.topic_settings.durability();
     if c.is_in_cluster() {
-        c.forget_writes();
-        let has_replica = commands::has_replica(c, &group.env.keys.ownership, group.env.timeout)?;
-        if has_replica && !settings.is_durable() {
-            settings.wait_for_replicas = 1;
+        let replicas = replicas_of_node(c, &group.env.keys.ownership, group.env.timeout)?;
+        if !durability.always_waits() {
+            durability.replicas = Some(replicas);
         }
     }
-    Ok(settings)
+    Ok(durability)
 }
 
-/// Waits for the lane's latest writes, if `settings` requires replicas or fsync.
-fn wait_until_durable(
-    group: &GroupContext,
-    settings: &TopicSettings,
-    io: &mut LaneIo,
-) -> Result<()> {
-    if !settings.is_durable() {
+/// Waits for the lane's latest writes, if `durability` has a number of replicas or fsync.
+fn wait_until_durable(group: &GroupContext, durability: Durability, io: &mut LaneIo) -> Result<()> {
+    if !durability.always_waits() {
         return Ok(());
     }
     let connection = io.connection(OPERATION)?;
-    DurableWait::new(settings, connection)
+    DurableWait::new(durability, connection)
         .run(Deadline::after(group.env.timeout))
         .map_err(|e| match e.kind() {
             ErrorKind::NotDurable => e.with_operation(OPERATION).into_node_failure(),

@@ -6,7 +6,7 @@ use super::request::{Request, eval, request};
 use crate::{
     error::Result,
     net::{
-        Connection,
+        Connection, ReplicationReport,
         scripts::{NO_ARGS, scripts},
     },
 };
@@ -39,6 +39,17 @@ pub(crate) fn info_replication() -> Request<HashMap<String, String>> {
     info_fields(Some("replication"))
 }
 
+/// Returns the replication state of the server.
+pub(crate) fn replication_report() -> Request<ReplicationReport> {
+    request("INFO", &ReplicationReport::SECTIONS[..])
+        .map(|text: String| ReplicationReport::parse(&text))
+}
+
+/// Sends a `WAIT` that returns at once.
+pub(crate) fn try_wait() -> Request<()> {
+    request("WAIT", (0, 1))
+}
+
 fn info_fields(section: Option<&str>) -> Request<HashMap<String, String>> {
     request("INFO", section).map(|text: String| {
         let fields = text.lines().filter_map(|line| line.split_once(':'));
@@ -68,8 +79,12 @@ pub(crate) fn server_memory(key: &[u8]) -> Request<MemoryInfo> {
 }
 
 /// Returns whether the node that has `key` has a connected replica, or `false` if `INFO` is unavailable.
-pub(crate) fn has_replica(c: &mut Connection, key: &str, timeout: Duration) -> Result<bool> {
-    HAS_REPLICA.invoke(c, key, NO_ARGS, timeout)
+pub(crate) fn has_replica(
+    c: &mut Connection,
+    key: impl AsRef<[u8]>,
+    timeout: Duration,
+) -> Result<bool> {
+    HAS_REPLICA.invoke(c, key.as_ref(), NO_ARGS, timeout)
 }
 
 /// Returns whether `user` has the ACL permissions for `command`, without running it.

@@ -6,7 +6,7 @@ use super::node::NodeConnection;
 use crate::{
     base::Deadline,
     error::{Error, ErrorKind, Outcome, Result},
-    net::transport::Interrupt,
+    net::{replicas::ReplicaSet, transport::Interrupt},
 };
 
 /// Selects the commands that a cluster connection sends to its home node: the node it was opened to.
@@ -36,6 +36,12 @@ pub(in crate::net) trait CommandRouter: Send + Sync {
 
     /// Returns the link of the last successful write, and how often its socket was replaced.
     fn last_written_link(&self) -> (usize, u32);
+
+    /// Returns the number of links. The first is to the home node.
+    fn links(&self) -> usize;
+
+    /// Returns the replicas of the node of `link`, if they are known.
+    fn replicas(&self, link: usize) -> Option<&Arc<ReplicaSet>>;
 
     /// Returns whether `link` has writes that no `WAIT` has confirmed. Fails if none can confirm them.
     fn needs_wait(&self, link: usize) -> Result<bool>;

@@ -16,6 +16,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         handshake::{CredentialsCache, Handshake, RequiredRole},
+        replicas::ReplicaSets,
         transport::{CircuitBreaker, Interrupt, circuit_breaker, dial},
     },
     wire::resp::ReplyReader,
@@ -38,6 +39,8 @@ pub(in crate::net) struct Connector<'a> {
     pub(in crate::net) is_probe: bool,
     /// Whether the handshake also reads the history ID.
     pub(in crate::net) reads_history: bool,
+    /// Set if the connection's writes wait for the replicas in sync.
+    pub(in crate::net) replicas: Option<&'a ReplicaSets>,
 }
 
 impl Connector<'_> {
@@ -148,16 +151,27 @@ impl Connector<'_> {
             address,
             options: provided.as_ref().unwrap_or(self.options),
             required_role,
-            reads_history: self.reads_history,
+            reads_history: self.reads_history || self.replicas.is_some(),
             deadline,
             timeout,
         };
 
         let mut server = handshake.run(self.client_name)?;
-        let history_id = server.info.take().map(|info| HistoryId::from_info(&info));
+        let info = server.info.take();
+        let info = info.as_ref().map(Result::as_deref);
+        let history_id = info.and_then(Result::ok).map(HistoryId::from_info);
+
+        let replicas = match self.replicas.zip(info) {
+            Some((sets, info)) => sets.of_connection(address, info)?,
+            None => None,
+        };
+        if let Some(set) = &replicas {
+            set.attach(&socket);
+        }
 
         let node = NodeConnection {
             server,
+            replicas,
             socket,
             address: address.clone(),
             breaker: Arc::clone(breaker),

@@ -10,7 +10,10 @@ use std::{
 };
 
 use super::{Connection, node::NodeConnection};
-use crate::error::{Error, Result};
+use crate::{
+    error::{Error, Result},
+    net::replicas::ReplicaSet,
+};
 
 /// A connection that one thread can write to while another reads.
 ///
@@ -67,6 +70,12 @@ impl Duplex {
             .login
             .as_ref()
             .is_some_and(|login| login.is_expiring())
+    }
+
+    /// See [`Connection::replicas`].
+    #[inline]
+    pub(crate) fn replicas(&self) -> Option<&ReplicaSet> {
+        self.connection.replicas.as_deref()
     }
 
     /// See [`Connection::check_idle`].

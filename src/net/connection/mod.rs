@@ -40,7 +40,7 @@ pub(crate) use self::{
     channel::Routing, duplex::Duplex, error_context::add_encoded_context, history_id::HistoryId,
     pacer::Pacer,
 };
-use super::transport::Interrupt;
+use super::{replicas::ReplicaSet, transport::Interrupt};
 use crate::{
     base::Deadline,
     config::{AclRules, Address},
@@ -152,6 +152,26 @@ impl Connection {
             link,
             connects,
         }
+    }
+
+    /// Returns the replicas of the server that has executed the last write. They are known only to the connections of
+    /// a [`Target::with_replicas`](super::Target::with_replicas).
+    #[inline]
+    pub(crate) fn replicas(&self) -> Option<&Arc<ReplicaSet>> {
+        match &self.channel.router {
+            Some(router) => router.replicas(router.last_written_link().0),
+            None => self.channel.node.replicas.as_ref(),
+        }
+    }
+
+    /// Like [`Self::replicas`], for every server that this connection has reached.
+    #[inline]
+    pub(crate) fn all_replicas(&self) -> impl Iterator<Item = &Arc<ReplicaSet>> {
+        let router = self.channel.router.as_deref();
+        (0..router.map_or(1, CommandRouter::links)).filter_map(move |link| match router {
+            Some(router) => router.replicas(link),
+            None => self.channel.node.replicas.as_ref(),
+        })
     }
 
     /// Returns whether the last `WAIT` has confirmed the writes of `socket`, given whether it

@@ -15,6 +15,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     net::{
         handshake::{HelloReply, Login},
+        replicas::ReplicaSet,
         transport::{CircuitBreaker, Interrupt, MIN_UPLOAD_BYTES, SendError, Socket},
     },
     wire::resp::{self, Head, ReplyReader},
@@ -36,6 +37,8 @@ pub(in crate::net) struct NodeConnection {
     pub(super) _counted: Arc<()>,
     pub(super) address: Address,
     pub(super) server: HelloReply,
+    /// `None` if the connection's writes do not wait for the replicas in sync, or these are unknown.
+    pub(in crate::net) replicas: Option<Arc<ReplicaSet>>,
     pub(super) listener: Arc<dyn ErrorListener>,
     pub(super) process: Process,
     pub(super) broken: AtomicBool,

@@ -35,8 +35,8 @@ pub(super) struct HelloReply {
     mode: Option<Box<str>>,
     /// `None` unless the server has reported the ID and accepted the name.
     pub(super) client: Option<ClientId>,
-    /// The [`HISTORY_SECTIONS`] of `INFO`, if they were requested and not refused.
-    pub(super) info: Option<String>,
+    /// The [`HISTORY_SECTIONS`] of `INFO`, if they were requested.
+    pub(super) info: Option<Result<String>>,
 }
 
 /// How a server lists a connection in `CLIENT LIST`.
@@ -119,7 +119,7 @@ impl Handshake<'_> {
 
         self.check_ping()?;
         if self.reads_history {
-            server.info = self.read_info()?;
+            server.info = Some(self.read_info()?);
         }
         Ok(server)
     }
@@ -275,11 +275,15 @@ impl Handshake<'_> {
         }
     }
 
-    /// Returns `None` after an error reply.
-    fn read_info(&mut self) -> Result<Option<String>> {
-        self.read_reply("INFO")?;
-        let text = self.replies.reply().text().ok();
-        Ok(text.map(|text| String::from_utf8_lossy(text).into()))
+    /// The inner error is an error reply.
+    fn read_info(&mut self) -> Result<Result<String>> {
+        let reply = self.read_reply("INFO")?;
+        if let Some(text) = error_text(&reply) {
+            return Ok(Err(self.rejection_error("INFO", text)));
+        }
+        Ok(Ok(
+            String::from_utf8_lossy(self.replies.reply().contents()).into()
+        ))
     }
 
     /// Sends the `login` command, unless it is empty, followed by the encoded commands in `common`.

@@ -62,6 +62,7 @@ pub(super) fn start(
                 origin: None,
                 is_probe: true,
                 reads_history: false,
+                replicas: None,
             },
             cluster: &cluster,
             node: cluster.source(),

@@ -18,9 +18,10 @@ use std::{
 use smallvec::SmallVec;
 
 use super::{
+    cluster_wait::{ClusterWait, WorstReply},
     dialer::{Connect, still_connecting},
     link::{Link, MAX_RETAINED_BYTES},
-    router::Router,
+    router::{Inspection, Router},
     slot_map::redirect_target,
 };
 use crate::{
@@ -29,10 +30,10 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         connection::{CommandRouter, ErrorListener, NodeConnection, Routing, key_of},
+        replicas::ReplicaSet,
         transport::Interrupt,
     },
     wire::{
-        decimal,
         resp::{Cursor, Head, error_text},
         slot_of,
     },
@@ -71,6 +72,7 @@ pub(super) struct KeyRouter {
     router: Arc<Router>,
     client_name: Box<str>,
     interrupt: Arc<Interrupt>,
+    tracks_replicas: bool,
     home_slot: u16,
     routing: Routing,
     links: Vec<Link>,
@@ -92,6 +94,8 @@ pub(super) struct KeyRouter {
     /// A separate `WAIT` can be repeated, so its links are kept until the next write. After a `WAIT` in the pipeline
     /// of its writes, they are kept until `forget_writes`, because the caller may have to repeat some writes.
     has_waited: bool,
+    /// Whether the pending `WAIT` is in the pipeline of its writes.
+    is_wait_pipelined: bool,
     /// The links on which the pending `WAIT` has been sent behind a write.
     pipelined_waits: SmallVec<[usize; 32]>,
     /// The caller must retry a command. Following the redirects of later ones could reorder them.
@@ -104,17 +108,19 @@ impl KeyRouter {
     pub(super) fn new(
         router: Arc<Router>,
         home_slot: u16,
-        home: Address,
+        home: Link,
         client_name: &str,
         interrupt: Arc<Interrupt>,
+        tracks_replicas: bool,
     ) -> Self {
         Self {
             router,
             client_name: client_name.into(),
             interrupt,
+            tracks_replicas,
             home_slot,
             routing: Routing::Pinned,
-            links: vec![Link::home(home)],
+            links: vec![home],
             routes: BTreeMap::new(),
             generation: 0,
             commands: Vec::new(),
@@ -126,6 +132,7 @@ impl KeyRouter {
             written: HOME,
             transaction: None,
             has_waited: false,
+            is_wait_pipelined: false,
             pipelined_waits: SmallVec::new(),
             has_returned_redirect: false,
             has_failed: false,
@@ -248,8 +255,13 @@ impl KeyRouter {
             let name = self.client_name.clone();
             let interrupt = self.interrupt.child();
             let connect_timeout = router.options().add_turn_wait(connect_timeout);
+            let inspection = Inspection {
+                history: false,
+                replicas: self.tracks_replicas,
+            };
             let connect: Connect = Arc::new(move || {
-                let connection = router.connect_node(&address, &name, &interrupt, connect_timeout);
+                let connection =
+                    router.connect_node(&address, &name, &interrupt, inspection, connect_timeout);
                 interrupt.detach_all(); // The connection may later be lent to a thread with another interrupt.
                 connection
             });
@@ -369,7 +381,8 @@ impl KeyRouter {
                 self.written = link;
             }
         } else {
-            self.wait(home, command.bytes, by)?;
+            let command = SmallVec::<[u8; 64]>::from(&self.commands[command.bytes]);
+            self.wait(home, &command, by)?;
         }
 
         self.returned = 0;
@@ -378,25 +391,22 @@ impl KeyRouter {
 
     /// Adds `WAIT` or `WAITAOF` to each link that has a pending write.
     fn pipeline_wait(&mut self, command: &[u8]) {
+        let wait = ClusterWait::parse(command);
         let writes = self.pending.iter().filter(|pending| pending.is_write);
         for link in writes.filter_map(|write| write.link) {
-            if !self.pipelined_waits.contains(&link) {
+            self.is_wait_pipelined = true;
+            if !self.pipelined_waits.contains(&link) && wait.push_to(&mut self.links[link]) {
                 self.pipelined_waits.push(link);
-                self.links[link].push(command);
             }
         }
     }
 
-    /// Runs `WAIT` or `WAITAOF` on every link with unconfirmed writes. The reply has the lowest counts.
+    /// Runs `WAIT` or `WAITAOF` on every link with unconfirmed writes. The reply is that of the worst link.
     /// The failure of a link is returned once no other link is waiting.
-    fn wait(
-        &mut self,
-        home: &mut NodeConnection,
-        command: Range<usize>,
-        by: Deadline,
-    ) -> Result<()> {
+    fn wait(&mut self, home: &mut NodeConnection, command: &[u8], by: Deadline) -> Result<()> {
+        let wait = ClusterWait::parse(command);
         let pipelined = mem::take(&mut self.pipelined_waits);
-        self.has_waited = pipelined.is_empty();
+        self.has_waited = !mem::take(&mut self.is_wait_pipelined);
 
         let mut waiting = SmallVec::<[usize; 32]>::new();
         let mut result = Ok(());
@@ -412,48 +422,42 @@ impl KeyRouter {
             waiting.push(pipelined.first().copied().unwrap_or(HOME));
         }
 
-        // A redirected write uses an idle link, so it never follows a pipelined wait on the same one.
-        for link in waiting.iter().filter(|link| !pipelined.contains(link)) {
-            let link = &mut self.links[*link];
-            debug_assert!(link.is_idle(), "WAIT must end its pipeline");
-            link.push(&self.commands[command.clone()]);
-            let _ = link.flush(home, by.io_timeout()); // `read` returns the failure.
-        }
-
         // These links have rejected their writes, so their replies say nothing about the others.
         for link in pipelined.iter().filter(|link| !waiting.contains(link)) {
             let _ = self.links[*link].reply(home, by); // The next write returns the failure.
         }
 
-        let required = required_counts(&self.commands[command]);
-        let mut lowest = SmallVec::<[u8; 32]>::new();
-        let mut is_waiting = false;
+        // A redirected write uses an idle link, so it never follows a pipelined wait on the same one.
+        waiting.retain(|index| {
+            if pipelined.contains(index) {
+                return true;
+            }
+
+            let link = &mut self.links[*index];
+            debug_assert!(link.is_idle(), "WAIT must end its pipeline");
+            let is_sent = wait.push_to(link);
+            if is_sent {
+                let _ = link.flush(home, by.io_timeout()); // `read` returns the failure.
+            } else {
+                wait.confirm(link);
+            }
+            is_sent
+        });
+
+        let mut worst = WorstReply::default();
         for link in waiting {
-            if let Err(e) = self.read(home, link, Follow::All, by) {
-                result = result.and(Err(e));
-                continue;
+            match self.read(home, link, Follow::All, by) {
+                Ok(()) => wait.apply(&mut self.links[link], &self.reply, &mut worst),
+                Err(e) => result = result.and(Err(e)),
             }
-
-            let found = counts(&self.reply);
-            let is_confirmed = found.len() == required.len()
-                && found.iter().zip(&required).all(|(n, min)| n >= min);
-            if is_confirmed {
-                self.links[link].clear_writes();
-            }
-
-            // A reply that confirms the writes of its link must not hide one that does not.
-            if lowest.is_empty() || !is_confirmed && (!is_waiting || found < counts(&lowest)) {
-                lowest = self.reply[..].into();
-            }
-            is_waiting |= !is_confirmed;
         }
 
-        if !is_waiting {
+        if worst.is_confirmed() {
             result?;
         }
 
         self.reply.clear();
-        self.reply.extend_from_slice(&lowest);
+        self.reply.extend_from_slice(worst.bytes());
         Ok(())
     }
 
@@ -467,6 +471,7 @@ impl KeyRouter {
         self.links.iter_mut().for_each(Link::abandon);
         self.pending.clear();
         self.pipelined_waits.clear();
+        self.is_wait_pipelined = false;
     }
 }
 
@@ -485,6 +490,14 @@ impl CommandRouter for KeyRouter {
 
     fn last_written_link(&self) -> (usize, u32) {
         (self.written, self.links[self.written].connects())
+    }
+
+    fn links(&self) -> usize {
+        self.links.len()
+    }
+
+    fn replicas(&self, link: usize) -> Option<&Arc<ReplicaSet>> {
+        self.links[link].replicas()
     }
 
     fn needs_wait(&self, link: usize) -> Result<bool> {
@@ -613,20 +626,4 @@ fn parse_command<'a>(
     }
 
     Some(cursor.at())
-}
-
-/// Returns the counts that a `WAIT` or `WAITAOF` command waits for: its arguments before the timeout.
-fn required_counts(command: &[u8]) -> SmallVec<[u64; 2]> {
-    let mut args = SmallVec::new();
-    parse_command(command, &mut args);
-    args.pop();
-    args.into_iter().filter_map(decimal::parse).collect()
-}
-
-/// Returns the integers in a reply. An error reply has none, so it sorts first.
-fn counts(reply: &[u8]) -> SmallVec<[u64; 2]> {
-    let lines = str::from_utf8(reply).unwrap_or_default().lines();
-    lines
-        .filter_map(|line| line.strip_prefix(':')?.parse().ok())
-        .collect()
 }

@@ -9,6 +9,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{
         connection::{Connection, IDLE_CHECK_MS, NodeConnection},
+        replicas::ReplicaSet,
         transport::Interrupt,
     },
     wire::resp::{ReadError, ReplyReader, invalid_reply},
@@ -35,6 +36,8 @@ enum LinkState {
 pub(super) struct Link {
     address: Address,
     state: LinkState,
+    /// The replicas of the server that the last socket has reached.
+    replicas: Option<Arc<ReplicaSet>>,
     dialer: Dialer,
     unsent: Vec<u8>,
     received: ReplyReader,
@@ -55,6 +58,7 @@ impl Link {
         Self {
             address,
             state: LinkState::Closed(Error::new(ErrorKind::Io, "call", "not connected")),
+            replicas: None,
             dialer: Dialer::default(),
             unsent: Vec::new(),
             received: ReplyReader::default(),
@@ -67,8 +71,9 @@ impl Link {
         }
     }
 
-    pub(super) fn home(address: Address) -> Self {
+    pub(super) fn home(address: Address, replicas: Option<Arc<ReplicaSet>>) -> Self {
         Self {
+            replicas,
             state: LinkState::Home,
             ..Self::new(address)
         }
@@ -76,6 +81,15 @@ impl Link {
 
     pub(super) fn address(&self) -> &Address {
         &self.address
+    }
+
+    pub(super) fn replicas(&self) -> Option<&Arc<ReplicaSet>> {
+        self.replicas.as_ref()
+    }
+
+    /// Returns the number of replicas that are in sync.
+    pub(super) fn in_sync(&self) -> u32 {
+        self.replicas.as_ref().map_or(0, |set| set.required())
     }
 
     /// Returns how often the socket was replaced.
@@ -125,6 +139,7 @@ impl Link {
 
         match connect(&self.address, &mut self.dialer) {
             Ok(connection) => {
+                self.replicas = connection.replicas().cloned();
                 self.state = LinkState::Open(Box::new(connection.into_node()));
                 self.retry_ms = 0;
             }
@@ -138,7 +153,13 @@ impl Link {
     }
 
     pub(super) fn push(&mut self, command: &[u8]) {
-        self.unsent.extend_from_slice(command);
+        self.push_with(|out| out.extend_from_slice(command));
+    }
+
+    /// Adds the command that `encode` appends.
+    #[inline]
+    pub(super) fn push_with(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
+        encode(&mut self.unsent);
         self.outstanding += 1;
     }
 

@@ -30,6 +30,9 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(2);
 const STARTUP_GRACE: Duration = Duration::from_millis(500);
 /// Shorter problems are not reported, because the hosts are not polled at the same instant.
 const PROBLEM_DELAY: Duration = Duration::from_millis(400);
+/// A sentinel pings the primary once a second, and is polled every `POLL_INTERVAL`. This must be less than the time
+/// from a network partition until a replica is due to leave the replicas in sync, which is at least 2 s.
+const MAX_PING_AGE: Duration = Duration::from_millis(1500);
 
 /// A method of finding the primary. Each polling thread has its own clone.
 pub(super) trait Discovery: Clone + Send + 'static {
@@ -79,6 +82,8 @@ pub(super) struct PrimarySelection {
     pub(super) problem: Option<TopologyProblem>,
     /// The number of replicas that the sentinels know, including those that are down.
     pub(super) known_replicas: Option<u32>,
+    /// A time since which most sentinels have had a reply from the primary.
+    pub(super) reached_at: Option<Instant>,
 }
 
 /// A condition that puts data or the next failover at risk, with its description.
@@ -103,6 +108,7 @@ struct MonitorState {
     problem: Mutex<Option<ObservedProblem>>,
     problem_log: Mutex<LogThrottle>,
     known_replicas: Mutex<Option<u32>>,
+    reached_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Clone, Debug)]
@@ -145,6 +151,12 @@ impl Monitor {
         self.state.problem()
     }
 
+    /// Returns whether most sentinels have just had a reply from the primary.
+    pub(super) fn is_primary_reached(&self) -> bool {
+        let reached_at = *self.state.reached_at.lock();
+        reached_at.is_some_and(|at| clock::now() < at + MAX_PING_AGE)
+    }
+
     #[cfg(feature = "admin")]
     pub(super) fn known_replicas(&self) -> Option<u32> {
         *self.state.known_replicas.lock()
@@ -156,6 +168,7 @@ impl MonitorState {
     /// primary after a switch.
     fn apply(&self, selection: PrimarySelection, polled_at: Instant) -> Option<(Address, Address)> {
         *self.known_replicas.lock() = selection.known_replicas;
+        *self.reached_at.lock() = selection.reached_at;
         self.primary.select(selection.primary, selection.origin);
 
         let mut problem = self.problem.lock();
@@ -338,6 +351,7 @@ impl<D: Discovery> HostPoller<D> {
             origin: None,
             is_probe: false,
             reads_history: false,
+            replicas: None,
         };
 
         let address = &self.address;

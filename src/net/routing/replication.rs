@@ -155,6 +155,7 @@ impl Discovery for Replication {
             origin: None,
             problem: problem.map(TopologyProblem::MultiplePrimaries),
             known_replicas: None,
+            reached_at: None,
         }
     }
 }

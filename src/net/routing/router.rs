@@ -26,6 +26,7 @@ use crate::{
     net::{
         connection::{Connection, Connector},
         handshake::{CredentialsCache, RequiredRole},
+        replicas::{Evidence, ReplicaSets},
         transport::{CircuitBreaker, DialQueue, Interrupt, resolver},
     },
 };
@@ -45,6 +46,14 @@ pub(super) struct Router {
     cluster_monitor: OnceLock<Worker>,
     /// By cluster node. Outside a cluster there is one queue, because the next primary is not known during a failover.
     lane_queues: Mutex<HashMap<Option<Address>, Arc<DialQueue>>>,
+    pub(super) replicas: ReplicaSets,
+}
+
+/// What a handshake reads from `INFO`.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Inspection {
+    pub(super) history: bool,
+    pub(super) replicas: bool,
 }
 
 impl Router {
@@ -58,6 +67,7 @@ impl Router {
             cluster: Arc::default(),
             cluster_monitor: OnceLock::new(),
             lane_queues: Mutex::default(),
+            replicas: ReplicaSets::default(),
         }
     }
 
@@ -90,6 +100,17 @@ impl Router {
         self.monitor.get()?.known_replicas()
     }
 
+    /// Returns what the monitors know about whether the selected server is still the primary.
+    pub(super) fn evidence(&self) -> Evidence {
+        match self.monitor.get() {
+            Some(_) if self.options.sentinel.service.is_none() => Evidence::Selected,
+            Some(monitor) if monitor.is_primary_reached() => Evidence::ReachedBySentinels,
+            Some(_) => Evidence::NotReachedBySentinels,
+            None if self.cluster.is_detected() => Evidence::Selected,
+            None => Evidence::Unverified,
+        }
+    }
+
     /// Returns the queue of the lanes that connect to the server for `slot`.
     pub(super) fn lane_queue(&self, slot: u16) -> Arc<DialQueue> {
         let node = self.cluster.owner(slot);
@@ -104,13 +125,10 @@ impl Router {
         slot: u16,
         client_name: &str,
         interrupt: &Arc<Interrupt>,
-        reads_history: bool,
+        inspection: Inspection,
         timeout: Duration,
     ) -> Result<Connection> {
-        let connector = Connector {
-            reads_history,
-            ..self.connector(client_name, interrupt)
-        };
+        let connector = self.connector(client_name, interrupt, inspection);
         let deadline = Deadline::after(timeout);
         if let Some(service) = &self.options.sentinel.service {
             let start =
@@ -179,7 +197,12 @@ impl Router {
         let role = RequiredRole::PrimaryOrReplica;
         let mut views = Vec::new();
         let mut errors = Vec::new();
-        for (_, result) in survey(connector, seeds, role, deadline, read, |view| !view.is_down) {
+        // Only the selected server is written to.
+        let surveyor = &Connector {
+            replicas: None,
+            ..connector.clone()
+        };
+        for (_, result) in survey(surveyor, seeds, role, deadline, read, |view| !view.is_down) {
             match result {
                 Ok(view) => views.push(view),
                 Err(e) => errors.push(e),
@@ -219,16 +242,18 @@ impl Router {
         node: &Address,
         client_name: &str,
         interrupt: &Arc<Interrupt>,
+        inspection: Inspection,
         timeout: Duration,
     ) -> Result<Connection> {
-        self.cluster
-            .connect_node(node, &self.connector(client_name, interrupt), timeout)
+        let connector = self.connector(client_name, interrupt, inspection);
+        self.cluster.connect_node(node, &connector, timeout)
     }
 
     fn connector<'a>(
         &'a self,
         client_name: &'a str,
         interrupt: &'a Arc<Interrupt>,
+        inspection: Inspection,
     ) -> Connector<'a> {
         Connector {
             options: &self.options,
@@ -238,7 +263,8 @@ impl Router {
             listener: Arc::<Cluster>::clone(&self.cluster),
             origin: None,
             is_probe: false,
-            reads_history: false,
+            reads_history: inspection.history,
+            replicas: inspection.replicas.then_some(&self.replicas),
         }
     }
 

@@ -3,13 +3,17 @@
 //! All sentinels are polled. Unlike a subscription to `+switch-master`, polling cannot miss an
 //! announcement, and it returns the epoch that identifies an outdated sentinel.
 
-use std::collections::HashMap;
+use std::{
+    collections::HashMap,
+    time::{Duration, Instant},
+};
 
 use super::{
     monitor::{Discovery, Host, POLL_TIMEOUT, PrimarySelection, TopologyProblem},
     survey::most_specific,
 };
 use crate::{
+    base::clock,
     config::{AclRole, AclRules, Address},
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     net::{connection::Connection, handshake::RequiredRole},
@@ -29,6 +33,8 @@ pub(super) struct Announcement {
     run_id: Option<String>,
     /// Includes replicas that are down or retired.
     replicas: Option<u32>,
+    /// When the primary last replied to this sentinel. `None` while the sentinel doubts or replaces it.
+    reached_at: Option<Instant>,
 }
 
 impl Announcement {
@@ -46,6 +52,7 @@ impl Sentinel {
 
     fn query(&self, c: &mut Connection) -> Result<Announcement> {
         let command = |name| redis::cmd("SENTINEL").arg(name).arg(&self.service).take();
+        let started = clock::now();
         // During a failover, `MASTER` returns the new epoch with the old address. The second command
         // returns an address that is at least as recent as the epoch.
         let state: HashMap<String, String> = c.query(&command("MASTER"), POLL_TIMEOUT)?;
@@ -54,11 +61,16 @@ impl Sentinel {
         let epoch = state.get("config-epoch").and_then(|n| n.parse().ok());
         let host = host.into();
 
+        let is_undisputed = state.get("flags").is_some_and(|flags| flags == "master");
+        let silence = state.get("last-ok-ping-reply").filter(|_| is_undisputed);
+        let silence = silence.and_then(|ms| ms.parse().ok());
+
         Ok(Announcement {
             primary: Address::Tcp { host, port },
             epoch: epoch.unwrap_or(0),
             run_id: state.get("runid").filter(|id| !id.is_empty()).cloned(),
             replicas: state.get("num-slaves").and_then(|n| n.parse().ok()),
+            reached_at: silence.and_then(|ms| started.checked_sub(Duration::from_millis(ms))),
         })
     }
 }
@@ -110,6 +122,7 @@ impl Discovery for Sentinel {
                 origin: None,
                 problem: None,
                 known_replicas: None,
+                reached_at: None,
             };
         };
 
@@ -149,7 +162,12 @@ impl Discovery for Sentinel {
             source.address
         ));
 
+        let agreeing = votes.iter().filter(|(_, a)| a.agrees_with(best));
+        let mut reached: Vec<_> = agreeing.filter_map(|(_, a)| a.reached_at).collect();
+        reached.sort_unstable();
+
         PrimarySelection {
+            reached_at: reached.iter().rev().nth(hosts.len() / 2).copied(),
             primary,
             origin,
             problem,
@@ -192,6 +210,36 @@ mod tests {
     use super::*;
 
     #[test]
+    fn primary_counts_as_reached_since_the_oldest_reply_to_a_majority() {
+        let start = clock::now();
+        let at = |seconds: u32| start + Duration::from_secs(seconds.into());
+        // Each sentinel is the time of its last reply from the primary, or `-` if it doubts the primary.
+        for (sentinels, expected) in [
+            ("951", Some(5)),
+            ("9-1", Some(1)),
+            ("9--", None),
+            ("91", Some(1)),
+            ("9", Some(9)),
+        ] {
+            let host = |time: char| {
+                let mut host = Host::new(Address::Unix("sentinel".into()));
+                host.report = Some(Announcement {
+                    primary: Address::Unix("primary".into()),
+                    epoch: 0,
+                    run_id: None,
+                    replicas: None,
+                    reached_at: time.to_digit(10).map(at),
+                });
+                host
+            };
+
+            let hosts: Vec<_> = sentinels.chars().map(host).collect();
+            let reached_at = Sentinel::select(&hosts, None).reached_at;
+            assert_eq!(reached_at, expected.map(at), "{sentinels}");
+        }
+    }
+
+    #[test]
     fn newest_announcement_is_selected() {
         let address = |name: &str| Address::Unix(name.into());
         // Each sentinel is a primary, an epoch, and `?` if it has become unreachable. `A` is an alias of `a`.
@@ -213,6 +261,7 @@ mod tests {
                     epoch: text[1..2].parse().unwrap(),
                     run_id: Some(text[..1].to_lowercase()),
                     replicas: None,
+                    reached_at: None,
                 });
                 host.error = text.ends_with('?').then(|| Error::config("down"));
                 host

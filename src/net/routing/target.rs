@@ -5,8 +5,9 @@ use std::{sync::Arc, time::Duration};
 use super::{
     dialer::{Connect, Dialer, is_worth_retrying, still_connecting},
     key_router::KeyRouter,
+    link::Link,
     monitor::TopologyProblem,
-    router::Router,
+    router::{Inspection, Router},
 };
 use crate::{
     base::{Deadline, clock, fork::Process},
@@ -14,6 +15,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         connection::{Connection, ErrorListener, add_advice},
+        replicas::{Evidence, ReplicaSet, ReplicaSets},
         transport::{DialTicket, Interrupt, circuit_breaker},
     },
     wire::slot_of,
@@ -35,7 +37,7 @@ pub(crate) struct Target {
     process: Process,
     /// The permissions that the client needs, for errors.
     acl: Option<Arc<AclRules>>,
-    reads_history: bool,
+    inspection: Inspection,
 }
 
 impl Target {
@@ -46,7 +48,7 @@ impl Target {
             slot: 0,
             process: Process::default(),
             acl: None,
-            reads_history: false,
+            inspection: Inspection::default(),
         }
     }
 
@@ -145,8 +147,46 @@ impl Target {
     #[must_use]
     pub(crate) fn with_history(&self) -> Arc<Self> {
         let mut target = self.clone();
-        target.reads_history = true;
+        target.inspection.history = true;
         Arc::new(target)
+    }
+
+    /// Returns this target for a client whose writes wait for the replicas in sync, if `is_needed`. The handshake then
+    /// finds the [replicas](Connection::replicas) of each connection.
+    #[must_use]
+    pub(crate) fn with_replicas(&self, is_needed: bool) -> Arc<Self> {
+        let mut target = self.clone();
+        target.inspection.replicas = is_needed;
+        Arc::new(target)
+    }
+
+    pub(crate) fn replica_sets(&self) -> &ReplicaSets {
+        &self.router.replicas
+    }
+
+    /// Returns whether `set` is that of the latest connection to this target's server.
+    pub(crate) fn has_replica_set(&self, set: &Arc<ReplicaSet>) -> bool {
+        let latest = self.replica_sets().latest(self.cluster_node().as_ref());
+        latest.is_some_and(|latest| Arc::ptr_eq(&latest, set))
+    }
+
+    /// Returns each current primary whose replicas are tracked, and its set.
+    pub(crate) fn tracked_primaries(&self) -> Vec<(Arc<Self>, Arc<ReplicaSet>)> {
+        let sets = self.replica_sets();
+        if sets.is_empty() {
+            return Vec::new();
+        }
+
+        let with_set = |node: Arc<Self>| {
+            let set = sets.latest(node.cluster_node().as_ref())?;
+            Some((node, set))
+        };
+        self.nodes().into_iter().filter_map(with_set).collect()
+    }
+
+    /// Returns what is known, without a request, about whether the selected server is still the primary.
+    pub(crate) fn evidence(&self) -> Evidence {
+        self.router.evidence()
     }
 
     /// Returns the client's rules, including those for this deployment.
@@ -264,23 +304,20 @@ impl Target {
     ) -> Result<Connection> {
         self.process.check()?;
         let interrupt = interrupt.cloned().unwrap_or_default();
-        let mut connection = self.router.connect(
-            self.slot,
-            client_name,
-            &interrupt,
-            self.reads_history,
-            timeout,
-        )?;
+        let mut connection =
+            self.router
+                .connect(self.slot, client_name, &interrupt, self.inspection, timeout)?;
         connection.set_acl(self.acl.as_ref());
 
         if connection.is_in_cluster() {
-            let home = connection.address().clone();
+            let home = Link::home(connection.address().clone(), connection.replicas().cloned());
             let router = KeyRouter::new(
                 Arc::clone(&self.router),
                 self.slot,
                 home,
                 client_name,
                 interrupt,
+                self.inspection.replicas,
             );
             connection.set_router(Box::new(router));
         }

@@ -1,5 +1,5 @@
 //! The sender thread. It completes each batch before taking the next, unless a partition is
-//! full or its cluster node is down.
+//! full or its cluster node is down, or a backlog lets several batches share a wait for replicas.
 //!
 //! The [`Pipeline`] and [`resolve`] determine the result of each message. This module decides whether and when to retry.
 
@@ -35,6 +35,9 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 const REPLICA_WAIT: Duration = Duration::from_millis(500);
 /// The same for `wait_for_fsync`, which can take up to 2 s with `appendfsync everysec`.
 const FSYNC_WAIT: Duration = Duration::from_secs(2);
+
+/// Under a backlog, this many chunks share one wait. The replicas then apply a chunk while the primary stores the next.
+const MAX_CHUNKS_PER_WAIT: usize = 8;
 
 /// How often an idle sender checks the queue while a cluster node is unreachable.
 /// New messages for the other nodes wait up to this long.
@@ -190,6 +193,7 @@ impl BatchSender {
                 if self.check_for_doubts() {
                     self.resolve_doubts(&encoder);
                 } else {
+                    self.pipeline.begin(&encoder);
                     self.fill_pipeline(&encoder, deadline);
                     if self.is_stopped() {
                         return; // A write to the closed socket could leave unsent messages in doubt.
@@ -198,6 +202,7 @@ impl BatchSender {
                     if self.shared.context.trace.has_spans() {
                         self.with_span(|sender| sender.exchange(&encoder));
                     } else {
+                        self.write_backlog(&encoder);
                         self.exchange(&encoder);
                     }
                 }
@@ -279,8 +284,7 @@ impl BatchSender {
         let exempt_until_ms = self.shared.exempt_until_ms();
         let interrupt = Some(&*self.shared.interrupt);
         self.pipeline.begin_batch();
-        self.pipeline.begin(encoder);
-        for message in &self.batch {
+        for message in &self.batch[self.pipeline.len()..] {
             if self.pipeline.is_full(message.len()) {
                 break;
             }
@@ -311,6 +315,51 @@ impl BatchSender {
         }
     }
 
+    /// While more messages are waiting, sends the chunk without its wait and encodes the next one.
+    fn write_backlog(&mut self, encoder: &Encoder) {
+        for _ in 1..MAX_CHUNKS_PER_WAIT {
+            if !self.connection.needs_wait() || self.deferred.is_active() || !self.take_backlog() {
+                return;
+            }
+
+            let timeouts = self.start_attempt(encoder);
+            if !self
+                .pipeline
+                .write_ahead(&mut self.connection, encoder, timeouts)
+            {
+                return;
+            }
+
+            self.fill_pipeline(encoder, timeouts.reply);
+            if self.is_stopped() {
+                self.pipeline.clear_chunk(encoder);
+                return;
+            }
+        }
+    }
+
+    /// Returns whether the batch has messages for another chunk. Adds some only if a whole batch is queued.
+    fn take_backlog(&mut self) -> bool {
+        let shared = &self.shared;
+        let max = shared.settings.batch_size as usize;
+        let len = self.batch.len();
+        if len == self.pipeline.len() && shared.queue.len() >= max {
+            shared
+                .accounting
+                .lock()
+                .take_into(&mut self.batch, len + max);
+            shared.completed.notify_all();
+        }
+        self.batch.len() > self.pipeline.len()
+    }
+
+    fn start_attempt(&mut self, encoder: &Encoder) -> Timeouts {
+        if let Ok(connection) = self.connection.connection_mut() {
+            connection.time_only_silence();
+        }
+        timeouts(&self.shared, encoder, self.timeout())
+    }
+
     /// Runs `exchange` inside a trace span that records the chunk's results.
     #[cold]
     fn with_span(&mut self, exchange: impl FnOnce(&mut Self)) {
@@ -332,11 +381,7 @@ impl BatchSender {
 
     /// Sends the chunk and reads its replies.
     fn exchange(&mut self, encoder: &Encoder) {
-        if let Ok(connection) = self.connection.connection_mut() {
-            connection.time_only_silence();
-        }
-
-        let timeouts = timeouts(&self.shared, encoder, self.timeout());
+        let timeouts = self.start_attempt(encoder);
         self.pipeline
             .run(&mut self.connection, encoder, timeouts, &mut self.results);
     }

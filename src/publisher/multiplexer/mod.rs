@@ -8,22 +8,26 @@
 //! A single caller therefore needs no thread switch, and concurrent callers share writes. A mutex around the connection
 //! would allow only one publish per round trip.
 //!
+//! If the server has replicas, each write ends with a *wait*, whose reply confirms all earlier commands. A wait blocks
+//! the commands behind it, so calls that arrive meanwhile stay queued, and form the next write. A wait that ends without
+//! confirming is repeated with that write.
+//!
 //! Invariants:
 //!
 //! - One lock guards all state and is never held during I/O. Removing a request and completing its
 //!   waiter are atomic.
 //! - Roles are passed only to *parked* callers, so a caller blocked in one role is never assigned
 //!   the other.
-//! - The writer role goes to a caller whose command is still queued, so its reply cannot arrive
-//!   first. The reader role goes to a caller whose command was sent. Every parked caller can take
+//! - The writer role goes to a caller whose command or next wait is still unsent, so its reply cannot arrive
+//!   first. The reader role goes to a caller that needs an outstanding reply. Every parked caller can take
 //!   one of the two, so no writer has to continue past its deadline.
-//! - A non-empty queue always has a writer. A caller awaiting a reply always has a reader, or a
+//! - Queued and unconfirmed calls always have a writer, or an outstanding wait. A caller awaiting a reply always has a reader, or a
 //!   writer that will become the reader.
 //! - If the connection fails during a write, the writer determines the outcome of the commands in
 //!   that write.
 //! - A caller that times out leaves its request in place, so that its reply is discarded.
 //! - The reader fails the connection once requests have waited for `max_silence` without any reply. The
-//!   deadlines of the callers do not affect this limit.
+//!   deadlines of the callers do not affect this limit, but a longer wait does.
 //!
 //! `state` has the data under the lock, and `waiter` the slot in which a caller parks.
 
@@ -38,17 +42,17 @@ use std::{
 
 pub(super) use self::waiter::Waiter;
 use self::{
-    state::{ConnectionStatus, MultiplexerState, PendingRequest},
+    state::{ConnectionStatus, MultiplexerState},
     waiter::WaiterState,
 };
 use crate::{
     base::{
-        Deadline, TICK_MS, clock,
+        Deadline, MIN_SILENCE, TICK_MS, clock,
         sync::{Mutex, MutexGuard, Ordering},
     },
     error::{Error, ErrorKind, Outcome, Result},
     net::IDLE_CHECK_MS,
-    wire::resp::{Head, ReplyReader, invalid_reply},
+    wire::resp::{Head, Reply, ReplyReader, invalid_reply},
 };
 
 /// The replies on a shared connection are IDs and errors.
@@ -76,6 +80,15 @@ pub(super) trait Transport {
 
     /// Parses a reply. The flag is `true` if the connection must not accept new calls.
     fn parse_reply(&self, reply: Head, text: &[u8]) -> (Result<Self::Reply>, bool);
+
+    /// Returns whether the next write must end with a wait.
+    fn needs_wait(&self) -> bool;
+
+    /// Appends a wait, and returns how long the server may take for it.
+    fn encode_wait(&self, out: &mut Vec<u8>) -> Duration;
+
+    /// Returns whether the reply to a wait confirms the earlier commands. An error fails the connection.
+    fn parse_wait(&self, reply: Reply<'_>) -> Result<bool>;
 }
 
 /// Larger queue buffers are freed after use.
@@ -89,6 +102,8 @@ pub(super) struct Multiplexer<T: Transport> {
     max_silence: Duration,
     /// Coarse time of the last read, or of the first request after an idle period. Written under the state lock.
     last_active_ms: AtomicU64,
+    /// How long the outstanding wait may take, or 0. Written under the state lock.
+    wait_ms: AtomicU64,
 }
 
 struct ReaderState<A> {
@@ -116,6 +131,7 @@ impl<T: Transport> Multiplexer<T> {
             }),
             max_silence,
             last_active_ms: AtomicU64::new(clock::coarse_ms()),
+            wait_ms: AtomicU64::new(0),
         }
     }
 
@@ -141,10 +157,19 @@ impl<T: Transport> Multiplexer<T> {
         let silent_ms =
             clock::coarse_ms().saturating_sub(self.last_active_ms.load(Ordering::Relaxed));
         if silent_ms <= TICK_MS {
-            return self.max_silence;
+            return self.silence_limit();
         }
-        self.max_silence
+        self.silence_limit()
             .saturating_sub(Duration::from_millis(silent_ms))
+    }
+
+    fn silence_limit(&self) -> Duration {
+        match self.wait_ms.load(Ordering::Relaxed) {
+            0 => self.max_silence,
+            ms => self
+                .max_silence
+                .max(Duration::from_millis(ms) + MIN_SILENCE),
+        }
     }
 
     /// Sends a command and waits for its reply. Returns `None` if new calls are rejected.
@@ -152,7 +177,8 @@ impl<T: Transport> Multiplexer<T> {
     /// # Errors
     ///
     /// Returns errors from [`Transport::parse_reply`], connection failures and timeouts. The outcome is
-    /// [`NotApplied`](Outcome::NotApplied) if the command was not fully written.
+    /// [`NotApplied`](Outcome::NotApplied) if the command was not fully written. A timeout that a wait has caused is
+    /// [`NotDurable`](ErrorKind::NotDurable). If the call fails after its reply, [`Waiter::take_unconfirmed`] has that.
     pub(super) fn call(
         &self,
         waiter: &Arc<Waiter<T::Reply>>,
@@ -172,20 +198,19 @@ impl<T: Transport> Multiplexer<T> {
             false
         };
 
-        state.queued += command.len() as u64;
-        let end = state.queued;
-        state.pending.push_back(PendingRequest {
-            end,
-            waiter: Some(Arc::clone(waiter)),
-        });
+        state.push(command.len(), Some(Arc::clone(waiter)));
 
-        if state.has_writer {
+        if state.has_writer || state.wait_end.is_some() {
             state.queue.extend_from_slice(command);
+        } else if self.transport.needs_wait() {
+            state.has_writer = true;
+            state.queue.extend_from_slice(command);
+            state = self.write_queue(state, &call, check_idle);
         } else {
             // Yielding here would let more callers share the write, but beside a busy thread it costs a time slice.
             state.has_writer = true;
             state = self.write(state, command, deadline, check_idle);
-            state = self.write_queue(state, &call);
+            state = self.write_queue(state, &call, false);
         }
 
         Some(self.wait_for_reply(state, &call))
@@ -234,25 +259,30 @@ impl<T: Transport> Multiplexer<T> {
         state
     }
 
-    /// Writes queued commands until none remain, or until this call is finished and another caller
+    /// Writes queued commands until none remain, a wait is outstanding, or this call is finished and another caller
     /// can take over.
     fn write_queue<'a>(
         &'a self,
         mut state: Guard<'a, T::Reply>,
         call: &Call<'_, T::Reply>,
+        mut check_idle: bool,
     ) -> Guard<'a, T::Reply> {
-        while !state.queue.is_empty() {
+        while state.can_write() {
             if (call.waiter.is_done() || call.deadline.remaining().is_zero())
-                && let Some(next) = state.parked_in_queue()
+                && let Some(next) = state.next_writer()
             {
                 next.set(WaiterState::Write);
                 next.condvar.notify_one();
                 return state;
             }
 
+            if !state.unconfirmed.is_empty() || self.transport.needs_wait() {
+                self.queue_wait(&mut state);
+            }
+
             let spare = mem::take(&mut state.spare);
             let mut bytes = mem::replace(&mut state.queue, spare);
-            state = self.write(state, &bytes, call.deadline, false);
+            state = self.write(state, &bytes, call.deadline, mem::take(&mut check_idle));
             bytes.clear();
 
             if bytes.capacity() <= MAX_RETAINED_BYTES {
@@ -261,7 +291,18 @@ impl<T: Transport> Multiplexer<T> {
         }
 
         state.has_writer = false;
+        if state.wait_end.is_some() && !state.has_reader && call.waiter.is_done() {
+            Self::stop_reading(&mut state); // This caller will not read for the others.
+        }
         state
+    }
+
+    fn queue_wait(&self, state: &mut MultiplexerState<T::Reply>) {
+        let start = state.queue.len();
+        let time = self.transport.encode_wait(&mut state.queue);
+        state.push(state.queue.len() - start, None);
+        state.wait_end = Some(state.queued);
+        self.wait_ms.store(clock::ceil_ms(time), Ordering::Relaxed);
     }
 
     /// Waits for the reply, acting as reader or writer when required.
@@ -275,22 +316,26 @@ impl<T: Transport> Multiplexer<T> {
                 return result;
             }
 
-            if !state.has_reader && !state.has_writer {
+            let role = if !state.has_reader && !state.has_writer {
                 state.has_reader = true;
                 drop(state);
-                return self.read(call);
-            }
+                WaiterState::Read
+            } else {
+                call.waiter.set(WaiterState::Parked);
+                drop(state);
+                call.waiter.wait(call.deadline)
+            };
 
-            call.waiter.set(WaiterState::Parked);
-            drop(state);
-            let waiter_state = call.waiter.wait(call.deadline);
-            match waiter_state {
+            state = match role {
                 WaiterState::Done(result) => return result,
-                WaiterState::Read => return self.read(call),
-                WaiterState::Write => state = self.write_queue(self.state.lock(), call),
-                WaiterState::Busy => state = self.state.lock(),
+                WaiterState::Read => match self.read(call) {
+                    Some(result) => return result,
+                    None => self.write_queue(self.state.lock(), call, false),
+                },
+                WaiterState::Write => self.write_queue(self.state.lock(), call, false),
+                WaiterState::Busy => self.state.lock(),
                 WaiterState::Parked => return self.on_wait_timeout(call),
-            }
+            };
         }
     }
 
@@ -302,19 +347,20 @@ impl<T: Transport> Multiplexer<T> {
             return result;
         }
 
-        let outcome = state.abandon(call.waiter);
+        let timeout = Self::abandon(&mut state, call);
         match waiter_state {
-            WaiterState::Write => state = self.write_queue(state, call),
+            WaiterState::Write => state = self.write_queue(state, call, false),
             WaiterState::Read => Self::stop_reading(&mut state),
             WaiterState::Busy | WaiterState::Parked | WaiterState::Done(_) => {}
         }
 
         drop(state);
-        Err(Self::timeout_error(call, outcome))
+        Err(Self::timeout_error(call, timeout))
     }
 
-    /// Reads until this caller's reply arrives, then passes on the reader role.
-    fn read(&self, call: &Call<'_, T::Reply>) -> Result<T::Reply> {
+    /// Reads until this call is complete, then passes on the reader role. Returns `None` if a wait has ended without
+    /// completing it, which makes the caller the writer.
+    fn read(&self, call: &Call<'_, T::Reply>) -> Option<Result<T::Reply>> {
         let mut reader_state = self.reader_state.lock();
         loop {
             let buf = reader_state.replies.spare();
@@ -324,7 +370,7 @@ impl<T: Transport> Multiplexer<T> {
             let mut own_reply = None;
             let failed = match received {
                 Ok(None) if self.silence_left().is_zero() => {
-                    Some(self.transport.close_on_timeout(self.max_silence))
+                    Some(self.transport.close_on_timeout(self.silence_limit()))
                 }
                 Ok(None) => None,
                 Ok(Some(n)) => {
@@ -347,8 +393,14 @@ impl<T: Transport> Multiplexer<T> {
 
             let Some(result) = own_reply else {
                 if !state.is_dead() && !call.deadline.remaining().is_zero() {
+                    let must_write = !state.has_writer && state.can_write();
+                    state.has_writer |= must_write;
+                    state.has_reader = !must_write;
                     drop(state);
                     reader_state.wake();
+                    if must_write {
+                        return None;
+                    }
                     continue;
                 }
 
@@ -356,13 +408,13 @@ impl<T: Transport> Multiplexer<T> {
                 drop(reader_state);
                 if state.is_dead() {
                     // The call has already failed, or its command is in the current write.
-                    return self.wait_for_reply(state, call);
+                    return Some(self.wait_for_reply(state, call));
                 }
 
-                let outcome = state.abandon(call.waiter);
+                let timeout = Self::abandon(&mut state, call);
                 Self::stop_reading(&mut state);
                 drop(state);
-                return Err(Self::timeout_error(call, outcome));
+                return Some(Err(Self::timeout_error(call, timeout)));
             };
 
             let next = state.pass_reader_role();
@@ -372,7 +424,7 @@ impl<T: Transport> Multiplexer<T> {
             if let Some(next) = next {
                 next.condvar.notify_one();
             }
-            return result;
+            return Some(result);
         }
     }
 
@@ -393,11 +445,22 @@ impl<T: Transport> Multiplexer<T> {
             else {
                 return Err(unsolicited_reply());
             };
+
+            let reply = reader_state.replies.reply();
             let Some(waiter) = request.waiter else {
+                if state.wait_end == Some(request.end) {
+                    state.wait_end = None;
+                    self.wait_ms.store(0, Ordering::Relaxed);
+                    if self.transport.parse_wait(reply)? {
+                        for waiter in state.unconfirmed.drain(..) {
+                            let reply = waiter.take_unconfirmed().expect("the call has its reply");
+                            reader_state.complete(waiter, Ok(reply), reader, own_reply);
+                        }
+                    }
+                }
                 continue;
             };
 
-            let reply = reader_state.replies.reply();
             let (result, should_close) = self.transport.parse_reply(reply.head(), reply.contents());
             let error = result.as_ref().err();
 
@@ -407,15 +470,12 @@ impl<T: Transport> Multiplexer<T> {
                 state.close();
             }
 
-            if Arc::ptr_eq(&waiter, reader) {
-                *own_reply = Some(result);
-            } else {
-                let before = waiter.set(WaiterState::Done(result));
-                debug_assert!(
-                    !matches!(before, WaiterState::Read | WaiterState::Write),
-                    "a reply overwrote a role assignment"
-                );
-                reader_state.to_wake.push(waiter);
+            match result {
+                Ok(reply) if state.wait_end.is_some() => {
+                    waiter.set_unconfirmed(reply);
+                    state.unconfirmed.push(waiter);
+                }
+                result => reader_state.complete(waiter, result, reader, own_reply),
             }
 
             if let Some(e) = protocol_error {
@@ -436,13 +496,28 @@ impl<T: Transport> Multiplexer<T> {
         }
     }
 
+    /// Cancels a call that has timed out, and returns the kind and outcome of its error.
     #[cold]
-    fn timeout_error(call: &Call<'_, T::Reply>, outcome: Outcome) -> Error {
+    fn abandon(
+        state: &mut MultiplexerState<T::Reply>,
+        call: &Call<'_, T::Reply>,
+    ) -> (ErrorKind, Outcome) {
+        let is_own = |waiter| Arc::ptr_eq(waiter, call.waiter);
+        let kind = if state.is_blocked_by_wait() || state.unconfirmed.iter().any(is_own) {
+            ErrorKind::NotDurable
+        } else {
+            ErrorKind::Timeout
+        };
+        (kind, state.abandon(call.waiter))
+    }
+
+    #[cold]
+    fn timeout_error(call: &Call<'_, T::Reply>, (kind, outcome): (ErrorKind, Outcome)) -> Error {
         let description = format!(
             "no reply within {} ms",
             clock::ceil_ms(call.deadline.timeout())
         );
-        Error::new(ErrorKind::Timeout, "publish", description).with_outcome(outcome)
+        Error::new(kind, "publish", description).with_outcome(outcome)
     }
 
     /// Marks the connection as failed, keeping the first error.
@@ -463,6 +538,15 @@ impl<T: Transport> Multiplexer<T> {
             return;
         };
 
+        let fail = |waiter: Arc<Waiter<T::Reply>>, outcome| {
+            let e = reason.clone().with_outcome(outcome);
+            waiter.set(WaiterState::Done(Err(e))); // May overwrite a role, which is no longer needed.
+            waiter.condvar.notify_one();
+        };
+        for waiter in state.unconfirmed.drain(..) {
+            fail(waiter, Outcome::Unknown);
+        }
+
         state.pending.retain_mut(|request| {
             if in_flight.contains(&(request.end - 1)) {
                 return true;
@@ -474,9 +558,7 @@ impl<T: Transport> Multiplexer<T> {
                 Outcome::NotApplied
             };
             if let Some(waiter) = request.waiter.take() {
-                let e = reason.clone().with_outcome(outcome);
-                waiter.set(WaiterState::Done(Err(e))); // May overwrite a role, which is no longer needed.
-                waiter.condvar.notify_one();
+                fail(waiter, outcome);
             }
             false
         });
@@ -485,6 +567,28 @@ impl<T: Transport> Multiplexer<T> {
 }
 
 impl<A> ReaderState<A> {
+    /// Passes `result` to its caller. If that is the `reader`, it goes to `own_reply`.
+    #[inline(always)]
+    fn complete(
+        &mut self,
+        waiter: Arc<Waiter<A>>,
+        result: Result<A>,
+        reader: &Arc<Waiter<A>>,
+        own_reply: &mut Option<Result<A>>,
+    ) {
+        if Arc::ptr_eq(&waiter, reader) {
+            *own_reply = Some(result);
+            return;
+        }
+
+        let before = waiter.set(WaiterState::Done(result));
+        debug_assert!(
+            !matches!(before, WaiterState::Read | WaiterState::Write),
+            "a reply overwrote a role assignment"
+        );
+        self.to_wake.push(waiter);
+    }
+
     #[inline]
     fn wake(&mut self) {
         if self.to_wake.is_empty() {

@@ -1,6 +1,6 @@
 //! Loom models of the multiplexer, covering interleavings of callers, replies and timeouts.
 
-use std::io;
+use std::{io, sync::atomic::AtomicUsize};
 
 use loom::thread;
 
@@ -27,6 +27,9 @@ impl CallTimeout {
     }
 }
 
+/// The command of a wait. Its reply is `+y` if it confirms the earlier commands.
+const WAIT: u8 = b'W';
+
 /// A server that echoes single-byte commands.
 struct Echo {
     pipe: Mutex<Pipe>,
@@ -37,6 +40,10 @@ struct Echo {
     expired: Vec<u8>,
     /// Whether reads with a zero timeout always time out.
     is_slow: bool,
+    /// The number of times that no wait is needed, before a replica joins.
+    waits_from: usize,
+    /// Counts the queries of `waits_from`. The multiplexer's lock orders them, so loom need not.
+    writes: AtomicUsize,
 }
 
 struct Pipe {
@@ -46,6 +53,10 @@ struct Pipe {
     left: usize,
     then: AfterReplies,
     shut: bool,
+    /// The number of waits that end without confirming.
+    short_waits: usize,
+    /// The number of commands in `taken` that a wait has confirmed.
+    confirmed: usize,
 }
 
 /// The server's behaviour after its last reply.
@@ -69,11 +80,15 @@ impl Echo {
                     left,
                     then,
                     shut: false,
+                    short_waits: 0,
+                    confirmed: 0,
                 }),
                 changed: Condvar::new(),
                 last: None,
                 expired: Vec::new(),
                 is_slow: false,
+                waits_from: usize::MAX,
+                writes: AtomicUsize::new(0),
             },
             Duration::MAX,
         )
@@ -103,6 +118,14 @@ impl Echo {
         mux
     }
 
+    /// Has a replica, which misses the first `short_waits`.
+    fn replicated(mut mux: Multiplexer<Self>, short_waits: usize) -> Multiplexer<Self> {
+        mux.transport.waits_from = 0;
+        mux.transport.expired.push(WAIT);
+        mux.transport.pipe.lock().short_waits = short_waits;
+        mux
+    }
+
     fn broken() -> Error {
         Error::io("receive", io::ErrorKind::UnexpectedEof.into()).with_outcome(Outcome::Unknown)
     }
@@ -125,7 +148,18 @@ impl Transport for Echo {
             pipe.taken.push(*letter);
             if pipe.left > 0 {
                 pipe.left -= 1;
-                pipe.replies.extend([b'+', *letter, b'\r', b'\n']);
+                let reply = match *letter {
+                    WAIT if pipe.short_waits > 0 => {
+                        pipe.short_waits -= 1;
+                        b'n'
+                    }
+                    WAIT => {
+                        pipe.confirmed = pipe.taken.len();
+                        b'y'
+                    }
+                    letter => letter,
+                };
+                pipe.replies.extend([b'+', reply, b'\r', b'\n']);
                 self.changed.notify_all();
             }
         }
@@ -175,6 +209,19 @@ impl Transport for Echo {
     fn parse_reply(&self, _: Head, text: &[u8]) -> (Result<u8>, bool) {
         (Ok(text[0]), self.last == Some(text[0]))
     }
+
+    fn needs_wait(&self) -> bool {
+        self.writes.fetch_add(1, Ordering::Relaxed) >= self.waits_from
+    }
+
+    fn encode_wait(&self, out: &mut Vec<u8>) -> Duration {
+        out.push(WAIT);
+        Duration::ZERO
+    }
+
+    fn parse_wait(&self, reply: Reply<'_>) -> Result<bool> {
+        Ok(reply.contents() == b"y")
+    }
 }
 
 /// Makes a call and checks its outcome against the commands the server received.
@@ -185,8 +232,18 @@ fn call_from(
     time: CallTimeout,
 ) -> Option<Result<u8>> {
     let outcome = mux.call(waiter, &[letter], time.deadline());
-    let taken = mux.transport.pipe.lock().taken.clone();
-    let times = taken.iter().filter(|l| **l == letter).count();
+    let pipe = mux.transport.pipe.lock();
+    let times = pipe.taken.iter().filter(|l| **l == letter).count();
+    let is_confirmed = pipe.taken[..pipe.confirmed].contains(&letter);
+    drop(pipe);
+
+    if mux.transport.waits_from != usize::MAX {
+        let is_acknowledged = matches!(outcome, Some(Ok(_)));
+        assert!(!is_acknowledged || is_confirmed || mux.transport.waits_from > 0);
+        if let Some(reply) = waiter.take_unconfirmed() {
+            assert_eq!((reply, times, is_acknowledged), (letter, 1, false));
+        }
+    }
     match &outcome {
         Some(Ok(reply)) => assert_eq!((*reply, times), (letter, 1)),
         Some(Err(e)) if e.outcome() == Outcome::NotApplied => assert_eq!(times, 0),
@@ -209,6 +266,7 @@ fn assert_idle(mux: &Multiplexer<Echo>) {
         "reader or writer role was not released"
     );
     assert!(s.queue.is_empty(), "commands were left in the queue");
+    assert!(s.unconfirmed.is_empty(), "calls were left unconfirmed");
     assert!(s.is_dead() || s.written == s.submitted);
     assert!(s.pending.iter().all(|t| t.waiter.is_none()));
 }
@@ -445,4 +503,55 @@ fn model_new_calls_overlap_returning_callers() {
         other.join().unwrap();
         assert_idle(&mux);
     });
+}
+
+#[test]
+fn model_replies_are_held_until_a_wait_confirms_them() {
+    let servers: [fn() -> _; 2] = [
+        || Echo::replicated(Echo::always(), 0),
+        || Echo::replicated(Echo::always(), 2),
+    ];
+    for server in servers {
+        run_callers_bounded(Some(2), server, [CallTimeout::Long; 3], assert_all_replied);
+    }
+}
+
+#[test]
+fn model_replica_joins_while_calls_are_in_flight() {
+    let server = || {
+        let mut mux = Echo::replicated(Echo::always(), 1);
+        mux.transport.waits_from = 1;
+        mux
+    };
+    run_callers_bounded(Some(2), server, [CallTimeout::Long; 3], assert_all_replied);
+}
+
+/// The wait of a caller that has timed out still blocks the others, which must read its reply.
+#[test]
+fn model_timeout_during_a_wait_does_not_affect_other_callers() {
+    let servers: [fn() -> _; 2] = [
+        || Echo::replicated(Echo::always(), 1),
+        || Echo::replicated(Echo::slow(), 1),
+    ];
+    let times = [CallTimeout::Expired, CallTimeout::Long, CallTimeout::Long];
+    for server in servers {
+        run_callers_bounded(Some(2), server, times, |_, [_, long_calls @ ..]| {
+            for outcome in long_calls {
+                outcome.unwrap().unwrap();
+            }
+        });
+    }
+}
+
+#[test]
+fn model_disconnect_during_a_wait_fails_the_unconfirmed_calls() {
+    run_callers_bounded(
+        Some(2),
+        || Echo::replicated(Echo::replying(3, AfterReplies::HangUp), 1),
+        [CallTimeout::Long; 3],
+        |mux, results| {
+            assert!(results.iter().flatten().all(Result::is_err));
+            assert!(mux.is_closed() && mux.state.lock().pending.is_empty());
+        },
+    );
 }

@@ -17,6 +17,10 @@ pub(super) struct MultiplexerState<A> {
     pub(super) written: u64,
     /// In command order.
     pub(super) pending: VecDeque<PendingRequest<A>>,
+    /// The offset of the end of the wait that has no reply yet. Nothing is written until then.
+    pub(super) wait_end: Option<u64>,
+    /// The calls that have their reply, and need a wait to confirm it.
+    pub(super) unconfirmed: Vec<Arc<Waiter<A>>>,
     pub(super) has_writer: bool,
     pub(super) has_reader: bool,
     pub(super) status: ConnectionStatus,
@@ -34,7 +38,7 @@ pub(super) enum ConnectionStatus {
 pub(super) struct PendingRequest<A> {
     /// Byte offset of the end of the command.
     pub(super) end: u64,
-    /// `None` if the caller timed out.
+    /// `None` for a wait, or if the caller timed out.
     pub(super) waiter: Option<Arc<Waiter<A>>>,
 }
 
@@ -47,6 +51,8 @@ impl<A> MultiplexerState<A> {
             submitted: 0,
             written: 0,
             pending: VecDeque::with_capacity(16),
+            wait_end: None,
+            unconfirmed: Vec::with_capacity(16),
             has_writer: false,
             has_reader: false,
             status: ConnectionStatus::Open,
@@ -64,33 +70,70 @@ impl<A> MultiplexerState<A> {
         }
     }
 
-    /// Finds a parked caller whose command is still queued, to become the writer.
-    pub(super) fn parked_in_queue(&self) -> Option<Arc<Waiter<A>>> {
+    /// Adds a request of `len` bytes, which the caller then queues or writes.
+    #[inline]
+    pub(super) fn push(&mut self, len: usize, waiter: Option<Arc<Waiter<A>>>) {
+        self.queued += len as u64;
+        let end = self.queued;
+        self.pending.push_back(PendingRequest { end, waiter });
+    }
+
+    /// Returns whether commands or another wait can be written now.
+    #[inline]
+    pub(super) fn can_write(&self) -> bool {
+        (!self.queue.is_empty() || !self.unconfirmed.is_empty()) && self.wait_end.is_none()
+    }
+
+    /// Returns whether only the reply to a wait is outstanding.
+    pub(super) fn is_blocked_by_wait(&self) -> bool {
+        let oldest = self.pending.front();
+        oldest.is_some_and(|request| Some(request.end) == self.wait_end)
+    }
+
+    /// Finds a parked caller that no outstanding reply can complete, to become the writer.
+    pub(super) fn next_writer(&self) -> Option<Arc<Waiter<A>>> {
         let queued = self
             .pending
             .iter()
             .rev()
             .take_while(|request| request.end > self.submitted);
-        let mut waiters = queued.filter_map(|request| request.waiter.as_ref());
+        let queued = queued.filter_map(|request| request.waiter.as_ref());
+        let mut waiters = queued.chain(&self.unconfirmed);
         waiters.find(|waiter| waiter.is_parked()).cloned()
     }
 
-    /// Assigns the reader role to the first parked caller whose command was sent. The returned
-    /// waiter must be woken.
+    /// Ends a reader's turn, and assigns the role that is needed next. The returned waiter must be woken.
+    #[inline]
     pub(super) fn pass_reader_role(&mut self) -> Option<Arc<Waiter<A>>> {
         self.has_reader = false;
-        if self.pending.is_empty() {
+        if self.pending.is_empty() && self.unconfirmed.is_empty() {
             return None;
         }
-        let sent = self
-            .pending
-            .iter()
-            .take_while(|request| request.end <= self.submitted);
-        let mut waiters = sent.filter_map(|request| request.waiter.as_ref());
-        let next = waiters.find(|waiter| waiter.is_parked()).cloned()?;
+
+        if !self.has_writer && self.can_write() {
+            let next = self.next_writer()?;
+            next.set(WaiterState::Write);
+            self.has_writer = true;
+            return Some(next);
+        }
+
+        let next = self.next_reader()?;
         next.set(WaiterState::Read);
         self.has_reader = true;
         Some(next)
+    }
+
+    /// Finds a parked caller that needs an outstanding reply. While a wait is outstanding, they all do.
+    fn next_reader(&self) -> Option<Arc<Waiter<A>>> {
+        let is_waiting = self.wait_end.is_some();
+        let includes_queued = is_waiting && !self.has_writer;
+        let requests = self
+            .pending
+            .iter()
+            .take_while(|request| includes_queued || request.end <= self.submitted);
+        let unconfirmed = self.unconfirmed.iter().filter(|_| is_waiting);
+        let mut waiters = unconfirmed.chain(requests.filter_map(|r| r.waiter.as_ref()));
+        waiters.find(|waiter| waiter.is_parked()).cloned()
     }
 
     /// Cancels a timed-out call: removes an unsent command, or detaches the waiter from a sent one.
@@ -102,6 +145,7 @@ impl<A> MultiplexerState<A> {
                 .is_some_and(|s| Arc::ptr_eq(s, waiter))
         };
         let Some(at) = self.pending.iter().position(is_own) else {
+            self.unconfirmed.retain(|other| !Arc::ptr_eq(other, waiter));
             return Outcome::Unknown;
         };
 

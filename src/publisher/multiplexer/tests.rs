@@ -1,6 +1,6 @@
 use std::{io, sync::mpsc, thread};
 
-use super::*;
+use super::{state::PendingRequest, *};
 use crate::base::sync::Condvar;
 
 const LONG: Duration = Duration::from_mins(1);
@@ -31,6 +31,7 @@ struct MockState {
     is_shut: bool,
     timeouts: usize,
     idle_checks: usize,
+    has_replica: bool,
 }
 
 impl MockTransport {
@@ -139,6 +140,19 @@ impl Transport for MockTransport {
             ),
             _ => (Ok(String::from_utf8_lossy(text).into_owned()), false),
         }
+    }
+
+    fn needs_wait(&self) -> bool {
+        self.state.lock().has_replica
+    }
+
+    fn encode_wait(&self, out: &mut Vec<u8>) -> Duration {
+        out.push(b'W');
+        SHORT
+    }
+
+    fn parse_wait(&self, reply: Reply<'_>) -> Result<bool> {
+        Ok(reply.text()? == b"1")
     }
 }
 
@@ -253,6 +267,44 @@ fn calls_queued_during_write_share_next_write() {
     assert_eq!(result_of(&others[1]).unwrap(), "3");
     assert_eq!(result_of(&others[2]).unwrap(), "4");
     assert!(!mux.is_closed());
+}
+
+#[test]
+fn calls_queued_during_a_wait_share_the_next_one() {
+    let mux = mux();
+    mux.transport.update(|s| s.has_replica = true);
+    let a = call(&mux, "a", LONG);
+    let [b, c] = ["b", "c"].map(|c| call(&mux, c, LONG));
+
+    // The first wait ends too early, so the second must also confirm `a`. An error needs none.
+    mux.transport.push_reply("+1\r\n:0\r\n");
+    assert_written(&mux, &["aW", "bcW"]);
+    mux.transport.push_reply("+2\r\n-ERR no\r\n:0\r\n");
+    assert_eq!(outcome(&c), Outcome::NotApplied);
+    assert_written(&mux, &["aW", "bcW", "W"]);
+    assert!(a.try_recv().is_err() && b.try_recv().is_err());
+
+    mux.transport.push_reply(":1\r\n");
+    assert_eq!([&a, &b].map(|call| result_of(call).unwrap()), ["1", "2"]);
+}
+
+#[test]
+fn timeout_during_a_wait_reports_whether_the_command_was_executed() {
+    let mux = mux();
+    mux.transport.update(|s| s.has_replica = true);
+    mux.transport.push_reply("+1\r\n");
+
+    let waiter = Arc::default();
+    for (command, expected, reply) in [
+        (b"a", Outcome::Unknown, Some("1")),
+        (b"b", Outcome::NotApplied, None),
+    ] {
+        let result = mux.call(&waiter, command, Deadline::after(SHORT / 10));
+        let e = result.unwrap().unwrap_err();
+        assert_eq!((e.kind(), e.outcome()), (ErrorKind::NotDurable, expected));
+        assert_eq!(waiter.take_unconfirmed().as_deref(), reply);
+    }
+    assert_written(&mux, &["aW"]);
 }
 
 #[test]

@@ -14,6 +14,8 @@ use crate::{
 pub(crate) struct Waiter<A> {
     state: Mutex<WaiterState<A>>,
     pub(super) condvar: Condvar,
+    /// The reply of a call that no wait has confirmed yet.
+    unconfirmed: Mutex<Option<A>>,
 }
 
 /// A caller's current activity or assignment. Assigned only under the multiplexer's state lock.
@@ -32,6 +34,7 @@ impl<A> Default for Waiter<A> {
         Self {
             state: Mutex::new(WaiterState::Busy),
             condvar: Condvar::new(),
+            unconfirmed: Mutex::new(None),
         }
     }
 }
@@ -45,6 +48,15 @@ impl<A> Waiter<A> {
     /// Returns the state and resets it to [`Busy`](WaiterState::Busy).
     pub(super) fn take(&self) -> WaiterState<A> {
         self.set(WaiterState::Busy)
+    }
+
+    pub(super) fn set_unconfirmed(&self, reply: A) {
+        *self.unconfirmed.lock() = Some(reply);
+    }
+
+    /// Returns the reply of a call that has failed during its wait. Call this after each error.
+    pub(crate) fn take_unconfirmed(&self) -> Option<A> {
+        self.unconfirmed.lock().take()
     }
 
     pub(super) fn is_done(&self) -> bool {

@@ -94,7 +94,7 @@ pub(crate) struct Publish {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with_all = ["lines", "keyed"])]
     delay: Option<Duration>,
 
-    /// Wait until this many replicas have each message
+    /// Wait until this many replicas have each message, instead of all that are in sync
     #[arg(long, value_name = "N")]
     wait_for_replicas: Option<u32>,
 
@@ -131,7 +131,7 @@ impl Publish {
 
         let settings = streams.settings().clone();
         let mut topic = settings.topic(&self.topic);
-        topic.wait_for_replicas = self.wait_for_replicas.unwrap_or(topic.wait_for_replicas);
+        topic.wait_for_replicas = self.wait_for_replicas.or(topic.wait_for_replicas);
         topic.wait_for_fsync |= self.wait_for_fsync;
         topic.co_locate_partitions = recorded.co_located.unwrap_or(topic.co_locate_partitions);
 

@@ -39,9 +39,13 @@ impl LaneIo {
         client_name: String,
         interrupt: Arc<Interrupt>,
     ) -> Self {
+        // A dead letter or retry on another cluster node than its stream waits for the replicas of that node.
+        let topic = &env.topic_settings;
+        let may_be_spread = !topic.co_locate_partitions || topic.has_existing_streams();
+        let waits = may_be_spread && target.is_in_cluster() && !env.is_live();
         Self {
             env: Arc::clone(env),
-            target,
+            target: target.with_replicas(waits),
             client_name,
             interrupt,
             connection: None,

@@ -1,0 +1,258 @@
+//! Decides which replicas of one primary are in sync.
+//!
+//! Time is counted in answered polls, so that a primary that was frozen does not drop its replicas when it resumes.
+
+use std::{collections::VecDeque, time::Duration};
+
+use super::report::{Replica, ReplicationReport};
+
+pub(crate) const REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLLS_PER_SECOND: u32 = 4;
+
+/// A replica joins once it has acknowledged the offset of this many polls ago. Unless a client waits, it acknowledges
+/// only once a second.
+const JOIN_POLLS: u32 = 6;
+/// A replica leaves this long after it was last caught up, even if it has disconnected, because it may have been
+/// promoted. Clients find a new primary sooner, and a publish with the default timeout outlasts it.
+const LEAVE_POLLS: u32 = 3 * POLLS_PER_SECOND;
+/// The same where the primary may be cut off. A failover normally ends sooner.
+const CUT_OFF_POLLS: u32 = 30 * POLLS_PER_SECOND;
+/// A healthy replica acknowledges a newer offset within this many polls.
+const STALL_POLLS: u32 = 5;
+/// A replica is reported as slow after it has trailed another for this many polls in a row.
+const SLOW_POLLS: u32 = 3 * POLLS_PER_SECOND;
+
+/// What is known about whether the polled server is still the primary.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Evidence {
+    /// Most sentinels reach it, so they are not replacing it.
+    ReachedBySentinels,
+    /// Most sentinels are unreachable, or do not reach it.
+    NotReachedBySentinels,
+    /// New connections go to it. They also would on the wrong side of a network partition.
+    Selected,
+    /// Its name may lead to another server by now.
+    Unverified,
+}
+
+/// The replicas in sync, and the recent offsets of their primary.
+#[derive(Debug, Default)]
+pub(super) struct Membership {
+    members: Vec<Member>,
+    /// The primary's offset at each recent poll, newest first.
+    offsets: VecDeque<u64>,
+    promoted_from: Option<String>,
+}
+
+#[derive(Debug, Default)]
+struct Member {
+    name: String,
+    /// The number of polls since the primary had the offset that this replica has acknowledged.
+    behind: u32,
+    offset: u64,
+    /// The number of polls for which it has been behind without acknowledging more.
+    stalled: u32,
+    /// The number of polls in a row in which it has advanced, but trailed another member.
+    trailing: u32,
+    /// `false` while it is only presumed to be in sync.
+    has_caught_up: bool,
+    /// Whether it is still listed, as during a network partition.
+    may_be_cut_off: bool,
+}
+
+/// An event to log, with the name of the replica.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Change {
+    Joined(String),
+    Left(String),
+    Slow(String),
+}
+
+impl Membership {
+    pub(super) fn len(&self) -> u32 {
+        self.members.len() as u32
+    }
+
+    /// Returns the names of the members that lacked some writes at the last poll.
+    pub(super) fn lagging(&self) -> impl Iterator<Item = &str> {
+        let lagging = self.members.iter().filter(|member| member.behind > 0);
+        lagging.map(|member| &*member.name)
+    }
+
+    /// Returns whether a member has stopped acknowledging, and so can leave soon.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.members.iter().any(|m| m.stalled >= STALL_POLLS)
+    }
+
+    /// Returns whether a member is due to leave.
+    pub(super) fn has_overdue(&self) -> bool {
+        self.members.iter().any(Member::is_overdue)
+    }
+
+    /// Applies a report that does not count as a poll.
+    ///
+    /// Before the first poll, one report cannot show who keeps up. A short-lived process needs protection too, so every
+    /// replica that has acknowledged data is presumed to. A wrong guess costs one pause.
+    pub(super) fn observe(&mut self, report: &ReplicationReport) -> Vec<Change> {
+        self.reset_after_promotion(report);
+        if !self.offsets.is_empty() {
+            return Vec::new();
+        }
+
+        // A silent replica counts for as long as it would have stayed in the set.
+        let has_responsive = report.online.iter().any(Replica::is_responsive);
+        let limit = if has_responsive {
+            LEAVE_POLLS
+        } else {
+            CUT_OFF_POLLS
+        };
+
+        let mut changes = Vec::new();
+        for replica in report.online.iter().filter(|replica| replica.offset > 0) {
+            // The lag is rounded, so it is also 1 for a replica that keeps up.
+            let silent = replica.lag.saturating_sub(1);
+            let behind = silent.saturating_mul(POLLS_PER_SECOND);
+            if behind < limit {
+                changes.extend(self.add(replica, behind, false));
+            }
+        }
+        changes
+    }
+
+    /// Applies the reply to a poll. No replica leaves until [`Self::remove_overdue`].
+    pub(super) fn poll(&mut self, report: &ReplicationReport) -> Vec<Change> {
+        let mut changes = self.observe(report);
+        let previous = self.offsets.front().copied().unwrap_or(report.offset);
+        self.offsets.push_front(report.offset);
+        self.offsets.truncate(LEAVE_POLLS as usize);
+
+        let listed = |member: &Member| report.online.iter().find(|r| r.name == member.name);
+        let offsets = self.members.iter().filter_map(listed).map(|r| r.offset);
+        // A tenth of one poll's traffic is a delay of 25 ms.
+        let tolerance = report.offset.saturating_sub(previous) / 10;
+        let expected = offsets.max().unwrap_or(0).saturating_sub(tolerance);
+
+        for member in &mut self.members {
+            let replica = listed(member);
+            let behind = replica.and_then(|replica| polls_behind(&self.offsets, replica));
+            member.update(replica, behind, expected);
+            if member.trailing == SLOW_POLLS {
+                changes.push(Change::Slow(member.name.clone()));
+            }
+        }
+
+        for replica in report.online.iter().filter(|r| r.is_responsive()) {
+            if let Some(behind @ ..=JOIN_POLLS) = polls_behind(&self.offsets, replica) {
+                changes.extend(self.add(replica, behind, true));
+            }
+        }
+        changes
+    }
+
+    /// Returns whether [`Self::remove_overdue`] would remove a member.
+    pub(super) fn would_shrink(&self, evidence: Evidence) -> bool {
+        let is_last = self.members.iter().all(Member::is_overdue);
+        self.members.iter().any(|m| m.may_leave(is_last, evidence))
+    }
+
+    pub(super) fn remove_overdue(&mut self, evidence: Evidence) -> Vec<Change> {
+        let is_last = self.members.iter().all(Member::is_overdue);
+        let left = self
+            .members
+            .extract_if(.., |member| member.may_leave(is_last, evidence));
+        left.map(|member| Change::Left(member.name)).collect()
+    }
+
+    /// Forgets the polls. The members stay, because a replaced primary must not confirm writes alone.
+    pub(super) fn end_polls(&mut self) {
+        self.offsets.clear();
+        for member in &mut self.members {
+            member.stalled = 0;
+        }
+    }
+
+    /// A server that is promoted has nothing to do with the replicas that it had as an earlier primary.
+    fn reset_after_promotion(&mut self, report: &ReplicationReport) {
+        if report.promoted_from.is_some() && report.promoted_from != self.promoted_from {
+            *self = Self {
+                promoted_from: report.promoted_from.clone(),
+                ..Self::default()
+            };
+        }
+    }
+
+    fn add(&mut self, replica: &Replica, behind: u32, has_caught_up: bool) -> Option<Change> {
+        if self.members.iter().any(|m| m.name == replica.name) {
+            return None;
+        }
+
+        self.members.push(Member {
+            name: replica.name.clone(),
+            behind,
+            offset: replica.offset,
+            stalled: behind,
+            has_caught_up,
+            ..Member::default()
+        });
+        Some(Change::Joined(replica.name.clone()))
+    }
+}
+
+impl Member {
+    /// `replica` is `None` unless it is online. It trails the others below the `expected` offset.
+    fn update(&mut self, replica: Option<&Replica>, behind: Option<u32>, expected: u64) {
+        self.behind = behind
+            .unwrap_or(u32::MAX)
+            .min(self.behind.saturating_add(1));
+        self.has_caught_up |= behind.is_some();
+
+        let offset = replica.map_or(self.offset, |replica| replica.offset);
+        let has_advanced = offset > self.offset;
+        self.offset = offset;
+        self.stalled = if has_advanced || self.behind == 0 {
+            0
+        } else {
+            self.stalled.saturating_add(1)
+        };
+        self.trailing = if has_advanced && offset < expected {
+            self.trailing.saturating_add(1)
+        } else {
+            0
+        };
+
+        // One that has restarted has no offset, and one that has never caught up is only slow unless it is silent.
+        self.may_be_cut_off = replica
+            .is_some_and(|replica| replica.offset > 0 && (self.has_caught_up || replica.lag > 1));
+    }
+
+    fn is_overdue(&self) -> bool {
+        self.behind >= LEAVE_POLLS
+    }
+
+    /// `is_last` is set if no member keeps up. A primary that is cut off from the rest looks like that.
+    fn may_leave(&self, is_last: bool, evidence: Evidence) -> bool {
+        let polls = match evidence {
+            Evidence::NotReachedBySentinels if is_last => return false,
+            Evidence::Selected if is_last && self.may_be_cut_off => CUT_OFF_POLLS,
+            Evidence::Unverified => CUT_OFF_POLLS,
+            _ => LEAVE_POLLS,
+        };
+        self.behind >= polls
+    }
+}
+
+impl Replica {
+    /// A frozen replica of an idle primary has the latest offset too.
+    fn is_responsive(&self) -> bool {
+        self.offset > 0 && self.lag <= LEAVE_POLLS / POLLS_PER_SECOND
+    }
+}
+
+/// Returns how many polls ago the primary had an offset that `replica` has acknowledged.
+fn polls_behind(offsets: &VecDeque<u64>, replica: &Replica) -> Option<u32> {
+    let is_covered = |offset: &u64| replica.offset > 0 && replica.offset >= *offset;
+    offsets.iter().position(is_covered).map(|n| n as u32)
+}
+
+#[cfg(test)]
+mod tests;

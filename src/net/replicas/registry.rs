@@ -1,0 +1,128 @@
+//! The replica sets of one client.
+
+use std::{
+    fmt,
+    sync::{Arc, OnceLock},
+};
+
+use super::{
+    report::ReplicationReport,
+    set::{Refusal, RefusalLog, ReplicaSet},
+};
+use crate::{
+    base::lock::Mutex,
+    config::Address,
+    error::{Error, Result},
+};
+
+/// The number of sets without a connection that are kept. A new connection to a replaced primary must find its old set,
+/// because that server now looks like one without replicas.
+const MAX_UNUSED_SETS: usize = 64;
+
+type StartPolls = dyn Fn(&Arc<ReplicaSet>) + Send + Sync;
+
+/// One set for each server process that this client has written to.
+#[derive(Default)]
+pub(crate) struct ReplicaSets {
+    /// The set of the latest connection is last. A set can have several addresses.
+    known: Mutex<Vec<(Address, Arc<ReplicaSet>)>>,
+    refusal_log: Arc<RefusalLog>,
+    start_polls: OnceLock<Box<StartPolls>>,
+}
+
+impl ReplicaSets {
+    /// Sets the function that polls a set until it calls [`ReplicaSet::end_polls`]. Only the first call has an effect.
+    pub(crate) fn poll_with(&self, start: impl Fn(&Arc<ReplicaSet>) + Send + Sync + 'static) {
+        let _ = self.start_polls.set(Box::new(start));
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.known.lock().is_empty()
+    }
+
+    /// Returns the set of the latest connection to a cluster `node`, or else to any address.
+    pub(in crate::net) fn latest(&self, node: Option<&Address>) -> Option<Arc<ReplicaSet>> {
+        let known = self.known.lock();
+        let is_match = |address: &Address| node.is_none_or(|node| node == address);
+        let (_, set) = known.iter().rfind(|(address, _)| is_match(address))?;
+        Some(Arc::clone(set))
+    }
+
+    /// Returns the set of a new connection, given the reply to its `INFO`. There is none for a replica, or if the
+    /// server refuses the command.
+    ///
+    /// Fails if the error is temporary and the server is unknown, because the connection would never wait.
+    pub(in crate::net) fn of_connection(
+        &self,
+        address: &Address,
+        info: Result<&str, &Error>,
+    ) -> Result<Option<Arc<ReplicaSet>>> {
+        match info {
+            Ok(info) => Ok(self.observe(address, &ReplicationReport::parse(info), true)),
+            Err(e) if e.is_retryable() => self.latest(Some(address)).map(Some).ok_or(e.clone()),
+            Err(e) => {
+                let server = address.to_string();
+                self.refusal_log.warn(Refusal::Info, &server, e);
+                Ok(None)
+            }
+        }
+    }
+
+    /// Applies a report that is not a poll, and returns the set of its server unless that is a replica.
+    pub(crate) fn observe(
+        &self,
+        address: &Address,
+        report: &ReplicationReport,
+        is_new_connection: bool,
+    ) -> Option<Arc<ReplicaSet>> {
+        if report.is_replica {
+            return None;
+        }
+
+        let set = self.find_or_add(address, report, is_new_connection);
+        if set.observe(report)
+            && let Some(start) = self.start_polls.get()
+        {
+            start(&set);
+        }
+        Some(set)
+    }
+
+    fn find_or_add(
+        &self,
+        address: &Address,
+        report: &ReplicationReport,
+        is_new_connection: bool,
+    ) -> Arc<ReplicaSet> {
+        let mut known = self.known.lock();
+        // Without a run ID, only the address identifies a server.
+        let found = known.iter().find(|(known, set)| {
+            set.is_source_of(report) && (!report.run_id.is_empty() || known == address)
+        });
+        let set = match found {
+            Some((_, set)) if !is_new_connection => return Arc::clone(set),
+            Some((_, set)) => Arc::clone(set),
+            None => {
+                let server = address.to_string();
+                Arc::new(ReplicaSet::new(report, server, &self.refusal_log))
+            }
+        };
+
+        known.retain(|(other, known)| other != address || !Arc::ptr_eq(known, &set));
+        known.push((address.clone(), Arc::clone(&set)));
+
+        let is_unused = |(_, set): &(_, Arc<_>)| Arc::strong_count(set) == 1;
+        if known.iter().filter(|entry| is_unused(entry)).count() > MAX_UNUSED_SETS
+            && let Some(oldest) = known.iter().position(is_unused)
+        {
+            known.remove(oldest);
+        }
+        set
+    }
+}
+
+impl fmt::Debug for ReplicaSets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ReplicaSets").field(&self.known).finish()
+    }
+}

@@ -1,0 +1,111 @@
+//! The replication state that a server reports in `INFO`.
+
+use std::cmp::Reverse;
+
+/// The `server` and `replication` sections of one reply.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ReplicationReport {
+    /// Identifies the server process. Empty if a proxy omits it.
+    pub(super) run_id: String,
+    pub(super) is_replica: bool,
+    /// The replication ID that the server followed until its last promotion.
+    pub(super) promoted_from: Option<String>,
+    /// The number of bytes that the server has produced for its replicas.
+    pub(super) offset: u64,
+    /// Whether the server has replicas or recently had some. That includes a promoted replica.
+    pub(super) is_replicating: bool,
+    /// The replicas that have received their snapshot.
+    pub(super) online: Vec<Replica>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Replica {
+    /// `ip:port`, with a suffix if several replicas have the same.
+    pub(super) name: String,
+    /// The last offset that it has acknowledged. It is 0 while it loads its snapshot, and for `redis-cli --replica`.
+    pub(super) offset: u64,
+    /// The seconds since the primary has heard from it.
+    pub(super) lag: u32,
+}
+
+impl ReplicationReport {
+    /// The sections that [`Self::parse`] needs.
+    pub(crate) const SECTIONS: [&str; 2] = ["server", "replication"];
+
+    /// Ignores the fields that are missing or invalid.
+    pub(crate) fn parse(info: &str) -> Self {
+        let mut report = Self::default();
+        let mut earlier_id = None;
+        let mut is_promoted = false;
+        for (name, value) in info.lines().filter_map(|line| line.split_once(':')) {
+            match name {
+                "run_id" => report.run_id = value.to_owned(),
+                "role" => report.is_replica = value != "master",
+                "master_replid2" => earlier_id = Some(value.to_owned()),
+                "second_repl_offset" => is_promoted = value != "-1",
+                "master_repl_offset" => report.offset = value.parse().unwrap_or(0),
+                "connected_slaves" | "repl_backlog_active" => report.is_replicating |= value != "0",
+                _ if name.starts_with("slave") => report.online.extend(Replica::parse(value)),
+                _ => {}
+            }
+        }
+
+        report.promoted_from = earlier_id.filter(|_| is_promoted);
+        report.number_duplicates();
+        report
+    }
+
+    /// Replicas behind NAT can share an address. A dead connection is also listed beside its successor for a while, so
+    /// the newest offset keeps the plain name.
+    fn number_duplicates(&mut self) {
+        self.online
+            .sort_by_key(|replica| (replica.name.clone(), Reverse(replica.offset)));
+        for same in self.online.chunk_by_mut(|a, b| a.name == b.name) {
+            for (number, replica) in (1..).zip(same).skip(1) {
+                replica.name = format!("{}#{number}", replica.name);
+            }
+        }
+    }
+}
+
+impl Replica {
+    /// Returns `None` unless the line describes a replica that is online.
+    fn parse(line: &str) -> Option<Self> {
+        let field = |name: &str| {
+            line.split(',')
+                .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
+        };
+
+        field("state").filter(|state| *state == "online")?;
+        Some(Self {
+            name: format!("{}:{}", field("ip")?, field("port")?),
+            offset: field("offset")?.parse().ok()?,
+            lag: field("lag").and_then(|lag| lag.parse().ok()).unwrap_or(0),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_online_replicas_are_listed_under_unique_names() {
+        let report = ReplicationReport::parse(
+            "run_id:a\r\nrole:master\r\nconnected_slaves:5\r\n\
+             slave0:ip=h,port=1,state=online,offset=5,lag=9\r\n\
+             slave1:ip=h,port=1,state=online,offset=7,lag=0,type=replica\r\n\
+             slave2:ip=::1,port=2,state=online,offset=6,lag=1\r\n\
+             slave3:ip=h,port=3,state=wait_bgsave,offset=0,lag=0\r\n\
+             slave4:ip=h,port=4,state=online,lag=0\r\n\
+             slave_expires_tracked_keys:0\r\n\
+             master_replid2:000\r\nmaster_repl_offset:7\r\nsecond_repl_offset:-1\r\n",
+        );
+
+        let online = report.online.iter().map(|r| (&*r.name, r.offset, r.lag));
+        let expected = [("::1:2", 6, 1), ("h:1", 7, 0), ("h:1#2", 5, 9)];
+        assert_eq!(online.collect::<Vec<_>>(), expected);
+        assert_eq!((report.offset, report.promoted_from), (7, None));
+        assert!(report.is_replicating && !report.is_replica);
+    }
+}

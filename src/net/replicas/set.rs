@@ -1,0 +1,294 @@
+//! The replicas in sync with one server process, which all connections to it share.
+
+use std::{
+    mem,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+    },
+};
+
+use serde::Serialize;
+
+use super::{
+    membership::{Change, Evidence, Membership},
+    report::ReplicationReport,
+};
+use crate::{
+    base::{LogThrottle, lock::Mutex, log},
+    error::Error,
+    net::transport::Socket,
+};
+
+/// The replicas of one primary. Part of [`Health`](crate::health::Health).
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[non_exhaustive]
+pub struct ReplicaStatus {
+    /// The address of the primary.
+    pub server: String,
+    /// The number of replicas in sync. By default, a publish waits for all of them.
+    pub in_sync: u32,
+    /// The number of replicas that are connected and have received their snapshot, including those that lag.
+    pub connected: u32,
+}
+
+/// A command that the default wait needs, but that a server or its ACL can refuse.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Refusal {
+    Info,
+    Wait,
+    /// The `SET` that makes a wait cover the writes of other connections.
+    Barrier,
+}
+
+/// Logs each [`Refusal`] once for a client.
+#[derive(Debug, Default)]
+pub(super) struct RefusalLog([AtomicBool; 3]);
+
+impl RefusalLog {
+    pub(super) fn warn(&self, refusal: Refusal, server: &str, e: &Error) {
+        if self.0[refusal as usize].swap(true, Relaxed) {
+            return;
+        }
+
+        let (subject, command, remedy) = match refusal {
+            Refusal::Info => ("publishes do", "INFO", "+info, and restart this process"),
+            Refusal::Wait => ("publishes do", "WAIT", "+wait"),
+            Refusal::Barrier => ("a retry that finds its earlier attempt does", "SET", "+set"),
+        };
+        log::warn!(
+            "{subject} not wait for replicas, so a failover can lose acknowledged messages: {} \
+             (event=replicas_not_awaited server={server} command={command}); grant {remedy}",
+            e.reason()
+        );
+    }
+}
+
+/// Publishers read only the atomics.
+#[derive(Debug)]
+pub(crate) struct ReplicaSet {
+    run_id: String,
+    server: String,
+    required: AtomicU32,
+    is_stalled: AtomicBool,
+    has_unlogged_refusal: AtomicBool,
+    refusal_log: Arc<RefusalLog>,
+    state: Mutex<SetState>,
+}
+
+#[derive(Debug, Default)]
+struct SetState {
+    membership: Membership,
+    connected: u32,
+    is_polled: bool,
+    /// No write waits until the server accepts this command again.
+    refusal: Option<(Refusal, Error)>,
+    sockets: Vec<Weak<Socket>>,
+    slow_log: LogThrottle,
+}
+
+impl ReplicaSet {
+    pub(super) fn new(report: &ReplicationReport, server: String, log: &Arc<RefusalLog>) -> Self {
+        Self {
+            run_id: report.run_id.clone(),
+            server,
+            required: AtomicU32::new(0),
+            is_stalled: AtomicBool::new(false),
+            has_unlogged_refusal: AtomicBool::new(false),
+            refusal_log: Arc::clone(log),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Returns the number of replicas that must acknowledge a write. It can change during a wait.
+    #[inline]
+    pub(crate) fn required(&self) -> u32 {
+        self.required.load(Relaxed)
+    }
+
+    /// Returns whether [`Self::required`] may be about to decrease.
+    #[inline]
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Relaxed)
+    }
+
+    /// Returns whether `report` comes from this server process, as a primary.
+    pub(crate) fn is_source_of(&self, report: &ReplicationReport) -> bool {
+        self.run_id == report.run_id && !report.is_replica
+    }
+
+    pub(crate) fn status(&self) -> ReplicaStatus {
+        let state = self.state.lock();
+        ReplicaStatus {
+            server: self.server.clone(),
+            in_sync: state.membership.len(),
+            connected: state.connected,
+        }
+    }
+
+    /// Returns the names of the replicas in sync that lacked some writes at the last poll.
+    pub(crate) fn lagging(&self) -> Vec<String> {
+        let state = self.state.lock();
+        state.membership.lagging().map(str::to_owned).collect()
+    }
+
+    /// Applies a report of a primary that is not a poll. Returns `true` if the caller must start the polls.
+    pub(super) fn observe(&self, report: &ReplicationReport) -> bool {
+        let mut must_poll = false;
+        self.update(|state| {
+            if state.is_polled {
+                return state.membership.observe(report);
+            }
+
+            state.connected = report.online.len() as u32;
+            let changes = state.membership.observe(report);
+            must_poll = report.is_replicating || state.membership.len() > 0;
+            state.is_polled = must_poll;
+            changes
+        });
+        must_poll
+    }
+
+    pub(crate) fn is_polled(&self) -> bool {
+        self.state.lock().is_polled
+    }
+
+    /// Applies the reply to a poll. Returns `false` if there is nothing left to poll for.
+    pub(crate) fn poll(&self, report: &ReplicationReport) -> bool {
+        let mut is_needed = report.is_replicating;
+        self.update(|state| {
+            state.connected = report.online.len() as u32;
+            let changes = state.membership.poll(report);
+            is_needed |= state.membership.len() > 0;
+            changes
+        });
+        is_needed
+    }
+
+    /// Lets the next report start the polls again.
+    pub(crate) fn end_polls(&self) {
+        self.update(|state| {
+            state.is_polled = false;
+            state.membership.end_polls();
+            Vec::new()
+        });
+    }
+
+    /// Returns whether a replica is due to leave.
+    pub(crate) fn has_overdue(&self) -> bool {
+        self.state.lock().membership.has_overdue()
+    }
+
+    /// Returns whether [`Self::remove_overdue`] would remove a replica.
+    pub(crate) fn would_shrink(&self, evidence: Evidence) -> bool {
+        self.state.lock().membership.would_shrink(evidence)
+    }
+
+    pub(crate) fn remove_overdue(&self, evidence: Evidence) {
+        self.update(|state| state.membership.remove_overdue(evidence));
+    }
+
+    /// Includes a connection in [`Self::retire`].
+    pub(in crate::net) fn attach(&self, socket: &Arc<Socket>) {
+        let sockets = &mut self.state.lock().sockets;
+        sockets.retain(|socket| socket.strong_count() > 0);
+        sockets.push(Arc::downgrade(socket));
+    }
+
+    pub(crate) fn has_connections(&self) -> bool {
+        let sockets = &self.state.lock().sockets;
+        sockets.iter().any(|socket| socket.strong_count() > 0)
+    }
+
+    /// Closes the connections to a replaced primary, if their writes would wait for its replicas in vain.
+    pub(crate) fn retire(&self) {
+        if self.required() == 0 {
+            return;
+        }
+
+        let sockets = mem::take(&mut self.state.lock().sockets);
+        for socket in sockets.iter().filter_map(Weak::upgrade) {
+            socket.retire();
+        }
+    }
+
+    /// Stops the waits if `e` shows that the server refuses a command, and returns whether it does. Call
+    /// [`Self::log_refusal`] once no lock is held.
+    #[cold]
+    pub(crate) fn tolerate(&self, refusal: Refusal, e: &Error) -> bool {
+        let is_refused = e.is_permanent_rejection() && !e.is_node_failure();
+        if is_refused {
+            let mut state = self.state.lock();
+            state.refusal = Some((refusal, e.clone()));
+            self.publish(&state);
+            self.has_unlogged_refusal.store(true, Relaxed);
+        }
+        is_refused
+    }
+
+    #[inline]
+    pub(crate) fn log_refusal(&self) {
+        if self.has_unlogged_refusal.load(Relaxed) {
+            self.has_unlogged_refusal.store(false, Relaxed);
+            let refusal = self.state.lock().refusal.clone();
+            if let Some((refusal, e)) = refusal {
+                self.warn(refusal, &e);
+            }
+        }
+    }
+
+    /// Logs a refusal, unless this client already has.
+    #[cold]
+    pub(crate) fn warn(&self, refusal: Refusal, e: &Error) {
+        self.refusal_log.warn(refusal, &self.server, e);
+    }
+
+    /// Returns the command whose refusal has stopped the waits.
+    pub(crate) fn refusal(&self) -> Option<Refusal> {
+        self.state.lock().refusal.as_ref().map(|(kind, _)| *kind)
+    }
+
+    /// Resumes the waits if `refusal` has stopped them.
+    pub(crate) fn end_refusal(&self, refusal: Refusal) {
+        let mut state = self.state.lock();
+        state.refusal.take_if(|(kind, _)| *kind == refusal);
+        self.publish(&state);
+    }
+
+    fn publish(&self, state: &SetState) {
+        let members = &state.membership;
+        let required = state.refusal.as_ref().map_or(members.len(), |_| 0);
+        self.required.store(required, Relaxed);
+        self.is_stalled.store(members.is_stalled(), Relaxed);
+    }
+
+    /// Logs the changes after releasing the lock, because a logger can publish.
+    fn update(&self, change: impl FnOnce(&mut SetState) -> Vec<Change>) {
+        let mut state = self.state.lock();
+        let changes = change(&mut state);
+        self.publish(&state);
+        let in_sync = state.membership.len();
+        drop(state);
+
+        let server = &self.server;
+        for change in changes {
+            match change {
+                Change::Joined(replica) => log::info!(
+                    "a replica is in sync, and publishes wait for it (event=replica_joined server={server} \
+                     replica={replica} in_sync={in_sync})"
+                ),
+                Change::Left(replica) => log::warn!(
+                    "a replica is out of sync, so publishes no longer wait for it, and its promotion would lose \
+                     messages (event=replica_left server={server} replica={replica} in_sync={in_sync}); check \
+                     the replica and its link"
+                ),
+                Change::Slow(replica) => log::warn_throttled!(
+                    self.state.lock().slow_log,
+                    "a replica acknowledges later than the others, and delays each publish (event=replica_slow \
+                     server={server} replica={replica}); if it is never promoted, set wait_for_replicas to \
+                     the number of the others{suppressed}"
+                ),
+            }
+        }
+    }
+}
