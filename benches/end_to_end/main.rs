@@ -37,6 +37,7 @@ mod pauses;
 mod persistence;
 mod publish;
 mod renewals;
+mod replicas;
 mod report;
 mod round_trips;
 mod save;
@@ -96,6 +97,7 @@ const GROUPS: &[fn(&Bench) -> BenchResult<()>] = &[
     holds::measure,
     persistence::measure,
     durable::measure,
+    replicas::measure,
 ];
 
 pub(crate) struct Bench {

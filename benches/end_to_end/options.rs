@@ -31,6 +31,7 @@ With --only or --all:
 Groups for --only:
 
   publishing       'one publisher:' 'shared publisher:' buffered: enqueue: outage: 'full topics:' packed: durable:
+                   replicas:
   consuming        drain: group: polling: JSON: read-ahead: lanes: large: workers: spin: 'slow jobs:'
   state            transactions: wallet timers: positions:
   operations       pauses: holds: persistence: 'round trips:' scale: fleet: idle: renewals: cluster:

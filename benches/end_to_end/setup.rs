@@ -65,15 +65,30 @@ pub(crate) fn destroy_groups(bench: &Bench, key: &str) -> BenchResult<()> {
 /// Makes `replica` follow `primary`, and waits until it confirms writes.
 pub(crate) fn replicate(primary: &PrivateServer, replica: &PrivateServer) -> BenchResult<()> {
     replica.command(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()])?;
+    if !eventually(TIMEOUT, || is_linked(replica)) {
+        return Err("the replica does not connect".into());
+    }
+    wait_for_replicas(primary)
+}
 
+fn is_linked(replica: &PrivateServer) -> bool {
+    let info = replica.command(&["INFO", "replication"]);
+    info.is_ok_and(|info| info.text().contains("master_link_status:up"))
+}
+
+/// Waits until every connected replica has confirmed all writes.
+pub(crate) fn wait_for_replicas(primary: &PrivateServer) -> BenchResult<()> {
     let mut client = primary.client()?;
+    let info = client.command(&["INFO", "replication"])?.text();
+    let count = info.matches(",state=").count().to_string();
+
     client.command(&["INCR", "replicated"])?;
     let is_confirmed = || {
-        let reply = client.command(&["WAIT", "1", "100"]);
-        reply.is_ok_and(|reply| reply.int() == Some(1))
+        let reply = client.command(&["WAIT", &count, "100"]);
+        reply.is_ok_and(|reply| reply.int() == count.parse().ok())
     };
     if !eventually(TIMEOUT, is_confirmed) {
-        return Err("the replica does not confirm writes".into());
+        return Err("the replicas do not confirm writes".into());
     }
     Ok(())
 }

@@ -21,6 +21,7 @@ mod production;
 mod prompts;
 mod publishing;
 mod repairs;
+mod replicas;
 mod runbooks;
 mod safeguards;
 mod scheduled;

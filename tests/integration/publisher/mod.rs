@@ -22,6 +22,7 @@ mod partitioning;
 mod payload_deletion;
 mod publisher_contract;
 mod publishing;
+mod replicas_in_sync;
 mod resending;
 mod round_trips;
 mod shared;

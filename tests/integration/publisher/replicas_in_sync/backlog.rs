@@ -1,0 +1,158 @@
+//! The chunks of a buffered backlog share their waits.
+
+use streamlane::{
+    config::{BufferedPublisherSettings, EntryFormat, TopicSettings},
+    publisher::BufferedPublisher,
+    testing::{Direction, Fault, Relay},
+    *,
+};
+
+use super::{TOPIC, fixtures::*};
+use crate::support::{replication::Replicated, *};
+
+const CHUNK: u32 = 50;
+const CHUNKS: u32 = 40;
+const PARTITIONS: u32 = 4;
+/// The last partition receives no message before this one, which is in the middle of a chunk and of a wait.
+const FIRST_OF_LAST_PARTITION: u32 = 12 * CHUNK + 27;
+const TOPICS: [&str; 2] = [TOPIC, "packed"];
+
+/// A backlog whose sender waits behind a stalled link.
+struct Backlog<'a> {
+    pair: &'a Replicated,
+    /// The relay between the client and the primary.
+    relay: &'a Relay,
+    topic: &'a str,
+    buffered: BufferedPublisher,
+}
+
+impl Backlog<'_> {
+    /// Lets the sender continue until it waits for a part of the backlog.
+    fn advance(&self) {
+        let length = || stream_len(&self.pair.primary, self.topic, 1);
+        self.pair.slow_down(ms(250));
+        wait_until("a part of the backlog", || length() > 0);
+        self.pair.stall();
+    }
+
+    /// Applies ACL rules until they have made the server reject a write.
+    fn reject_with(&mut self, rules: &[&str]) {
+        let set_rules = |rules: &[&str]| {
+            let command = [&["ACL", "SETUSER", "default"], rules].concat();
+            run_command(&self.pair.primary, &command);
+        };
+        set_rules(rules);
+        self.pair.catch_up();
+        wait_until("a rejected write", || {
+            let error = self.buffered.flush(SOON).error;
+            error.is_some_and(|e| e.kind() == ErrorKind::Server)
+        });
+        set_rules(&["+@all", "allkeys"]);
+    }
+}
+
+fn partition_of(n: u32) -> u32 {
+    n % (PARTITIONS - u32::from(n < FIRST_OF_LAST_PARTITION))
+}
+
+/// Asserts that a backlog is stored once, in order and with the IDs of its receipts, although `disturb` runs first.
+/// Returns the number of `WAIT`s for each of [`TOPICS`].
+fn send_backlogs(disturb: impl Fn(&mut Backlog<'_>)) -> [u64; 2] {
+    let pair = Replicated::start();
+    let relay = Relay::to(&pair.primary).unwrap();
+    let mut settings = Settings::default().url(relay.url());
+    let plain = TopicSettings::default().partitions(PARTITIONS);
+    let packed = plain.clone().format(EntryFormat::Packed);
+    for (name, topic) in TOPICS.into_iter().zip([plain, packed]) {
+        let buffered = BufferedPublisherSettings::default().batch_size(CHUNK);
+        settings = settings.with_buffered_publisher(name, buffered);
+        settings = settings.with_topic(name, topic);
+    }
+    let (streams, _publisher) = open_in_sync(&pair.primary, settings.publish_timeout(TOO_LONG));
+
+    TOPICS.map(|topic| {
+        let buffered = streams.buffered(topic).unwrap();
+        let enqueue = |n: u32| {
+            let (key, body) = (partition_of(n).to_string(), n.to_string());
+            let record = Record::new("T", &body).key(&key).partition(partition_of(n));
+            buffered.enqueue_tracked(&record).unwrap()
+        };
+
+        pair.stall();
+        let mut receipts = vec![enqueue(0)];
+        wait_until("the first message", || {
+            stream_len(&pair.primary, topic, 0) == 1
+        });
+        receipts.extend((1..=CHUNKS * CHUNK).map(enqueue));
+
+        let before = call_count(&pair.primary, "wait");
+        let mut backlog = Backlog {
+            pair: &pair,
+            relay: &relay,
+            topic,
+            buffered,
+        };
+        disturb(&mut backlog);
+        pair.catch_up();
+
+        let mut expected = vec![Vec::new(); PARTITIONS as usize];
+        for (n, receipt) in (0..).zip(receipts) {
+            let id = final_result(receipt, WAIT_TIMEOUT).unwrap();
+            expected[partition_of(n) as usize].push((id, n.to_string().into_bytes()));
+        }
+        let waits = call_count(&pair.primary, "wait") - before;
+
+        let reader = Streams::open(streams.settings().clone().url(pair.primary.url())).unwrap();
+        for (partition, expected) in (0..).zip(expected) {
+            let [on_replica, on_primary] =
+                [&pair.replica, &pair.primary].map(|server| stream_len(server, topic, partition));
+            assert_eq!(on_replica, on_primary, "{topic}[{partition}]");
+
+            let stored = stored_messages(&reader, topic, partition).unwrap();
+            assert_eq!(stored.len(), expected.len(), "{topic}[{partition}]");
+            for (message, (id, body)) in stored.iter().zip(expected) {
+                let found = (message.id(), message.body());
+                assert_eq!(found, (id, &*body), "{topic}[{partition}]");
+            }
+        }
+        waits
+    })
+}
+
+#[test]
+fn backlog_needs_fewer_waits_than_chunks() {
+    for (topic, waits) in TOPICS.into_iter().zip(send_backlogs(|_| ())) {
+        let expected = 1..u64::from(CHUNKS);
+        assert!(expected.contains(&waits), "{topic}: {waits} WAITs");
+    }
+}
+
+#[test]
+fn backlog_survives_a_connection_that_is_killed_during_a_wait() {
+    send_backlogs(|backlog| {
+        backlog.advance();
+        kill_connections(&backlog.pair.primary, "streams-sender");
+    });
+}
+
+#[test]
+fn backlog_survives_a_connection_that_is_cut_between_two_waits() {
+    send_backlogs(|backlog| {
+        let cut = Fault::CutAfter(6000);
+        backlog.relay.fault_existing(Direction::Requests, cut);
+    });
+}
+
+#[test]
+fn backlog_survives_a_denied_xadd() {
+    send_backlogs(|backlog| {
+        backlog.advance();
+        backlog.reject_with(&["-xadd"]);
+    });
+}
+
+#[test]
+fn backlog_survives_a_rejection_between_two_waits() {
+    let other_keys = format!("~*[^{}]", PARTITIONS - 1);
+    send_backlogs(|backlog| backlog.reject_with(&["resetkeys", &other_keys]));
+}
