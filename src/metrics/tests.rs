@@ -17,6 +17,7 @@ use super::{
     trim_stats::TrimReason,
     *,
 };
+use crate::net::ReplicaStatus;
 
 #[path = "../../tests/support/prometheus.rs"]
 mod prometheus;
@@ -93,7 +94,11 @@ fn full() -> MetricsSnapshot {
 
     let topic: Arc<str> = SPECIAL_CHARS.into();
     MetricsSnapshot {
-        replicas: Vec::new(),
+        replicas: vec![ReplicaStatus {
+            server: "primary:6379".into(),
+            in_sync: 1,
+            connected: 2,
+        }],
         problems: vec![(Cause::Blocked, 1)],
         topics: vec![TopicSnapshot {
             published: published(SPECIAL_CHARS),

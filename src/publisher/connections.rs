@@ -17,7 +17,7 @@ use super::{
     group_wait::GroupWait,
     multiplexer::{Multiplexer, Transport},
     shared_search::SharedSearch,
-    topic_connection::requires_reconnect,
+    topic_connection::{check_waits, requires_reconnect},
 };
 use crate::{
     base::{Deadline, MIN_SILENCE, attempt_timeout, lock::Mutex},
@@ -111,7 +111,7 @@ impl PublisherConnections {
         let durability = context.topic.settings.durability();
         let pool = self.pool(durability);
         let mut connection = context.dial(&mut dialer, target, Some(pool), None, deadline)?;
-        context.check_waits(&mut connection, deadline)?;
+        check_waits(context, &mut connection, deadline)?;
         Ok(self.multiplex(connection, durability))
     }
 

@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    durability::DurableWait,
     marker::{Dedupe, check_marker},
     record::Record,
     routing::{check_partition, check_routing},
@@ -229,13 +228,6 @@ impl PublishContext {
             topic.tails.on_connect();
         }
         c.map_err(|e| self.add_context(e))
-    }
-
-    /// See [`DurableWait::check_supported`].
-    pub(super) fn check_waits(&self, c: &mut Connection, deadline: Deadline) -> Result<()> {
-        DurableWait::new(self.topic.settings.durability(), c)
-            .check_supported(deadline)
-            .map_err(|e| self.add_context(e))
     }
 
     /// Creates and registers the topic if necessary, and returns its streams.

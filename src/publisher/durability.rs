@@ -9,12 +9,19 @@ use crate::{
     base::{Deadline, clock, remedy::ENABLE_AOF},
     config::Durability,
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
-    net::{Connection, IN_SYNC, IN_SYNC_THEN_MORE, Refusal, ReplicaSet, commands},
+    net::{
+        Connection, IN_SYNC, IN_SYNC_THEN_MORE, Refusal, ReplicaSet, commands,
+        scripts::{NO_ARGS, scripts},
+    },
     wire::{
         StreamId, decimal,
         resp::{self, Reply},
     },
 };
+
+scripts! {
+    BARRIER = "barrier", "allow-oom", [];
+}
 
 /// Longer waits are split, so that a change of primary ends them. The parts double up to [`MAX_WAIT`], because
 /// Redis 7.0 also waits for the writes that other clients have made since, so one part must cover the replica's lag.
@@ -89,14 +96,14 @@ pub(super) fn missing_replicas(
         Some(acknowledged) => format!("{acknowledged} of {required} replicas acknowledged"),
         None => "the replicas did not acknowledge".to_owned(),
     };
-    let lagging: Vec<_> = in_sync.flat_map(ReplicaSet::lagging).collect();
-    let lagging = if lagging.is_empty() {
+    let delays: Vec<_> = in_sync.filter_map(ReplicaSet::describe_delay).collect();
+    let delays = if delays.is_empty() {
         String::new()
     } else {
-        format!(" (behind: {})", lagging.join(", "))
+        format!(" ({})", delays.join("; "))
     };
 
-    let message = format!("{count} within {ms} ms{lagging}; check `INFO replication`");
+    let message = format!("{count} within {ms} ms{delays}; check `INFO replication`");
     Error::new(ErrorKind::NotDurable, "publish", message)
 }
 
@@ -211,13 +218,11 @@ impl WaitReply {
         let (has_primary, [replicas, required]) = match (step, in_sync) {
             (WaitStep::InSync, InSync::ByNode) => (true, pair()?),
             (WaitStep::InSync, InSync::Of(set)) => {
-                let acknowledged = reply.text().map(number).or_else(|e| match set {
-                    Some(set) if set.tolerate(Refusal::Wait, &e) => {
-                        set.log_refusal();
-                        Ok(0)
-                    }
-                    _ => Err(e),
-                });
+                let mut acknowledged = reply.text().map(number);
+                if let Some(set) = set {
+                    acknowledged = set.count_acknowledgements(acknowledged);
+                    set.log_refusal();
+                }
                 let required = set.map_or(0, ReplicaSet::required);
                 (true, [acknowledged?, required.into()])
             }
@@ -265,17 +270,12 @@ pub(crate) fn needs_wait(durability: Durability, connection: &Connection) -> boo
 
 /// Encodes the first part of a wait, to follow writes in their pipeline, unless none is needed.
 /// [`DurableWait::read_first`] reads its reply.
-#[inline]
 pub(super) fn encode_first_wait(
     out: &mut Vec<u8>,
     durability: Durability,
     connection: &Connection,
     until: Deadline,
 ) -> Option<WaitStep> {
-    if !needs_wait(durability, connection) {
-        return None;
-    }
-
     let step = WaitStep::all(durability, connection).find(|step| is_needed(*step, connection))?;
     let time = until.remaining().min(FIRST_WAIT);
     encode_step(out, step, durability, InSync::of(connection), time);
@@ -374,7 +374,13 @@ impl<'a> DurableWait<'a> {
     ) -> Result<()> {
         let encode =
             |out: &mut Vec<u8>| resp::encode_command(out, &[b"SET", key, b"", b"PX", b"1000"]);
-        if let Err(e) = self.connection.request(reply_timeout(deadline), encode) {
+        let written = match self.connection.request(reply_timeout(deadline), encode) {
+            Err(e) if e.server_error_kind() == Some(ServerErrorKind::OutOfMemory) => {
+                BARRIER.invoke(self.connection, key, NO_ARGS, reply_timeout(deadline))
+            }
+            reply => reply.map(drop),
+        };
+        if let Err(e) = written {
             return self.skip_barrier(e, stream, deadline);
         }
 
@@ -386,13 +392,11 @@ impl<'a> DurableWait<'a> {
         Ok(())
     }
 
-    /// Continues without a barrier that the server has rejected with `e`, unless the settings ask for a wait. A full
-    /// server must still accept the calls that free memory.
+    /// Continues without a barrier that the server has refused with `e`, unless the settings ask for a wait.
     #[cold]
     fn skip_barrier(&mut self, e: Error, stream: &[u8], deadline: Deadline) -> Result<()> {
         let is_refused = e.is_permanent_rejection() && !e.is_node_failure();
-        let is_full = e.server_error_kind() == Some(ServerErrorKind::OutOfMemory);
-        if self.durability.always_waits() || !is_refused && !is_full {
+        if self.durability.always_waits() || !is_refused {
             return Err(e);
         }
 
@@ -400,7 +404,7 @@ impl<'a> DurableWait<'a> {
         if self.connection.is_in_cluster() {
             commands::has_replica(self.connection, stream, reply_timeout(deadline))?;
         }
-        if let Some(set) = self.connection.replicas().filter(|_| is_refused) {
+        if let Some(set) = self.connection.replicas() {
             set.warn(Refusal::Barrier, &e);
         }
         Ok(())

@@ -6,7 +6,7 @@ use super::durability::{FIRST_WAIT, MAX_WAIT, STALLED_WAIT, encode_wait, missing
 use crate::{
     base::lock::Mutex,
     error::{Error, Result},
-    net::{Refusal, ReplicaSet},
+    net::ReplicaSet,
     wire::{decimal, resp::Reply},
 };
 
@@ -51,10 +51,10 @@ impl GroupWait {
 
     /// Returns whether `reply` confirms the writes so far.
     pub(super) fn parse(&self, in_sync: Option<&ReplicaSet>, reply: Reply<'_>) -> Result<bool> {
-        let acknowledged = match reply.text() {
-            Ok(text) => decimal::parse(text).unwrap_or(0),
-            Err(e) if in_sync.is_some_and(|set| set.tolerate(Refusal::Wait, &e)) => 0,
-            Err(e) => return Err(e),
+        let count = reply.text().map(|text| decimal::parse(text).unwrap_or(0));
+        let acknowledged = match in_sync {
+            Some(set) => set.count_acknowledgements(count)?,
+            None => count?,
         };
 
         let is_confirmed = acknowledged >= self.required(in_sync).into();

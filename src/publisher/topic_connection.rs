@@ -78,6 +78,8 @@ pub(crate) struct TopicConnection {
     has_lost_reply: bool,
     /// The wait that follows the last writes in their pipeline.
     first_wait: Option<WaitStep>,
+    /// The last result of [`Self::needs_wait`] with a socket.
+    needed_wait: bool,
     used_ms: u64,
     interrupt: Option<Arc<Interrupt>>,
 }
@@ -93,6 +95,7 @@ impl TopicConnection {
             borrowed: None,
             has_lost_reply: false,
             first_wait: None,
+            needed_wait: false,
             used_ms: 0,
             interrupt: None,
         }
@@ -201,12 +204,15 @@ impl TopicConnection {
         self.context.topic.settings.durability()
     }
 
-    /// See [`needs_wait`]. Without a socket, only the settings decide.
+    /// See [`needs_wait`]. Once the socket is closed, the last result stands, because the writes on it still need
+    /// their wait.
     #[inline]
-    pub(crate) fn needs_wait(&self) -> bool {
+    pub(super) fn needs_wait(&mut self) -> bool {
         let durability = self.durability();
-        let connection = self.connection.as_ref();
-        connection.map_or(durability.always_waits(), |c| needs_wait(durability, c))
+        if let Some(connection) = &self.connection {
+            self.needed_wait = needs_wait(durability, connection);
+        }
+        self.needed_wait || durability.always_waits()
     }
 
     /// Completes writes that need no wait.
@@ -250,7 +256,8 @@ impl TopicConnection {
     #[inline]
     pub(crate) fn append_wait(&mut self, out: &mut Vec<u8>, deadline: Deadline) -> bool {
         let durability = self.durability();
-        let connection = self.connection.as_ref();
+        let needs_wait = self.needs_wait();
+        let connection = self.connection.as_ref().filter(|_| needs_wait);
         self.first_wait = connection.and_then(|c| encode_first_wait(out, durability, c, deadline));
         self.first_wait.is_some()
     }
@@ -463,7 +470,7 @@ impl TopicConnection {
         if self.connection.is_none() {
             let mut connection = self.dial(deadline)?;
             self.used_ms = clock::coarse_ms();
-            self.context.check_waits(&mut connection, deadline)?;
+            check_waits(&self.context, &mut connection, deadline)?;
             self.connection = Some(connection);
         }
         self.connection_mut()
@@ -555,6 +562,17 @@ impl SetUp for PublishContext {
     fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
         TopicConnection::new(self).set_up(deadline).map(drop)
     }
+}
+
+/// See [`DurableWait::check_supported`].
+pub(super) fn check_waits(
+    context: &PublishContext,
+    c: &mut Connection,
+    by: Deadline,
+) -> Result<()> {
+    DurableWait::new(context.topic.settings.durability(), c)
+        .check_supported(by)
+        .map_err(|e| context.add_context(e))
 }
 
 /// Frees a buffer that a large message has grown.

@@ -22,7 +22,7 @@ use crate::{
 const CLIENT_NAME: &str = "streams-replicas";
 /// The interval between attempts to use a refused command. Each attempt adds to the server's ACL log.
 const REFUSAL_RETRY: Duration = Duration::from_secs(10);
-/// The interval between new connections to a name while the last replica is overdue, but must not leave yet.
+/// The interval between new connections to a name while a replica is overdue, but cannot leave yet.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Makes the servers of `target` be polled on the threads of `watcher`, for as long as that exists.
@@ -39,6 +39,7 @@ pub(super) fn poll_replicas(target: &Target, watcher: &Arc<ServiceHandle>, timeo
             timeout,
             next_retry: None,
             next_verification: clock::now(),
+            has_failed_verification: false,
         });
         if let Err(e) = started {
             log::warn!(
@@ -51,6 +52,15 @@ pub(super) fn poll_replicas(target: &Target, watcher: &Arc<ServiceHandle>, timeo
 
 /// Checks the primaries that are not polled.
 pub(super) fn find_replicas(round: &mut Round, target: &Target) {
+    // An old connection can lead to a previous server of the same name, and so can the set.
+    if !observe_primaries(round, target, false) {
+        round.disconnect();
+        observe_primaries(round, target, true);
+    }
+}
+
+/// Returns `false` if a connection has reached another server process than the expected one.
+fn observe_primaries(round: &mut Round, target: &Target, is_new_connection: bool) -> bool {
     let mut primaries = target.tracked_primaries();
     primaries.retain(|(_, set)| !set.is_polled());
 
@@ -61,17 +71,15 @@ pub(super) fn find_replicas(round: &mut Round, target: &Target) {
         |(server, _)| server,
         |c, primaries, _| {
             if let Some(report) = if_available(commands::replication_report().run(c, timeout))? {
-                target.replica_sets().observe(c.address(), &report, false);
+                target
+                    .replica_sets()
+                    .observe(c.address(), &report, is_new_connection);
                 has_reached_other |= primaries.iter().any(|(_, set)| !set.is_source_of(&report));
             }
             Ok(())
         },
     );
-
-    // This connection may be older than those of the publishers, and lead to a previous server of the same name.
-    if has_reached_other {
-        round.disconnect();
-    }
+    !has_reached_other
 }
 
 /// Polls one server process.
@@ -82,6 +90,7 @@ struct ReplicaPoll {
     /// When a refused command is tried again.
     next_retry: Option<Instant>,
     next_verification: Instant,
+    has_failed_verification: bool,
 }
 
 impl Task for ReplicaPoll {
@@ -93,8 +102,7 @@ impl Task for ReplicaPoll {
         let due = clock::after(REPLICA_POLL_INTERVAL);
         let is_needed = self.poll().unwrap_or_else(|e| {
             self.connection.on_error(&e);
-            self.set.tolerate(Refusal::Info, &e);
-            log::debug!("cannot poll the replicas: {e} (thread=topics)");
+            self.set.fail_poll(e);
             true
         });
         self.set.log_refusal();
@@ -134,7 +142,6 @@ impl ReplicaPoll {
             return Ok(false);
         }
 
-        self.set.end_refusal(Refusal::Info);
         let is_needed = self.set.poll(&report);
         if self.set.has_overdue() {
             let Some(evidence) = self.gather_evidence() else {
@@ -174,7 +181,7 @@ impl ReplicaPoll {
         if refusal == Refusal::Wait {
             let connection = self.connection.get_or_connect(self.timeout)?;
             if if_available(commands::try_wait().run(connection, self.timeout))?.is_some() {
-                self.set.end_refusal(Refusal::Wait);
+                self.set.resume_waits();
             }
         }
         Ok(true)
@@ -194,17 +201,20 @@ impl ReplicaPoll {
     fn gather_evidence(&mut self) -> Option<Evidence> {
         let target = self.connection.target();
         let evidence = target.evidence();
-        let is_due =
-            self.set.would_shrink(Evidence::Selected) || clock::now() >= self.next_verification;
-        if evidence != Evidence::Unverified || !is_due {
+        let is_urgent = self.set.would_shrink(Evidence::Selected) && !self.has_failed_verification;
+        let started = clock::now();
+        if evidence != Evidence::Unverified || !is_urgent && started < self.next_verification {
             return Some(evidence);
         }
 
-        self.next_verification = clock::after(VERIFY_INTERVAL);
         let timeout = target.options().add_turn_wait(self.timeout);
         let report = target
             .connect(CLIENT_NAME, Some(self.connection.interrupt()), timeout)
             .and_then(|mut c| commands::replication_report().run(&mut c, self.timeout));
+
+        // No poll runs during an attempt, so one that hangs must leave most of the time to them.
+        self.next_verification = clock::after(VERIFY_INTERVAL.max(4 * started.elapsed()));
+        self.has_failed_verification = report.is_err();
         match report {
             Ok(report) => self.set.is_source_of(&report).then_some(Evidence::Selected),
             Err(_) => Some(Evidence::Unverified),

@@ -131,8 +131,8 @@ impl EventStore {
     /// Waits until the named state is as durable as `wait_for_replicas` and `wait_for_fsync` require. Call it
     /// before you report success for events that an earlier, failed attempt appended.
     ///
-    /// Returns `false` if the version is no longer `expected`. If there is neither a replica nor a disk to wait for,
-    /// sends nothing and returns `true`.
+    /// Returns `false` if the version is no longer `expected`. If it is known that there is neither a replica nor
+    /// a disk to wait for, sends nothing and returns `true`.
     ///
     /// # Errors
     ///
@@ -142,11 +142,11 @@ impl EventStore {
         let key = self.outbox.state_key(name)?;
         let context = self.outbox.context();
         let durability = context.topic.settings.durability();
-        let has_replicas = || {
+        let may_have_replicas = || {
             let primaries = context.target.tracked_primaries();
-            primaries.iter().any(|(_, set)| set.required() > 0)
+            primaries.is_empty() || primaries.iter().any(|(_, set)| set.required() > 0)
         };
-        if !(durability.always_waits() || durability.follows_in_sync() && has_replicas()) {
+        if !(durability.always_waits() || durability.follows_in_sync() && may_have_replicas()) {
             return Ok(true);
         }
         let check = self

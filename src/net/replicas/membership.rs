@@ -21,6 +21,8 @@ const CUT_OFF_POLLS: u32 = 30 * POLLS_PER_SECOND;
 const STALL_POLLS: u32 = 5;
 /// A replica is reported as slow after it has trailed another for this many polls in a row.
 const SLOW_POLLS: u32 = 3 * POLLS_PER_SECOND;
+/// A server whose replicas are all out of sync for this long is reported. Some hide the offsets.
+const NONE_IN_SYNC_POLLS: u32 = 60 * POLLS_PER_SECOND;
 
 /// What is known about whether the polled server is still the primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,6 +44,8 @@ pub(super) struct Membership {
     /// The primary's offset at each recent poll, newest first.
     offsets: VecDeque<u64>,
     promoted_from: Option<String>,
+    /// The number of polls in a row that have found replicas, but none in sync.
+    unprotected: u32,
 }
 
 #[derive(Debug, Default)]
@@ -60,12 +64,13 @@ struct Member {
     may_be_cut_off: bool,
 }
 
-/// An event to log, with the name of the replica.
+/// An event to log. The strings are names of replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Change {
     Joined(String),
     Left(String),
     Slow(String),
+    NoneInSync,
 }
 
 impl Membership {
@@ -100,7 +105,7 @@ impl Membership {
         }
 
         // A silent replica counts for as long as it would have stayed in the set.
-        let has_responsive = report.online.iter().any(Replica::is_responsive);
+        let has_responsive = report.online.iter().any(is_responsive);
         let limit = if has_responsive {
             LEAVE_POLLS
         } else {
@@ -141,10 +146,19 @@ impl Membership {
             }
         }
 
-        for replica in report.online.iter().filter(|r| r.is_responsive()) {
+        for replica in report.online.iter().filter(|r| is_responsive(r)) {
             if let Some(behind @ ..=JOIN_POLLS) = polls_behind(&self.offsets, replica) {
                 changes.extend(self.add(replica, behind, true));
             }
+        }
+
+        self.unprotected = if report.has_replicas && self.members.is_empty() {
+            self.unprotected.saturating_add(1)
+        } else {
+            0
+        };
+        if self.unprotected == NONE_IN_SYNC_POLLS {
+            changes.push(Change::NoneInSync);
         }
         changes
     }
@@ -220,9 +234,9 @@ impl Member {
             0
         };
 
-        // One that has restarted has no offset, and one that has never caught up is only slow unless it is silent.
-        self.may_be_cut_off = replica
-            .is_some_and(|replica| replica.offset > 0 && (self.has_caught_up || replica.lag > 1));
+        // One that has restarted has no offset. One that advances without ever catching up is only slow.
+        let is_listed = replica.is_some_and(|replica| replica.offset > 0);
+        self.may_be_cut_off = is_listed && (self.has_caught_up || self.stalled >= STALL_POLLS);
     }
 
     fn is_overdue(&self) -> bool {
@@ -241,11 +255,9 @@ impl Member {
     }
 }
 
-impl Replica {
-    /// A frozen replica of an idle primary has the latest offset too.
-    fn is_responsive(&self) -> bool {
-        self.offset > 0 && self.lag <= LEAVE_POLLS / POLLS_PER_SECOND
-    }
+/// A frozen replica of an idle primary has the latest offset too.
+fn is_responsive(replica: &Replica) -> bool {
+    replica.offset > 0 && replica.lag <= LEAVE_POLLS / POLLS_PER_SECOND
 }
 
 /// Returns how many polls ago the primary had an offset that `replica` has acknowledged.

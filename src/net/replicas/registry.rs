@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     report::ReplicationReport,
-    set::{Refusal, RefusalLog, ReplicaSet},
+    set::{Refusal, RefusalLog, ReplicaSet, is_forbidden},
 };
 use crate::{
     base::lock::Mutex,
@@ -57,15 +57,20 @@ impl ReplicaSets {
         address: &Address,
         info: Result<&str, &Error>,
     ) -> Result<Option<Arc<ReplicaSet>>> {
-        match info {
-            Ok(info) => Ok(self.observe(address, &ReplicationReport::parse(info), true)),
-            Err(e) if e.is_retryable() => self.latest(Some(address)).map(Some).ok_or(e.clone()),
-            Err(e) => {
-                let server = address.to_string();
-                self.refusal_log.warn(Refusal::Info, &server, e);
-                Ok(None)
+        let e = match info {
+            Ok(info) => return Ok(self.observe(address, &ReplicationReport::parse(info), true)),
+            Err(e) => e,
+        };
+
+        let known = self.latest(Some(address)).filter(|_| !is_forbidden(e));
+        if known.is_none() {
+            if e.is_retryable() {
+                return Err(e.clone());
             }
+            self.refusal_log
+                .warn(Refusal::Info, &address.to_string(), e);
         }
+        Ok(known)
     }
 
     /// Applies a report that is not a poll, and returns the set of its server unless that is a replica.

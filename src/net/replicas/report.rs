@@ -12,6 +12,8 @@ pub(crate) struct ReplicationReport {
     pub(super) promoted_from: Option<String>,
     /// The number of bytes that the server has produced for its replicas.
     pub(super) offset: u64,
+    /// Whether any replica is connected, even if the server hides its state.
+    pub(super) has_replicas: bool,
     /// Whether the server has replicas or recently had some. That includes a promoted replica.
     pub(super) is_replicating: bool,
     /// The replicas that have received their snapshot.
@@ -44,12 +46,14 @@ impl ReplicationReport {
                 "master_replid2" => earlier_id = Some(value.to_owned()),
                 "second_repl_offset" => is_promoted = value != "-1",
                 "master_repl_offset" => report.offset = value.parse().unwrap_or(0),
-                "connected_slaves" | "repl_backlog_active" => report.is_replicating |= value != "0",
+                "connected_slaves" => report.has_replicas = value != "0",
+                "repl_backlog_active" => report.is_replicating = value != "0",
                 _ if name.starts_with("slave") => report.online.extend(Replica::parse(value)),
                 _ => {}
             }
         }
 
+        report.is_replicating |= report.has_replicas;
         report.promoted_from = earlier_id.filter(|_| is_promoted);
         report.number_duplicates();
         report

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     base::{LogThrottle, lock::Mutex, log},
-    error::Error,
+    error::{Error, ServerErrorKind},
     net::transport::Socket,
 };
 
@@ -71,6 +71,7 @@ pub(crate) struct ReplicaSet {
     server: String,
     required: AtomicU32,
     is_stalled: AtomicBool,
+    has_accepted_wait: AtomicBool,
     has_unlogged_refusal: AtomicBool,
     refusal_log: Arc<RefusalLog>,
     state: Mutex<SetState>,
@@ -81,6 +82,8 @@ struct SetState {
     membership: Membership,
     connected: u32,
     is_polled: bool,
+    /// The error of the last poll.
+    poll_error: Option<Error>,
     /// No write waits until the server accepts this command again.
     refusal: Option<(Refusal, Error)>,
     sockets: Vec<Weak<Socket>>,
@@ -94,6 +97,7 @@ impl ReplicaSet {
             server,
             required: AtomicU32::new(0),
             is_stalled: AtomicBool::new(false),
+            has_accepted_wait: AtomicBool::new(false),
             has_unlogged_refusal: AtomicBool::new(false),
             refusal_log: Arc::clone(log),
             state: Mutex::default(),
@@ -126,10 +130,18 @@ impl ReplicaSet {
         }
     }
 
-    /// Returns the names of the replicas in sync that lacked some writes at the last poll.
-    pub(crate) fn lagging(&self) -> Vec<String> {
+    /// Describes why a wait may not end, if that is known.
+    pub(crate) fn describe_delay(&self) -> Option<String> {
         let state = self.state.lock();
-        state.membership.lagging().map(str::to_owned).collect()
+        if let Some(e) = &state.poll_error {
+            return Some(format!(
+                "a failed replica stays required while polls fail: {}",
+                e.reason()
+            ));
+        }
+
+        let lagging: Vec<_> = state.membership.lagging().collect();
+        (!lagging.is_empty()).then(|| format!("behind: {}", lagging.join(", ")))
     }
 
     /// Applies a report of a primary that is not a poll. Returns `true` if the caller must start the polls.
@@ -157,12 +169,22 @@ impl ReplicaSet {
     pub(crate) fn poll(&self, report: &ReplicationReport) -> bool {
         let mut is_needed = report.is_replicating;
         self.update(|state| {
+            state.poll_error = None;
+            state.refusal.take_if(|(kind, _)| *kind == Refusal::Info);
             state.connected = report.online.len() as u32;
             let changes = state.membership.poll(report);
             is_needed |= state.membership.len() > 0;
             changes
         });
         is_needed
+    }
+
+    /// Records a poll without a report. It does not count, so no replica leaves.
+    pub(crate) fn fail_poll(&self, e: Error) {
+        if is_forbidden(&e) {
+            self.refuse(Refusal::Info, &e);
+        }
+        self.state.lock().poll_error = Some(e);
     }
 
     /// Lets the next report start the polls again.
@@ -212,18 +234,31 @@ impl ReplicaSet {
         }
     }
 
-    /// Stops the waits if `e` shows that the server refuses a command, and returns whether it does. Call
-    /// [`Self::log_refusal`] once no lock is held.
-    #[cold]
-    pub(crate) fn tolerate(&self, refusal: Refusal, e: &Error) -> bool {
-        let is_refused = e.is_permanent_rejection() && !e.is_node_failure();
-        if is_refused {
-            let mut state = self.state.lock();
-            state.refusal = Some((refusal, e.clone()));
-            self.publish(&state);
-            self.has_unlogged_refusal.store(true, Relaxed);
+    /// Returns the number of acknowledgements in the reply to a `WAIT`. If the server refuses the command, no replica is
+    /// required from then on. Call [`Self::log_refusal`] once no lock is held.
+    #[inline]
+    pub(crate) fn count_acknowledgements(&self, reply: Result<u64, Error>) -> Result<u64, Error> {
+        match reply {
+            Ok(_) => self.has_accepted_wait.store(true, Relaxed),
+            // A proxy has its own words for a refusal, but also for the failure of its server.
+            Err(e)
+                if is_forbidden(&e)
+                    || e.is_permanent_rejection() && !self.has_accepted_wait.load(Relaxed) =>
+            {
+                self.refuse(Refusal::Wait, &e);
+                return Ok(0);
+            }
+            Err(_) => {}
         }
-        is_refused
+        reply
+    }
+
+    #[cold]
+    fn refuse(&self, refusal: Refusal, e: &Error) {
+        let mut state = self.state.lock();
+        state.refusal = Some((refusal, e.clone()));
+        self.publish(&state);
+        self.has_unlogged_refusal.store(true, Relaxed);
     }
 
     #[inline]
@@ -248,10 +283,10 @@ impl ReplicaSet {
         self.state.lock().refusal.as_ref().map(|(kind, _)| *kind)
     }
 
-    /// Resumes the waits if `refusal` has stopped them.
-    pub(crate) fn end_refusal(&self, refusal: Refusal) {
+    /// Resumes the waits, because the server accepts `WAIT` again.
+    pub(crate) fn resume_waits(&self) {
         let mut state = self.state.lock();
-        state.refusal.take_if(|(kind, _)| *kind == refusal);
+        state.refusal.take_if(|(kind, _)| *kind == Refusal::Wait);
         self.publish(&state);
     }
 
@@ -282,6 +317,11 @@ impl ReplicaSet {
                      messages (event=replica_left server={server} replica={replica} in_sync={in_sync}); check \
                      the replica and its link"
                 ),
+                Change::NoneInSync => log::warn!(
+                    "no replica has been in sync for a minute, so a failover would lose acknowledged messages \
+                     (event=replicas_not_awaited server={server}); check that `INFO replication` shows their \
+                     offsets advancing"
+                ),
                 Change::Slow(replica) => log::warn_throttled!(
                     self.state.lock().slow_log,
                     "a replica acknowledges later than the others, and delays each publish (event=replica_slow \
@@ -291,4 +331,10 @@ impl ReplicaSet {
             }
         }
     }
+}
+
+/// Returns whether `e` is certainly a refusal of the command itself.
+pub(super) fn is_forbidden(e: &Error) -> bool {
+    use ServerErrorKind::{NoPermission, UnknownCommand};
+    matches!(e.server_error_kind(), Some(NoPermission | UnknownCommand))
 }

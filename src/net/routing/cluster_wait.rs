@@ -7,7 +7,6 @@ use smallvec::SmallVec;
 use super::link::Link;
 use crate::{
     error::Error,
-    net::replicas::Refusal,
     wire::{
         decimal,
         resp::{self, Cursor, Head, error_text},
@@ -106,24 +105,26 @@ impl<'a> ClusterWait<'a> {
 
 /// Compares the reply with the replicas that are in sync now. Returns whether it confirms the link's writes.
 fn apply_in_sync(link: &Link, reply: &[u8], worst: &mut WorstReply) -> bool {
-    if let Some((set, text)) = link.replicas().zip(error_text(reply))
-        && set.tolerate(Refusal::Wait, &Error::server("call", text))
-    {
+    let mut acknowledged = match error_text(reply) {
+        Some(text) => Err(Error::server("call", text)),
+        None => Ok(counts_of(reply).first().copied().unwrap_or(0)),
+    };
+    if let Some(set) = link.replicas() {
+        acknowledged = set.count_acknowledgements(acknowledged);
         set.log_refusal();
-        return true;
     }
 
     let required = link.in_sync();
-    match counts_of(reply)[..] {
-        [acknowledged] if acknowledged >= required.into() => return true,
-        [acknowledged] => {
+    match acknowledged {
+        Ok(acknowledged) if acknowledged >= required.into() => return true,
+        Ok(acknowledged) => {
             let mut counts = [0; 64];
             let mut rest = &mut counts[..];
             let _ = write!(rest, "*2\r\n:{acknowledged}\r\n:{required}\r\n"); // Two numbers fit.
             let unused = rest.len();
             worst.add(&counts[..counts.len() - unused], false);
         }
-        _ => worst.add(reply, false),
+        Err(_) => worst.add(reply, false),
     }
     false
 }

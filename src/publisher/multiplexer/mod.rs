@@ -10,7 +10,7 @@
 //!
 //! If the server has replicas, each write ends with a *wait*, whose reply confirms all earlier commands. A wait blocks
 //! the commands behind it, so calls that arrive meanwhile stay queued, and form the next write. A wait that ends without
-//! confirming is repeated with that write.
+//! confirming is repeated alone, because a lagging replica would never catch up with a wait behind ever newer commands.
 //!
 //! Invariants:
 //!
@@ -198,7 +198,7 @@ impl<T: Transport> Multiplexer<T> {
             false
         };
 
-        state.push(command.len(), Some(Arc::clone(waiter)));
+        state.push(command.len(), waiter);
 
         if state.has_writer || state.wait_end.is_some() {
             state.queue.extend_from_slice(command);
@@ -276,12 +276,7 @@ impl<T: Transport> Multiplexer<T> {
                 return state;
             }
 
-            if !state.unconfirmed.is_empty() || self.transport.needs_wait() {
-                self.queue_wait(&mut state);
-            }
-
-            let spare = mem::take(&mut state.spare);
-            let mut bytes = mem::replace(&mut state.queue, spare);
+            let mut bytes = self.take_next_write(&mut state);
             state = self.write(state, &bytes, call.deadline, mem::take(&mut check_idle));
             bytes.clear();
 
@@ -297,12 +292,21 @@ impl<T: Transport> Multiplexer<T> {
         state
     }
 
-    fn queue_wait(&self, state: &mut MultiplexerState<T::Reply>) {
-        let start = state.queue.len();
-        let time = self.transport.encode_wait(&mut state.queue);
-        state.push(state.queue.len() - start, None);
-        state.wait_end = Some(state.queued);
-        self.wait_ms.store(clock::ceil_ms(time), Ordering::Relaxed);
+    /// Returns the queued commands, with a wait if they need one. Unconfirmed calls get a wait of their own first.
+    fn take_next_write(&self, state: &mut MultiplexerState<T::Reply>) -> Vec<u8> {
+        let mut bytes = mem::take(&mut state.spare);
+        let is_repeated = !state.unconfirmed.is_empty();
+        if !is_repeated {
+            mem::swap(&mut bytes, &mut state.queue);
+        }
+
+        if is_repeated || self.transport.needs_wait() {
+            let commands = bytes.len();
+            let time = self.transport.encode_wait(&mut bytes);
+            state.insert_wait(commands, bytes.len() - commands);
+            self.wait_ms.store(clock::ceil_ms(time), Ordering::Relaxed);
+        }
+        bytes
     }
 
     /// Waits for the reply, acting as reader or writer when required.

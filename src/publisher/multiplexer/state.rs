@@ -72,10 +72,27 @@ impl<A> MultiplexerState<A> {
 
     /// Adds a request of `len` bytes, which the caller then queues or writes.
     #[inline]
-    pub(super) fn push(&mut self, len: usize, waiter: Option<Arc<Waiter<A>>>) {
+    pub(super) fn push(&mut self, len: usize, waiter: &Arc<Waiter<A>>) {
         self.queued += len as u64;
-        let end = self.queued;
-        self.pending.push_back(PendingRequest { end, waiter });
+        self.pending.push_back(PendingRequest {
+            end: self.queued,
+            waiter: Some(Arc::clone(waiter)),
+        });
+    }
+
+    /// Adds a wait of `len` bytes, which follows the first `after` bytes that are not submitted yet.
+    pub(super) fn insert_wait(&mut self, after: usize, len: usize) {
+        let start = self.submitted + after as u64;
+        let at = self.pending.partition_point(|request| request.end <= start);
+        for later in self.pending.range_mut(at..) {
+            later.end += len as u64;
+        }
+
+        let end = start + len as u64;
+        self.pending
+            .insert(at, PendingRequest { end, waiter: None });
+        self.queued += len as u64;
+        self.wait_end = Some(end);
     }
 
     /// Returns whether commands or another wait can be written now.

@@ -276,16 +276,20 @@ fn calls_queued_during_a_wait_share_the_next_one() {
     let a = call(&mux, "a", LONG);
     let [b, c] = ["b", "c"].map(|c| call(&mux, c, LONG));
 
-    // The first wait ends too early, so the second must also confirm `a`. An error needs none.
+    // The first wait ends too early, and is repeated without newer commands.
     mux.transport.push_reply("+1\r\n:0\r\n");
-    assert_written(&mux, &["aW", "bcW"]);
-    mux.transport.push_reply("+2\r\n-ERR no\r\n:0\r\n");
-    assert_eq!(outcome(&c), Outcome::NotApplied);
-    assert_written(&mux, &["aW", "bcW", "W"]);
-    assert!(a.try_recv().is_err() && b.try_recv().is_err());
-
+    assert_written(&mux, &["aW", "W"]);
+    assert!(a.try_recv().is_err());
     mux.transport.push_reply(":1\r\n");
-    assert_eq!([&a, &b].map(|call| result_of(call).unwrap()), ["1", "2"]);
+    assert_eq!(result_of(&a).unwrap(), "1");
+    assert_written(&mux, &["aW", "W", "bcW"]);
+
+    // An error needs no wait.
+    mux.transport.push_reply("+2\r\n-ERR no\r\n");
+    assert_eq!(outcome(&c), Outcome::NotApplied);
+    assert!(b.try_recv().is_err());
+    mux.transport.push_reply(":1\r\n");
+    assert_eq!(result_of(&b).unwrap(), "2");
 }
 
 #[test]

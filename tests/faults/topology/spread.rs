@@ -538,7 +538,9 @@ impl FailingConsumer {
         ways.map(|(name, mode, commit)| {
             // The timeout also limits each wait for the replica.
             let settings = Settings::default().connect_timeout(2 * SECOND);
-            let settings = settings.url(cluster.url()).with_topic(topic, spread());
+            // The tests publish while the replica is frozen. Dead letters wait for it in any case.
+            let unconfirmed = spread().wait_for_replicas(0);
+            let settings = settings.url(cluster.url()).with_topic(topic, unconfirmed);
             let streams = Streams::open(settings).unwrap();
 
             let builder = match commit {

@@ -521,6 +521,13 @@ fn trimming(peaks: &mut Peaks) {
     peaks.wait_for_nonzero(&streams, &known);
 }
 
+fn replicas(peaks: &mut Peaks) {
+    let pair = replication::Replicated::start();
+    let streams = open(&pair.primary.url(), "m-replicas", 1);
+    let _publisher = streams.publisher("m-replicas").unwrap();
+    peaks.wait_for_nonzero(&streams, &["streams.replicas.in_sync"]);
+}
+
 #[test]
 fn every_metric_becomes_nonzero() {
     let mut peaks = Peaks::default();
@@ -531,6 +538,7 @@ fn every_metric_becomes_nonzero() {
     queueing(&mut peaks);
     gaps(&mut peaks);
     trimming(&mut peaks);
+    replicas(&mut peaks);
     let names = Metrics::instruments().map(|i| i.name);
     let unseen: Vec<_> = names.filter(|name| !peaks.is_seen(name)).collect();
     assert!(unseen.is_empty(), "{unseen:?}");

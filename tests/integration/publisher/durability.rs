@@ -84,10 +84,15 @@ fn every_api_waits_for_the_replica_and_reports_the_id_on_timeout() {
             }
         }
 
-        // Callers of one publisher do not queue behind each other's waits.
+        // A caller that stays queued behind the wait of another stores nothing.
         let shared = streams.publisher("t").unwrap();
         for shared in vec![shared; 4] {
-            s.spawn(move || ids.push(unconfirmed(shared.publish("", "", "")).ids[0].to_string()));
+            s.spawn(move || match shared.publish("", "", "") {
+                Err(e) if e.outcome() == Outcome::NotApplied => {
+                    assert_eq!(Unconfirmed::of(&e).unwrap().ids, [], "{e}");
+                }
+                stored => ids.push(unconfirmed(stored).ids[0].to_string()),
+            });
         }
     });
 
@@ -106,7 +111,8 @@ fn every_api_waits_for_all_required_replicas() {
         for api in 0..publish_apis(&streams, "t").len() {
             let streams = &streams;
             s.spawn(move || {
-                let (_, publish) = publish_apis(streams, "t").swap_remove(api);
+                let own = Streams::open(streams.settings().clone()).unwrap();
+                let (_, publish) = publish_apis(&own, "t").swap_remove(api);
                 unconfirmed(publish(message("")));
             });
         }

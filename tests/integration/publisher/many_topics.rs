@@ -181,7 +181,8 @@ fn waiting_and_rejected_topics_do_not_affect_others() {
         publish_both_ways(&all[1]);
         assert!(!waiting.is_finished());
         let after = connections(&server, "streams-pub");
-        assert_eq!((&after[..2], after.len()), (&before[..], 3));
+        // The durable topic has its own shared connection, and its own pool.
+        assert_eq!((&after[..2], after.len()), (&before[..], 4));
         server.kill();
     });
 }

@@ -195,7 +195,8 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     assert!(group.starts_with("__streamlane-ensure-"), "{group}");
 
     let read = "HMGET re:m:{t1} partitions v partitioner coLocated".to_owned();
-    let mut want = vec![read.clone()];
+    let info = "INFO server stats replication".to_owned(); // In the handshake of each connection.
+    let mut want = vec![info.clone(), read.clone()];
 
     // Probe for streams under other keys.
     want.extend(["EXISTS re:s:{t1}:0", "EXISTS re:s:t1:0"].map(String::from));
@@ -238,7 +239,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
         want.extend((0..4).map(|p| format!("XLEN re:s:{{t1}}:{p}")));
     }
     want.push("MEMORY USAGE re:di:{t1} SAMPLES 200".into());
-    want.extend(["ZADD re:topics 0 t1", "INFO server stats replication"].map(String::from)); // Not part of RedisEvents.
+    want.extend(["ZADD re:topics 0 t1".to_owned(), info]); // Not part of RedisEvents.
     want.extend([(0, 0), (1, 1), (2, 0)].map(|(n, p)| {
         format!("XADD re:s:{{t1}}:{p} * b body-{n} t T k key-{n} c c1 h 6:source3:web1:k1:v")
     }));

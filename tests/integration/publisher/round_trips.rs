@@ -384,8 +384,10 @@ fn wait_for_replicas_is_sent_with_the_write() {
                 wait_until(api.name, || stream_len(primary, TOPIC, 0) > before);
                 let has_waited = eventually(WAIT_TIMEOUT, || {
                     let clients = command_text(primary, &["CLIENT", "LIST"]);
-                    let mut own = clients.lines().filter(|line| line.contains(api.client));
-                    own.all(|line| line.contains("cmd=wait"))
+                    let own = clients.lines().filter(|line| line.contains(api.client));
+                    // The connection of the set-up can still be unused.
+                    let mut used = own.filter(|line| !line.contains("cmd=script|load"));
+                    used.clone().count() > 0 && used.all(|line| line.contains("cmd=wait"))
                 });
 
                 let is_held_back = !call.is_finished();

@@ -28,6 +28,7 @@ impl Deployment {
                     Change::Joined(name) => format!("+{name}@{}", self.polls),
                     Change::Left(name) => format!("-{name}@{}", self.polls),
                     Change::Slow(name) => format!("~{name}@{}", self.polls),
+                    Change::NoneInSync => format!("!@{}", self.polls),
                 };
                 self.changes.extend(changes.into_iter().map(describe));
             }
@@ -39,6 +40,7 @@ impl Deployment {
         let now = 10_000 + 100 * u64::from(self.polls);
         self.report.offset = now;
         self.report.online.clear();
+        self.report.has_replicas = false;
 
         let replicas = ["a", "b"].into_iter().zip(&mut self.acknowledged);
         for (state, (name, acknowledged)) in states.split(',').zip(replicas) {
@@ -47,6 +49,7 @@ impl Deployment {
                 "far" => (now - 30, self.polls),
                 "2s" => (now - 800, self.polls),
                 "5s" => (now - 2000, self.polls),
+                "stuck" => (1, self.polls),
                 "loading" => (0, self.polls),
                 // Without a waiting client, a replica acknowledges once a second.
                 "unasked" if self.polls % 4 == 1 => (now - 1, self.polls),
@@ -56,6 +59,7 @@ impl Deployment {
             };
 
             let (offset, heard) = *acknowledged;
+            self.report.has_replicas = true;
             self.report.online.push(Replica {
                 name: name.to_owned(),
                 offset,
@@ -70,7 +74,8 @@ fn replicas_join_and_leave_by_the_rules() {
     for (phases, evidence, expected) in [
         // Joining.
         ("200:ok,unasked", Selected, "+a@1 +b@1"),
-        ("200:loading", Selected, ""),
+        ("900:loading", Selected, "!@240"),
+        ("900:gone", Selected, ""),
         ("20:loading 1:ok", Selected, "+a@21"),
         ("20:gone 20:2s 1:ok", Selected, "+a@41"),
         ("20:gone 20:unasked", Selected, "+a@21"),
@@ -96,6 +101,7 @@ fn replicas_join_and_leave_by_the_rules() {
         ("8:ok 200:gone", Selected, "+a@1 -a@20"),
         ("8:ok 2:gone 200:loading", Selected, "+a@1 -a@20"),
         ("8:ok 200:frozen", Selected, "+a@1 -a@128"),
+        ("200:stuck", Selected, "+a@1 -a@120"),
         (
             "8:ok,ok 200:frozen,frozen",
             Selected,

@@ -144,6 +144,46 @@ fn backlog_survives_a_connection_that_is_cut_between_two_waits() {
 }
 
 #[test]
+fn chunks_before_a_lost_connection_still_wait_for_the_replica() {
+    let pair = Replicated::start();
+    let relay = Relay::to(&pair.primary).unwrap();
+    let buffered = BufferedPublisherSettings::default().batch_size(CHUNK);
+    let settings =
+        limited_settings(&relay.url(), TOO_LONG).with_buffered_publisher(TOPIC, buffered);
+    let (streams, _publisher) = open_in_sync(&pair.primary, settings);
+    let mut buffered = streams.buffered(TOPIC).unwrap();
+    let enqueue = || buffered.enqueue_tracked(&Record::new("T", "")).unwrap();
+    final_result(enqueue(), WAIT_TIMEOUT).unwrap();
+
+    // The backlog grows while the replica has confirmed a message, and the client has no reply yet.
+    relay.fault(Direction::Replies, Fault::BlackHole);
+    let held = enqueue();
+    wait_until("the held message", || {
+        stream_len(&pair.replica, TOPIC, 0) == 2
+    });
+    wait_for_acknowledgement(&pair.primary);
+    let mut backlog: Vec<_> = (0..CHUNKS * CHUNK).map(|_| enqueue()).collect();
+
+    pair.stall();
+    let waits = call_count(&pair.primary, "wait");
+    relay.fault_existing(Direction::Requests, Fault::CutAfter(12_000));
+    relay.fault(Direction::Replies, Fault::Pass);
+    final_result(held, WAIT_TIMEOUT).unwrap();
+    wait_until("a repeated wait", || {
+        call_count(&pair.primary, "wait") > waits + 1
+    });
+
+    assert!(stream_len(&pair.primary, TOPIC, 0) > 2);
+    assert!(backlog[0].wait(SOON).is_err());
+    pair.catch_up();
+    buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
+    assert_eq!(
+        stream_len(&pair.replica, TOPIC, 0),
+        i64::from(2 + CHUNKS * CHUNK)
+    );
+}
+
+#[test]
 fn backlog_survives_a_denied_xadd() {
     send_backlogs(|backlog| {
         backlog.advance();

@@ -28,18 +28,12 @@ pub fn open_without_waits(url: &str) -> Streams {
     Streams::open(settings.with_topic(TOPIC, topic)).unwrap()
 }
 
-/// Opens a client, and waits until it has seen the only replica of `primary` catch up.
-///
-/// A replica that is only presumed to be in sync would leave the set after 3 s of a stall.
+/// Opens a client that counts the only replica of `primary` as in sync.
 pub fn open_in_sync(primary: &PrivateServer, settings: Settings) -> (Streams, Publisher) {
     wait_for_acknowledgement(primary);
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher(TOPIC).unwrap();
     wait_for_in_sync(&streams, &[1]);
-
-    wait_for_polls(primary);
-    wait_for_acknowledgement(primary);
-    wait_for_polls(primary);
     (streams, publisher)
 }
 
@@ -63,15 +57,6 @@ pub fn wait_for_acknowledgement(primary: &PrivateServer) {
     client.command(&["INCR", &key]).unwrap();
     wait_until("the replica to acknowledge a write", || {
         client.command(&["WAIT", "1", "500"]).unwrap().int() == Some(1)
-    });
-}
-
-/// Waits until `primary` has received two `INFO` commands, apart from those of this function.
-fn wait_for_polls(primary: &PrivateServer) {
-    let mut expected = call_count(primary, "info") + 2;
-    wait_until("two polls", || {
-        expected += 1;
-        call_count(primary, "info") >= expected
     });
 }
 

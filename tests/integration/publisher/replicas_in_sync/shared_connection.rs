@@ -104,3 +104,32 @@ fn calls_keep_waiting_after_their_connection_is_killed() {
         assert_eq!(sorted(stored), sorted(acknowledged.all()), "{topic}");
     }
 }
+
+#[test]
+fn message_that_is_found_on_a_full_server_still_waits() {
+    let pair = Replicated::start();
+    let (_streams, publisher) = open_both_topics(&pair);
+    publisher.publish("", "T", "first").unwrap();
+
+    pair.stall();
+    thread::scope(|s| {
+        let call = s.spawn(|| publisher.publish("", "T", "second"));
+        wait_until("the unconfirmed message", || {
+            stream_len(&pair.primary, TOPIC, 0) == 2
+        });
+        run_command(&pair.primary, &["CONFIG", "SET", "maxmemory", "1"]);
+
+        kill_connections(&pair.primary, CONNECTION_NAME);
+        let enough = call_count(&pair.primary, "wait") + 2;
+        let is_waiting = testing::eventually(WAIT_TIMEOUT, || {
+            call.is_finished() || call_count(&pair.primary, "wait") >= enough
+        });
+        let is_early = call.is_finished();
+
+        run_command(&pair.primary, &["CONFIG", "SET", "maxmemory", "0"]);
+        pair.catch_up();
+        call.join().unwrap().unwrap();
+        assert!(is_waiting && !is_early);
+    });
+    assert_eq!(stream_len(&pair.replica, TOPIC, 0), 2);
+}

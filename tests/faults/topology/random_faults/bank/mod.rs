@@ -115,6 +115,7 @@ fn book(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
 fn settings(url: &str, tag: &str) -> Settings {
     // The check needs all messages, also after the server was out of memory.
     let topic = TopicSettings::default()
+        .wait_for_replicas(0) // Failovers must lose inputs too.
         .when_full(WhenFull::DropOldest)
         .max_len(MAX_TRANSFERS);
     Settings::default()
