@@ -100,7 +100,7 @@ fn compare_backlogs(bench: &Bench, title: &str, count: u32, body: &[u8]) -> Benc
     let messages = (bench.options.entries / 10) as usize;
     let record = Record::new(TYPE, body).key(KEY);
     let run = |streams: &Streams| {
-        let publisher = streams.buffered(TOPIC)?;
+        let mut publisher = streams.buffered(TOPIC)?;
         run_single(bench, messages, || {
             for _ in 0..messages {
                 publisher.enqueue(&record)?;
