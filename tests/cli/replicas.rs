@@ -73,5 +73,14 @@ fn doctor_names_a_refused_command_of_the_wait() {
             .filter(|(_, text)| output.out.contains(text));
         let named: Vec<_> = named.map(|(command, _)| *command).collect();
         assert_eq!(named, expected.as_slice(), "{rule}: {output:?}");
+
+        // A plain message needs no barrier.
+        let output = run(
+            primary,
+            &["publish", "orders", "--create", "--type", "T", "body"],
+        );
+        let warnings = output.err.matches("event=replicas_not_awaited").count();
+        let is_refused = matches!(expected, Some("WAIT" | "INFO"));
+        assert_eq!(warnings, usize::from(is_refused), "{rule}: {output:?}");
     }
 }

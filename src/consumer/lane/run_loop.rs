@@ -287,7 +287,7 @@ fn new_io(control: &Control) -> LaneIo {
     let spec = control.spec();
     let target = env.target.for_key(&spec.key).with_history();
     let name = spec.client_name.clone();
-    LaneIo::new(env, target, name, Arc::clone(&spec.interrupt))
+    LaneIo::new(env, &target, name, Arc::clone(&spec.interrupt))
 }
 
 fn new_fetcher(control: &Control, io: LaneIo) -> Fetcher {

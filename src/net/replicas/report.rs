@@ -41,7 +41,7 @@ impl ReplicationReport {
         let mut is_promoted = false;
         for (name, value) in info.lines().filter_map(|line| line.split_once(':')) {
             match name {
-                "run_id" => report.run_id = value.to_owned(),
+                "run_id" => value.clone_into(&mut report.run_id),
                 "role" => report.is_replica = value != "master",
                 "master_replid2" => earlier_id = Some(value.to_owned()),
                 "second_repl_offset" => is_promoted = value != "-1",

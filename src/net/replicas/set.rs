@@ -26,7 +26,8 @@ use crate::{
 pub struct ReplicaStatus {
     /// The address of the primary.
     pub server: String,
-    /// The number of replicas in sync. By default, a publish waits for all of them.
+    /// The number of replicas in sync. By default, a publish waits for all of them. It is 0 while the server
+    /// refuses `WAIT`.
     pub in_sync: u32,
     /// The number of replicas that are connected and have received their snapshot, including those that lag.
     pub connected: u32,
@@ -125,7 +126,7 @@ impl ReplicaSet {
         let state = self.state.lock();
         ReplicaStatus {
             server: self.server.clone(),
-            in_sync: state.membership.len(),
+            in_sync: self.required(),
             connected: state.connected,
         }
     }

@@ -547,7 +547,7 @@ fn model_timeout_during_a_wait_does_not_affect_other_callers() {
 fn model_disconnect_during_a_wait_fails_the_unconfirmed_calls() {
     run_callers_bounded(
         Some(2),
-        || Echo::replicated(Echo::replying(3, AfterReplies::HangUp), 1),
+        || Echo::replicated(Echo::replying(3, AfterReplies::HangUp), 2),
         [CallTimeout::Long; 3],
         |mux, results| {
             assert!(results.iter().flatten().all(Result::is_err));

@@ -14,8 +14,10 @@ use streamlane::__private::Escaped;
 pub(super) static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
 
 /// Warnings about possible message loss, which are shown even without `--verbose`.
-const ALWAYS_SHOWN: [&str; 4] = [
+const ALWAYS_SHOWN: [&str; 6] = [
     "grow_with_foreign_members",
+    "replica_left",
+    "replicas_not_awaited",
     "retention_not_recorded",
     "retention_setting_ignored",
     "trimming_suspended",
@@ -23,6 +25,7 @@ const ALWAYS_SHOWN: [&str; 4] = [
 
 /// Connection logs are hidden by default, because commands report connection errors themselves.
 const NET_LOG_TARGET: &str = "streamlane::net::";
+const REPLICAS_LOG_TARGET: &str = "streamlane::net::replicas";
 
 struct Logger {
     verbose: bool,
@@ -30,7 +33,10 @@ struct Logger {
 
 impl Log for Logger {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        self.verbose || !metadata.target().starts_with(NET_LOG_TARGET)
+        let target = metadata.target();
+        self.verbose
+            || !target.starts_with(NET_LOG_TARGET)
+            || target.starts_with(REPLICAS_LOG_TARGET)
     }
 
     fn log(&self, record: &Record<'_>) {

@@ -34,7 +34,7 @@ impl OfflineLane {
         batch.payloads.is_offline = true;
 
         Self {
-            io: LaneIo::new(env, Arc::clone(&env.target), String::new(), Arc::default()),
+            io: LaneIo::new(env, &env.target, String::new(), Arc::default()),
             batch,
             dispatcher,
             control,

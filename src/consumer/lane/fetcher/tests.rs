@@ -78,12 +78,7 @@ fn limited_fetcher(stub: &Stub, settings: ConsumerSettings, max_entry_bytes: usi
         max_entry_bytes,
         ..ConsumerEnv::for_test(&stub.url(), settings)
     });
-    let io = LaneIo::new(
-        &env,
-        Arc::clone(&env.target),
-        "fetcher".into(),
-        Arc::default(),
-    );
+    let io = LaneIo::new(&env, &env.target, "fetcher".into(), Arc::default());
 
     Rig {
         fetcher: Fetcher::new(&env, io, b"s"[..].into(), Some(0), Arc::default()),

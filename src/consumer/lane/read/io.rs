@@ -35,7 +35,7 @@ impl LaneIo {
     /// Does not connect. `interrupt` ends the connection's waits.
     pub(crate) fn new(
         env: &Arc<ConsumerEnv>,
-        target: Arc<Target>,
+        target: &Target,
         client_name: String,
         interrupt: Arc<Interrupt>,
     ) -> Self {
@@ -43,9 +43,18 @@ impl LaneIo {
         let topic = &env.topic_settings;
         let may_be_spread = !topic.co_locate_partitions || topic.has_existing_streams();
         let waits = may_be_spread && target.is_in_cluster() && !env.is_live();
+        Self::unconnected(env, target.with_replicas(waits), client_name, interrupt)
+    }
+
+    fn unconnected(
+        env: &Arc<ConsumerEnv>,
+        target: Arc<Target>,
+        client_name: String,
+        interrupt: Arc<Interrupt>,
+    ) -> Self {
         Self {
             env: Arc::clone(env),
-            target: target.with_replicas(waits),
+            target,
             client_name,
             interrupt,
             connection: None,
@@ -59,7 +68,7 @@ impl LaneIo {
     pub(crate) fn take(&mut self) -> Self {
         let target = Arc::clone(&self.target);
         let interrupt = Arc::clone(&self.interrupt);
-        let unconnected = Self::new(&self.env, target, self.client_name.clone(), interrupt);
+        let unconnected = Self::unconnected(&self.env, target, self.client_name.clone(), interrupt);
         std::mem::replace(self, unconnected)
     }
 

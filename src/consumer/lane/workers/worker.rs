@@ -32,7 +32,7 @@ pub(crate) fn run_worker(
     // A stop does not interrupt this connection, because it sends the final acknowledgements.
     let env = &resources.env;
     let client_name = client_name(&["streams-worker", &env.topic, &env.name, &env.member]);
-    let mut io = LaneIo::new(env, Arc::clone(&env.target), client_name, Arc::default());
+    let mut io = LaneIo::new(env, &env.target, client_name, Arc::default());
     let mut batch = FetchedBatch::new(env, &resources.arenas);
     let _scope = env.topic_id.enter_handler();
 

@@ -93,7 +93,7 @@ impl WriteLog {
     }
 
     fn message(&self, n: u64) -> Record<'static> {
-        Record::new("T", &self.body(n)).key("k").into_owned()
+        Record::new("T", self.body(n)).key("k").into_owned()
     }
 
     fn record<T>(&self, n: u64, result: Result<T, impl Display>) {
