@@ -123,15 +123,16 @@ impl Drop for ReplicaPoll {
 impl ReplicaPoll {
     /// Returns `false` if the set needs no more polls.
     fn poll(&mut self) -> Result<bool> {
-        if !self.select_server() {
-            // A replaced cluster node can be promoted again, with the connections that it still has.
-            return Ok(self.set.has_connections());
-        }
+        let is_selected = self.select_server();
         if !self.retry_refused()? {
             return Ok(true);
         }
 
         let mut report = self.read()?;
+        if !is_selected && !self.set.is_source_of(&report) {
+            // A replaced cluster node can be promoted again, with the connections that it still has.
+            return Ok(self.set.has_connections());
+        }
         if !self.set.is_source_of(&report) {
             // The pooled connection may lead to an earlier server.
             self.connection.close_all();
@@ -153,7 +154,8 @@ impl ReplicaPoll {
         Ok(is_needed)
     }
 
-    /// Directs the connection to the set's cluster node. Returns `false` if that is not a primary.
+    /// Directs the connection to the set's cluster node. Returns `false` if no primary has its address, and
+    /// keeps the slot, because the node may only have announced another address.
     fn select_server(&mut self) -> bool {
         let target = Arc::clone(self.connection.target());
         if !target.is_in_cluster() || target.has_replica_set(&self.set) {

@@ -78,9 +78,16 @@ impl Membership {
         self.members.len() as u32
     }
 
-    /// Returns the names of the members that lacked some writes at the last poll.
+    /// Returns the names of the members that were furthest behind at the last poll. Each `WAIT` adds to the primary's
+    /// offset, so the others are rarely quite caught up either.
     pub(super) fn lagging(&self) -> impl Iterator<Item = &str> {
-        let lagging = self.members.iter().filter(|member| member.behind > 0);
+        let worst = self
+            .members
+            .iter()
+            .map(|m| m.behind)
+            .max()
+            .filter(|n| *n > 0);
+        let lagging = self.members.iter().filter(move |m| Some(m.behind) == worst);
         lagging.map(|member| &*member.name)
     }
 

@@ -1,9 +1,11 @@
 //! Each cluster node has its own replicas in sync, and `wait_for_fsync` adds to their wait.
 
+use std::thread;
+
 use streamlane::{
     config::TopicSettings,
     publisher::Unconfirmed,
-    testing::{Aof, PrivateServer},
+    testing::{Aof, PrivateServer, Relay},
     *,
 };
 
@@ -64,6 +66,27 @@ fn batch_of_a_spread_topic_waits_for_each_node_separately() {
     send_all();
     assert!(call_count(alone, "xadd") > 0);
     assert_eq!(call_count(alone, "wait"), 0);
+}
+
+#[test]
+fn replica_leaves_while_its_primary_announces_another_address() {
+    let cluster = replicated_cluster(PrivateServer::builder(), 1);
+    let [primary, replica] = [0, 1].map(|n| &cluster.nodes()[n]);
+    let settings = limited_settings(&primary.tcp_url(), WAIT_TIMEOUT);
+    let (streams, publisher) = open_in_sync(primary, settings);
+    let relay = Relay::to(primary).unwrap();
+
+    replica.pause().unwrap();
+    thread::scope(|s| {
+        let call = s.spawn(|| publisher.publish("", "T", ""));
+        wait_until("the message", || stream_len(primary, TOPIC, 0) == 1);
+
+        let port = relay.addr().port().to_string();
+        run_command(primary, &["CONFIG", "SET", "cluster-announce-port", &port]);
+        wait_for_in_sync(&streams, &[]); // No publisher has connected to the new address.
+        replica.kill();
+        call.join().unwrap().unwrap();
+    });
 }
 
 fn assert_fsync_needs_only_the_primarys_disk(primary: &PrivateServer, replica: &PrivateServer) {
