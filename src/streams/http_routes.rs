@@ -1,6 +1,10 @@
 //! Routes of the HTTP endpoint.
 
-use std::{net::ToSocketAddrs, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, ToSocketAddrs},
+    sync::Arc,
+    time::Duration,
+};
 
 use serde_json::{Value, json};
 
@@ -40,8 +44,12 @@ impl Streams {
     ///   values of [`PartitionStatus`]. In particular, `oldest_age_ms` is the estimate in
     ///   [`PartitionStatus::lag`].
     ///
-    /// There is no authentication, and responses include names and error messages, so bind to a
-    /// loopback or pod address. Up to 32 clients are served concurrently, for at most 5 s each; a
+    /// Only a peer on loopback gets descriptions, because they can quote a handler's error, a panic or a message. Any
+    /// other peer gets the same status code with only the status and the cause, and `null` for `description` and `reason`
+    /// in `/status`. A proxy on the same host or in the same pod counts as a peer on loopback.
+    ///
+    /// There is no authentication, and every peer can read the names of topics, consumers, instances, servers and error
+    /// types, so bind to a loopback or pod address. Up to 32 clients are served concurrently, for at most 5 s each; a
     /// further client evicts the oldest. Request bodies are not read.
     ///
     /// The server does not keep the `Streams` alive. After its last clone is dropped, `/healthz`
@@ -63,54 +71,91 @@ impl Streams {
     /// Fails if the address cannot be bound or the thread cannot be spawned.
     pub fn serve_http(&self, addr: impl ToSocketAddrs) -> Result<HttpServer> {
         let weak = self.downgrade();
-        HttpServer::start(addr, Arc::new(move |path| route(&weak, path)))
+        HttpServer::start(addr, Arc::new(move |path, peer| route(&weak, path, peer)))
     }
 }
 
-fn route(weak: &WeakStreams, path: &str) -> HttpResponse {
-    let render = match path {
-        "/" => |_: &Streams| HttpResponse::text(HttpResponse::OK, INDEX),
-        "/metrics" => |s: &Streams| HttpResponse::ok(METRICS, s.metrics().to_prometheus()),
-        "/healthz" => |s: &Streams| liveness(&s.health()),
-        "/readyz" => |s: &Streams| readiness(&s.health()),
+/// What a peer may read.
+#[derive(Clone, Copy, PartialEq)]
+enum Detail {
+    /// Names, numbers and enums.
+    Causes,
+    /// Also free text, which can contain the application's data.
+    Descriptions,
+}
+
+impl Detail {
+    fn for_peer(peer: IpAddr) -> Self {
+        // A listener on `[::]` reports an IPv4 peer as a mapped address.
+        if peer.to_canonical().is_loopback() {
+            Self::Descriptions
+        } else {
+            Self::Causes
+        }
+    }
+
+    /// Returns `text` if the peer may read it. All free text in a response must pass through here.
+    fn reveal<T>(self, text: T) -> Option<T> {
+        (self == Self::Descriptions).then_some(text)
+    }
+}
+
+fn route(weak: &WeakStreams, path: &str, peer: IpAddr) -> HttpResponse {
+    let render: fn(&Streams, Detail) -> HttpResponse = match path {
+        "/" => |_, _| HttpResponse::text(HttpResponse::OK, INDEX),
+        "/metrics" => |s, _| HttpResponse::ok(METRICS, s.metrics().to_prometheus()),
+        "/healthz" => |s, detail| liveness(&s.health(), detail),
+        "/readyz" => |s, detail| readiness(&s.health(), detail),
         "/status" => {
-            |s: &Streams| HttpResponse::ok(JSON, escape_json(&format!("{:#}\n", status(s))))
+            |s, detail| HttpResponse::ok(JSON, escape_json(&format!("{:#}\n", status(s, detail))))
         }
         _ => return HttpResponse::text(HttpResponse::NOT_FOUND, "not found\n"),
     };
 
     match weak.upgrade() {
-        Some(streams) => render(&streams),
+        Some(streams) => render(&streams, Detail::for_peer(peer)),
         None => HttpResponse::text(HttpResponse::UNAVAILABLE, "stopped\n"),
     }
 }
 
-fn liveness(health: &Health) -> HttpResponse {
+fn liveness(health: &Health, detail: Detail) -> HttpResponse {
     if health.is_live() {
         return HttpResponse::text(HttpResponse::OK, "alive\n");
     }
-    let failures = health.liveness_failures.join("\n");
-    HttpResponse::text(HttpResponse::UNAVAILABLE, failures + "\n")
+    let failures = detail.reveal(health.liveness_failures.join("\n"));
+    let text = failures.unwrap_or_else(|| format!("needs a restart: {}", summary(health)));
+    HttpResponse::text(HttpResponse::UNAVAILABLE, text + "\n")
 }
 
-fn readiness(health: &Health) -> HttpResponse {
+fn readiness(health: &Health, detail: Detail) -> HttpResponse {
     let status = if health.is_ready() {
         HttpResponse::OK
     } else {
         HttpResponse::UNAVAILABLE
     };
-    HttpResponse::text(status, format!("{health}\n"))
+    let description = detail.reveal(health.to_string());
+    let text = description.unwrap_or_else(|| summary(health));
+    HttpResponse::text(status, text + "\n")
 }
 
-fn status(streams: &Streams) -> Value {
+/// Formats `health` without its description.
+fn summary(health: &Health) -> String {
+    match health.cause {
+        Cause::Healthy => format!("{:?}", health.status),
+        cause => format!("{:?} ({cause})", health.status),
+    }
+}
+
+fn status(streams: &Streams, detail: Detail) -> Value {
     let health = streams.health();
+    let partitions = streams.partitions();
     let mut status = json!({
         "health": {
             "status": health.status,
             "cause": health.cause,
-            "description": health.description,
+            "description": detail.reveal(&health.description),
         },
-        "partitions": streams.partitions().iter().map(partition).collect::<Vec<_>>(),
+        "partitions": partitions.iter().map(|p| partition(p, detail)).collect::<Vec<_>>(),
         "ownership": streams.ownership().iter().map(ownership).collect::<Vec<_>>(),
         "replicas": health.replicas,
         "published": streams.publish_stats(),
@@ -126,14 +171,14 @@ fn ms(time: Option<Duration>) -> Value {
 }
 
 /// Unknown values are `null`.
-fn partition(p: &PartitionStatus) -> Value {
+fn partition(p: &PartitionStatus, detail: Detail) -> Value {
     json!({
         "topic": &*p.topic,
         "consumer": &*p.consumer,
         "partition": p.partition.partition().map_or(json!("retry"), Value::from),
         "lane_state": format!("{:?}", p.state),
         "cause": diagnose(p).first().map_or(Cause::Healthy, |problem| problem.cause),
-        "reason": p.reason,
+        "reason": detail.reveal(&p.reason),
         "in_state_ms": ms(Some(p.in_state)),
         "position": (p.position.id != StreamId::MIN).then(|| p.position.id.to_string()),
         "tail": p.tail.filter(|id| *id != StreamId::MIN).map(|id| id.to_string()),
@@ -169,4 +214,85 @@ fn ownership(o: &Ownership) -> Value {
         "members": o.members,
         "unowned_for_ms": ms(o.unowned_for),
     })
+}
+
+#[cfg(all(test, feature = "testing"))]
+mod tests {
+    use super::*;
+    use crate::{
+        HandlerResult, Message, Settings,
+        config::{OnError, TopicSettings},
+        health::{HealthContext, evaluate},
+        testing::{PrivateServer, eventually},
+    };
+
+    const SECRET: &str = "ann@example.com";
+
+    #[test]
+    fn only_a_peer_on_loopback_reads_the_text_of_a_failure() {
+        let handlers: [fn(&Message<'_>) -> HandlerResult; 3] = [
+            |_| Err(SECRET.into()),
+            |_| panic!("{SECRET}"),
+            |message| Err(String::from_utf8_lossy(message.body()).into_owned().into()),
+        ];
+        let server = PrivateServer::start().unwrap();
+        for (n, handler) in handlers.into_iter().enumerate() {
+            let topic = format!("t{n}");
+            let settings = Settings::default().url(server.url());
+            let settings = settings.with_topic(&topic, TopicSettings::default().partitions(1));
+            let streams = Streams::open(settings).unwrap();
+            let publisher = streams.publisher(&topic).unwrap();
+            publisher.publish(SECRET, SECRET, SECRET).unwrap();
+            let consumer = streams
+                .consumer(&topic)
+                .name("c")
+                .on_error(OnError::StopPartition);
+            let _consumer = consumer.handler(handler).start().unwrap();
+            let has_stopped = || streams.health().cause == Cause::Stopped;
+            assert!(eventually(Duration::from_secs(60), has_stopped));
+
+            for (peer, is_local) in [
+                ("127.0.0.1", true),
+                ("::1", true),
+                ("::ffff:127.0.0.1", true),
+                ("192.0.2.1", false),
+                ("::ffff:192.0.2.1", false),
+                ("2001:db8::1", false),
+            ] {
+                let get = |path| text(&route(&streams.downgrade(), path, peer.parse().unwrap()));
+                for path in ["/readyz", "/status"] {
+                    let response = get(path);
+                    assert_eq!(response.contains(SECRET), is_local, "{peer}: {response}");
+                    assert!(response.contains("Unhealthy") && response.contains("stopped"));
+                }
+                for path in ["/healthz", "/metrics"] {
+                    assert!(!get(path).contains(SECRET), "{peer} {path}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn failed_probes_keep_their_status_code_without_descriptions() {
+        let context = HealthContext {
+            connection_error: Some(SECRET.into()),
+            liveness_failures: vec![SECRET.into()],
+            ..HealthContext::default()
+        };
+        let health = evaluate(&[], &context);
+        for probe in [liveness, readiness] {
+            assert!(text(&probe(&health, Detail::Descriptions)).contains(SECRET));
+            let response = text(&probe(&health, Detail::Causes));
+            assert!(response.starts_with("HTTP/1.1 503"), "{response}");
+            assert!(
+                response.ends_with("Unhealthy (unreachable)\n"),
+                "{response}"
+            );
+            assert!(!response.contains(SECRET), "{response}");
+        }
+    }
+
+    fn text(response: &HttpResponse) -> String {
+        String::from_utf8(response.encode(true)).unwrap()
+    }
 }

@@ -26,7 +26,7 @@ impl HttpResponse {
         }
     }
 
-    pub(super) fn encode(&self, with_body: bool) -> Vec<u8> {
+    pub(crate) fn encode(&self, with_body: bool) -> Vec<u8> {
         let status = self.status;
         let content_type = self.content_type;
         let length = self.body.len();
