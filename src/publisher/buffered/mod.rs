@@ -95,6 +95,9 @@ use crate::{
 ///
 /// [`Streams::stop`](crate::Streams::stop) flushes the publisher. Dropping the last handle closes the publisher, blocking for up to `shutdown_timeout`
 /// (default 5 s) plus 0.5 s. It skips that timeout while the messages of a failed `stop` are still queued.
+///
+/// **A publisher in a `static`, or one that is alive at [`process::exit`](std::process::exit), is never dropped, so its
+/// queued messages are lost without a report.** Call [`flush`](Self::flush), [`close`](Self::close) or `Streams::stop` first.
 pub struct BufferedPublisher {
     handle: Arc<SenderHandle>,
     /// The totals at which this handle's next report starts.
