@@ -48,6 +48,7 @@ section! {
         /// How partitions are trimmed to `max_len`. `approx` is cheap and may keep slightly more. `exact`
         /// keeps exactly `max_len`. `none` deletes nothing by length or to free memory.
         /// Recorded with the topic, like `max_len`. A new topic has `approx`, which cuts exactly if bodies are stored externally.
+        /// An event store changes that to `none`, unless the topic has a chosen limit.
         trim: Option<Trim> = None, Opt(Trim::CODEC),
             set(trim: Trim) Some(trim);
         /// The age after which messages are deleted, unless a consumer has not read them. It is no deadline for erasure: by

@@ -20,8 +20,8 @@ type Projection<E> = dyn Fn(&E, &Message<'_>) -> HandlerResult + Send + Sync;
 /// so projections must be idempotent. To accumulate values in Redis, use a
 /// [transactional handler](crate::guide::event_sourcing#projections) instead.
 ///
-/// A new or rebuilt projection needs every event, so give the topic `trim = "none"`. If the consumer starts at the
-/// beginning of a trimmed partition, the projector logs the error `projection_incomplete`, and continues.
+/// A new or rebuilt projection needs every event, which the topic of an event store keeps by default. If the consumer starts
+/// at the beginning of a trimmed partition, the projector logs the error `projection_incomplete`, and continues.
 #[must_use]
 pub struct Projector<E> {
     projections: Vec<Box<Projection<E>>>,

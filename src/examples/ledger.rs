@@ -10,7 +10,6 @@ use std::{collections::HashSet, time::Duration};
 use serde::{Deserialize, Serialize};
 use streamlane::{
     HandlerResult, Message, Settings, Streams,
-    config::{TopicSettings, Trim},
     event_sourcing::{Aggregate, Entity, Repository},
     handler::Action,
     state::{HandlerTransaction, KeyedState},
@@ -74,10 +73,7 @@ fn main() -> support::Result {
     // The hash tag in the prefix puts the topic and the statements into one slot, which a cluster needs.
     let prefix = format!("{{{}}}:", sandbox.topic);
     let settings = Settings::default().url(&sandbox.url).key_prefix(prefix);
-
-    // A projection that is added or rebuilt later needs every event.
-    let keep_all = TopicSettings::default().trim(Trim::None);
-    let streams = Streams::open(settings.with_topic("accounts", keep_all))?;
+    let streams = Streams::open(settings)?;
 
     let consumer = streams
         .consumer("accounts")

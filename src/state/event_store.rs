@@ -22,6 +22,11 @@ use crate::{
 /// which it can be rebuilt. Other services read the topic. As with [`Outbox`], Redis does not roll
 /// back if a command fails during `EXEC`.
 ///
+/// The topic keeps its events too, so that a projection can be added later: opening the store records `trim = "none"`,
+/// also for a topic that exists. It does not if the topic has a chosen `max_len`, `trim`, `retention` or
+/// `when_full = "drop_oldest"`, which is the default of imported RedisEvents settings. Each event therefore uses memory
+/// twice, and appends fail when the server is full. To limit the topic, run `streamlane topics alter --max-len`.
+///
 /// A state's *version* is its number of events. Pass the version you read to
 /// [`append`](Self::append) for optimistic concurrency control.
 ///
@@ -74,6 +79,7 @@ impl EventStore {
             return Err(Error::config(reason));
         }
 
+        context.topic.limits.note_events();
         Ok(Self {
             outbox: Outbox::new(client, context)?,
         })

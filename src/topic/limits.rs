@@ -8,6 +8,9 @@
 //! Each change increases the record's version. A record that is lower without a newer version was lost, for example in a
 //! failover, and is restored.
 //!
+//! The default length would delete the events that a later projection needs, so an event store raises a record without a
+//! chosen limit to `trim = "none"`, whoever created the topic.
+//!
 //! RedisEvents takes its limits from the settings at every start, so imported settings raise the record.
 
 use std::{
@@ -407,6 +410,16 @@ impl RetentionRecord {
         chosen.or(configured).or(self)
     }
 
+    /// Returns the record for the topic of an event store, which is not trimmed unless someone has chosen a limit.
+    fn for_events(self) -> Self {
+        let limits = self.limits();
+        let is_chosen = self.max_history_bytes == Some(UNLIMITED)
+            || limits.retention.is_some()
+            || !limits.rejects();
+        let trim = self.trim.or((!is_chosen).then_some(Trim::None));
+        Self { trim, ..self }
+    }
+
     /// Fills unset fields with the defaults.
     pub(crate) fn limits(self) -> RetentionLimits {
         let backlog_limit = |n: Option<u64>, default| {
@@ -489,6 +502,8 @@ struct LimitsState {
     shrinking: bool,
     /// Whether this process has found external payloads in the topic.
     has_payloads: bool,
+    /// Whether this process has opened an event store on the topic.
+    has_events: bool,
     /// The highest partition count that a caller has passed.
     partitions: u32,
     suspended_log: LogThrottle,
@@ -504,7 +519,7 @@ impl LimitsState {
     fn merge(&mut self, reply: &LimitsReply, minimum: RetentionRecord) -> RetentionRecord {
         let stored = reply.stored;
         let version_at_request = reply.known.map(|r| r.version);
-        let record = match self.record {
+        let mut record = match self.record {
             None => stored.max(minimum),
             // The limits were altered or chosen.
             Some(known) if stored.version > known.version => {
@@ -519,6 +534,9 @@ impl LimitsState {
             }
             Some(known) => stored.max(known),
         };
+        if self.has_events {
+            record = record.for_events();
+        }
 
         self.record = Some(record);
         record
@@ -607,6 +625,11 @@ impl LimitsCache {
         }
     }
 
+    /// Marks the topic as that of an event store. The next refresh records its [limits](RetentionRecord::for_events).
+    pub(crate) fn note_events(&self) {
+        self.state.lock().has_events = true;
+    }
+
     /// Describes the problem if the record can delete unprocessed messages that the settings would keep.
     pub(crate) fn loss_risk(&self) -> Option<String> {
         // Imported settings are above the record only after an operator has lowered it.
@@ -626,7 +649,12 @@ impl LimitsCache {
 
     /// Returns the command that would apply the settings, or `None` if they agree with `record`.
     fn alter_command(&self, record: RetentionRecord) -> Option<String> {
-        let wanted = self.configured.or(record).limits();
+        let mut wanted = self.configured.or(record).limits();
+        // A length limit has no effect on an untrimmed topic.
+        if self.configured.max_len.is_some() && wanted.trim == Trim::None {
+            wanted.trim = self.configured.trim.unwrap_or(Trim::Approx);
+        }
+
         let options = record.limits().alter_options(&wanted);
         if options.is_empty() {
             return None;

@@ -148,6 +148,8 @@ fn continue_application(streams: &Streams) {
     );
 
     let store = streams.event_store(EVENTS).unwrap();
+    let limits = streams.admin().describe(EVENTS).unwrap().unwrap().limits;
+    assert_eq!(limits.trim, config::Trim::None);
     let events = store.read("ann", StreamId::default(), 10).unwrap();
     let bodies: Vec<_> = events.iter().map(|event| &event.body[..]).collect();
     assert_eq!(bodies, [b"opened"]);

@@ -1,0 +1,130 @@
+//! The topic of an event store keeps its events, unless someone has chosen a limit.
+
+use streamlane::{
+    config::{TopicSettings, Trim, WhenFull},
+    state::EventStore,
+    testing::PrivateServer,
+    *,
+};
+
+use crate::support::*;
+
+fn unset() -> TopicSettings {
+    TopicSettings::default().partitions(1)
+}
+
+fn process(server: &PrivateServer, topic: &str, of_topic: TopicSettings) -> Streams {
+    let settings = Settings::default().url(server.url()).topic_refresh(SHORT);
+    Streams::open(settings.with_topic(topic, of_topic)).unwrap()
+}
+
+fn recorded_trim(server: &PrivateServer, topic: &str) -> Trim {
+    let description = connect_admin(server).describe(topic).unwrap();
+    description.unwrap().limits.trim
+}
+
+fn append(store: &EventStore, count: usize) {
+    let events = vec![Record::new("T", "x"); 500];
+    for _ in 0..count / events.len() {
+        store.append_always("entity", &events).unwrap();
+    }
+}
+
+#[test]
+fn store_stops_trimming_unless_the_creator_chose_a_limit() {
+    type Create = fn(&Streams, &str);
+    let creators: [Create; 5] = [
+        |s, topic| drop(s.event_store(topic).unwrap()),
+        |s, topic| assert!(s.publisher(topic).unwrap().publish("k", "T", "x").is_ok()),
+        |s, topic| drop(s.outbox(topic).unwrap()),
+        |s, topic| drop(s.consumer(topic).name("c").start_polling().unwrap()),
+        |s, topic| assert!(s.admin().create(topic, s.settings().topic(topic)).unwrap()),
+    ];
+    let rows = [
+        (unset(), Trim::None),
+        (unset().max_backlog(50), Trim::None),
+        (unset().max_len(10_000), Trim::Approx),
+        (unset().trim(Trim::Exact), Trim::Exact),
+        (unset().when_full(WhenFull::DropOldest), Trim::Approx),
+    ];
+
+    let server = server();
+    for (creator, create) in creators.into_iter().enumerate() {
+        for (row, (of_topic, expected)) in rows.iter().enumerate() {
+            let topic = format!("t{creator}-{row}");
+            let first = process(&server, &topic, of_topic.clone());
+            create(&first, &topic);
+            if creator > 0 {
+                assert_ne!(recorded_trim(&server, &topic), Trim::None, "{topic}");
+            }
+
+            let later = process(&server, &topic, unset());
+            let _store = later.event_store(&topic).unwrap();
+            assert_eq!(recorded_trim(&server, &topic), *expected, "{topic}");
+        }
+    }
+}
+
+#[test]
+fn limit_of_an_operator_outlasts_running_and_new_stores() {
+    let server = server();
+    let admin = admin_with_topic(&server, "aged", 1);
+    admin.alter("aged").retention(Some(HOUR)).apply().unwrap();
+    let streams = process(&server, "t", unset());
+    let _stores = ["aged", "t"].map(|topic| streams.event_store(topic).unwrap());
+    assert_eq!(recorded_trim(&server, "aged"), Trim::Approx);
+
+    admin.alter("t").max_len(100).apply().unwrap();
+    for streams in [streams, process(&server, "t", unset())] {
+        let _store = streams.event_store("t").unwrap();
+        assert_eq!(recorded_trim(&server, "t"), Trim::Approx);
+    }
+}
+
+#[test]
+fn length_setting_that_comes_after_the_store_is_logged() {
+    let server = server();
+    let topic = "events-late-limit";
+    let _store = process(&server, topic, unset()).event_store(topic).unwrap();
+    let late = process(&server, topic, unset().max_len(100));
+    let _publisher = late.publisher(topic).unwrap();
+
+    assert_eq!(recorded_trim(&server, topic), Trim::None);
+    let lines = warned(&format!("event=retention_setting_ignored topic={topic} "));
+    case::assert_contains(&lines.concat(), &["--trim approx"]);
+}
+
+#[test]
+fn later_projection_gets_every_event_while_a_plain_topic_is_trimmed() {
+    const COUNT: usize = 25_000;
+
+    let server = server();
+    let streams = process(&server, "events", unset());
+    let consume = |topic, name| {
+        let seen = Seen::default();
+        let consumer = recording(streams.consumer(topic).name(name), &seen);
+        (consumer.start().unwrap(), seen)
+    };
+
+    // The projection creates the topic, and its process has read the default limits.
+    let (first, _) = consume("events", "first");
+    let writer = process(&server, "events", unset());
+    let store = writer.event_store("events").unwrap();
+    append(&store, COUNT);
+    first.drain(WAIT_TIMEOUT).unwrap();
+
+    // The same client trims this topic, so it has had its chance to trim the events.
+    let _outbox = streams.outbox("plain").unwrap();
+    let (_plain, _) = consume("plain", "first");
+    let publisher = streams.publisher("plain").unwrap();
+    let batch = vec![Record::new("T", "x").partition(0); 500];
+    wait_until("the plain topic to be trimmed", || {
+        assert!(publisher.send_batch(&batch).iter().all(Result::is_ok));
+        streams.trim_stats().iter().any(|s| &*s.topic == "plain")
+    });
+
+    let (later, seen) = consume("events", "later");
+    append(&store, 500);
+    later.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.len(), COUNT + 500);
+}
