@@ -113,8 +113,8 @@ fn sockets_and_clocks_are_used_through_libc() {
 }
 
 #[test]
-fn unnamed_consumer_is_named_after_its_command() {
-    const TEST: &str = "unnamed_consumer_is_named_after_its_command";
+fn unnamed_consumer_is_refused_with_the_name_of_its_command() {
+    const TEST: &str = "unnamed_consumer_is_refused_with_the_name_of_its_command";
     const EXPECTED: &str = "STREAMLANE_TEST_EXPECTED_NAME";
 
     if let Ok(expected) = env::var(EXPECTED) {
@@ -139,19 +139,17 @@ fn unnamed_consumer_is_named_after_its_command() {
     }
 }
 
-/// An empty name means that the start of an unnamed consumer must fail.
+/// An empty name means that the error has none to suggest.
 fn assert_default_name(expected: &str) {
     let server = PrivateServer::start().unwrap();
     let streams = Streams::connect(server.url()).unwrap();
     let start = |builder: consumer::ConsumerBuilder| builder.handler(|_| Ok(())).start();
 
-    match start(streams.consumer("t")) {
-        Ok(consumer) => assert_eq!(consumer.name(), expected),
-        Err(e) => {
-            assert_eq!((e.kind(), expected), (ErrorKind::Config, ""));
-            assert!(e.to_string().contains("consumer_name"), "{e}");
-        }
-    }
+    let e = start(streams.consumer("t")).unwrap_err();
+    assert_eq!(e.kind(), ErrorKind::Config);
+    assert!(e.to_string().contains("consumer_name"), "{e}");
+    let has_name = e.to_string().contains(&format!("only {expected:?} keeps"));
+    assert_eq!(has_name, !expected.is_empty(), "{e}");
 
     // These need no default name.
     let _ = start(streams.consumer("t").name("named")).unwrap();

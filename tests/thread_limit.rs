@@ -92,7 +92,12 @@ fn new_partitions_are_read_once_threads_are_available() {
     type Builder = fn(&Streams) -> ConsumerBuilder;
     let builders: [Builder; 2] = [
         |streams| streams.reader("t"),
-        |streams| streams.consumer("t").delivery(Delivery::WorkQueue),
+        |streams| {
+            streams
+                .consumer("t")
+                .name("c")
+                .delivery(Delivery::WorkQueue)
+        },
     ];
 
     for builder in builders {

@@ -26,7 +26,7 @@ impl Settings {
     ///
     /// Passwords are masked, including in `url`.
     pub fn summary(&self) -> String {
-        let mut line = values(&self.clone().consumer_name(self.default_consumer_name()));
+        let mut line = values(self);
         for name in self.topics.keys() {
             let _ = write!(
                 line,
@@ -156,7 +156,7 @@ mod tests {
             .with_buffered_publisher("p", BufferedPublisherSettings::default())
             .summary();
         for part in [
-            "url=h:1,password=*** password=*** consumer_name=streamlane",
+            "url=h:1,password=*** password=***",
             "; topics.t: co_locate_partitions=true",
             "; consumers.c: topic=a\\nb name=c delivery=ordered filter=x,y",
             "on_error=dead_letter retries=0 retry_backoff=100ms",

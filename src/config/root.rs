@@ -60,8 +60,8 @@ section! {
         tls_certificate: Option<PemSource> = None, Opt(PEM), set(pem: impl Into<PemSource>) Some(pem.into());
         /// The unencrypted private key of the client certificate. Never printed.
         tls_key: Option<PemSource> = None, Opt(PEM), set(pem: impl Into<PemSource>) Some(pem.into());
-        /// The name of consumers that have none of their own. If unset, the whole file name of the program's command
-        /// is used.
+        /// The name of consumers that have none of their own. If unset, such a consumer fails to start.
+        /// Programs that share a name also share the messages.
         consumer_name: Option<String> = None, Opt(STRING), set(name: impl Into<String>) Some(name.into());
         /// The name of this process, shown to operators and stored in leases. It should be unique among a
         /// consumer's instances and stable across restarts. Defaults to the `POD_NAME` environment
@@ -255,7 +255,12 @@ impl Settings {
 
         check_spelling("consumers", "consumer", name, &names)?;
         if let Some(i) = names.iter().position(|n| n == name) {
-            return Ok(entries[i].clone());
+            let mut entry = entries[i].clone();
+            // The executable's name selects an entry without a name.
+            if !self.has_explicit_name(&entry) {
+                entry = entry.name(name);
+            }
+            return Ok(entry);
         }
 
         if !names.is_empty() {
@@ -306,10 +311,11 @@ impl Settings {
             .resolved(self.has_redis_events_defaults)
     }
 
-    /// Returns the default consumer name: `consumer_name` if set, otherwise the executable's name.
+    /// Returns `consumer_name` if it is set, otherwise the executable's name.
     ///
-    /// That is the whole file name of the command, such as `shop.billing`. Symbolic links are not resolved. If the command
-    /// is missing, the result is empty, and an unnamed consumer fails to start.
+    /// A consumer without a name fails to start. Version 0.1 stored its progress under the executable's name, which is the
+    /// whole file name of the command, such as `shop.billing`. Symbolic links are not resolved. If the command is missing,
+    /// the result is empty.
     pub fn default_consumer_name(&self) -> String {
         let given = self
             .consumer_name
@@ -318,7 +324,7 @@ impl Settings {
         given.unwrap_or_else(executable)
     }
 
-    /// Returns `false` if an entry's consumer is named after the executable.
+    /// Returns whether an entry or `consumer_name` names the consumer.
     pub(crate) fn has_explicit_name(&self, entry: &ConsumerSettings) -> bool {
         let names = [&entry.name, &entry.table_name, &self.consumer_name];
         names

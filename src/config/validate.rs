@@ -46,7 +46,7 @@ impl Settings {
         let name = self.name_of(consumer);
         if name.is_empty() {
             return Err(Error::config(
-                "the consumer has no name, and the executable's name is unknown; set `name` or `consumer_name`",
+                "the consumer has no name; set `name` or `consumer_name`",
             ));
         }
 

@@ -32,7 +32,7 @@ use crate::{
 /// # use streamlane::Streams;
 /// # fn main() -> Result<(), streamlane::Error> {
 /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
-/// let consumer = streams.consumer("orders").handler(|_message| Ok(())).start()?;
+/// let consumer = streams.consumer("orders").name("billing").handler(|_message| Ok(())).start()?;
 /// println!("reading partitions {:?}", consumer.owned());
 /// consumer.stop().into_result()?;
 /// # Ok(()) }

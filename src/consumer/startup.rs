@@ -45,18 +45,13 @@ pub(super) fn start(
 ) -> Result<Consumer> {
     let earlier_stops = context.consumers.stops();
     validate(&context.settings, entry, &hooks)?;
+    require_name(&context.settings, entry)?;
     let holder = LeaseHolder::new(context.instance, &context.pod);
     let env = describe(context, entry, &holder);
     let topic = &*env.topic;
     let consumer = &*env.name;
     let name_guard = NameGuard::acquire(context, topic, consumer)?;
     warn_of_short_takeover(&env);
-    if !env.is_live() && !context.settings.has_explicit_name(entry) {
-        log::warn!(
-            "the consumer is named after the executable, so any other program of that name takes a share of its \
-             messages (event=consumer_unnamed {env}); set a name, which must be {consumer:?} to keep the progress"
-        );
-    }
 
     context.consumers.track_start(&env, || {
         let with_acl_rules = |e| context.with_consumer_acl_rules(e, entry);
@@ -71,7 +66,8 @@ pub(super) fn start(
     })
 }
 
-/// Validates like [`start`] and prepares the consumer's lanes, without connecting.
+/// Validates like [`start`] and prepares the consumer's lanes, without connecting. It shares no messages with other
+/// programs, so it needs no name.
 #[cfg(feature = "testing")]
 pub(super) fn offline_resources(
     context: &Context,
@@ -307,8 +303,26 @@ fn find_topic(env: &ConsumerEnv, c: &mut Connection, topic: &Topic) -> Result<Jo
     })
 }
 
+/// Fails if a consumer has no name. Its executable's name is no substitute, because many programs are called `server`.
+fn require_name(all: &Settings, entry: &ConsumerSettings) -> Result<()> {
+    if entry.is_live || all.has_explicit_name(entry) {
+        return Ok(());
+    }
+
+    let mut message = format!(
+        "a consumer of topic {:?} needs a name, because programs with the same file name would otherwise split its \
+         messages; set `name` or `consumer_name`. If this program has run without a name, only {:?} keeps its progress",
+        entry.topic,
+        all.name_of(entry)
+    );
+    if all.has_redis_events_defaults {
+        message += ". If it replaces a RedisEvents service, set `Consumer` to the name of that service's assembly";
+    }
+    Err(Error::new(ErrorKind::Config, "start", message))
+}
+
 /// Fails if the handler detects duplicates by a high-water mark, and the settings do not support that.
-fn check_high_water_mark(all: &Settings, entry: &ConsumerSettings, hooks: &Hooks) -> Result<()> {
+fn check_high_water_mark(entry: &ConsumerSettings, hooks: &Hooks) -> Result<()> {
     let kind = match hooks.transactions {
         Some(_) => "transactional",
         None if hooks.has_forwarding_handler => "forwarding",
@@ -323,12 +337,6 @@ fn check_high_water_mark(all: &Settings, entry: &ConsumerSettings, hooks: &Hooks
         "concurrency to be unset, because it commits the messages of a partition in order"
     } else if entry.commit == Commit::Never && hooks.transactions.is_some() {
         "committed positions, because they keep retention from deleting unprocessed messages"
-    } else if !all.has_explicit_name(entry) {
-        &format!(
-            "an explicit name, because renaming the executable would apply every message again; set the \
-             name {:?} to keep any progress",
-            all.name_of(entry)
-        )
     } else {
         return Ok(());
     };
@@ -371,7 +379,7 @@ fn instance_slot(context: &Context, env: &ConsumerEnv) -> Option<InstanceSlot> {
 
 /// Validates a consumer's names, hooks and settings. The rules of a settings file apply.
 fn validate(all: &Settings, entry: &ConsumerSettings, hooks: &Hooks) -> Result<()> {
-    check_high_water_mark(all, entry, hooks)?;
+    check_high_water_mark(entry, hooks)?;
     all.check_consumer(entry)?;
     if entry.delivery == Delivery::WorkQueue
         && (hooks.rebalance.on_assigned.is_some() || hooks.rebalance.on_revoked.is_some())

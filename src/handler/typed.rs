@@ -61,7 +61,7 @@ pub trait Schema {
 ///     type Of<'a> = Order<'a>;
 /// }
 ///
-/// let billing = streams.consumer("orders").handler_factory(|_partition| {
+/// let billing = streams.consumer("orders").name("billing").handler_factory(|_partition| {
 ///     typed::<Order>(Json::default(), |order, message| {
 ///         println!("{} {} {}", message.id(), order.customer, order.cents);
 ///         Ok(())

@@ -162,7 +162,7 @@ impl Idempotency {
     /// #     publisher.publish(format!("customer-{}", n % 10), "Payment", body)?;
     /// # }
     /// # let payments = streams.idempotency("payments")?;
-    /// # let consumer = streams.consumer("payments").handler(move |m| pay(&payments, &m.json()?));
+    /// # let consumer = streams.consumer("payments").name("payer").handler(move |m| pay(&payments, &m.json()?));
     /// # consumer.start()?.drain(Duration::from_secs(30))?;
     /// # assert_eq!(CHARGED.load(Relaxed), 100);
     /// # Ok::<(), Box<dyn std::error::Error>>(())

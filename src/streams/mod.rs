@@ -184,7 +184,8 @@ impl Streams {
         Outbox::new(&self.context, publish)
     }
 
-    /// Creates an event store for a topic.
+    /// Creates an event store for a topic. From then on, the topic keeps all messages, unless it has a
+    /// [chosen limit](EventStore).
     ///
     /// Uses the topic's entry in `topics`, or defaults.
     /// Blocks like [`publisher`](Self::publisher).
@@ -250,7 +251,7 @@ impl Streams {
     }
 
     /// Returns a builder for a consumer of `topic`, based on its entry in `consumers` or on
-    /// defaults.
+    /// defaults. The consumer needs a [name](ConsumerBuilder::name), from the builder or from the settings.
     pub fn consumer(&self, topic: impl Into<String>) -> ConsumerBuilder {
         ConsumerBuilder::for_topic(&self.context, topic.into())
     }

@@ -160,7 +160,7 @@ fn transactional_consumer_needs_a_name_and_warns_if_it_has_no_progress() {
         .transactional_handler(|_, _| Ok(()))
         .start()
         .unwrap_err();
-    assert_contains(&e.to_string(), &["explicit name"]);
+    assert_contains(&e.to_string(), &["needs a name"]);
 
     case.start(|b| b).finish();
     case.publish(1, &["a"]);

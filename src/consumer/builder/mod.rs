@@ -335,6 +335,7 @@ impl ConsumerBuilder {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
     /// let consumer = streams
     ///     .consumer("orders")
+    ///     .name("billing")
     ///     .classify(|e| e.is::<LedgerError>().then_some(Action::Block))
     ///     .handler(|message| Ok(post(message)?)) // waits while the ledger is down
     ///     .start()?;
@@ -415,6 +416,7 @@ impl ConsumerBuilder {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
     /// let consumer = streams
     ///     .consumer("orders")
+    ///     .name("billing")
     ///     .on_gap(|gap| eprintln!("{}[{}]: {gap}", gap.topic, gap.partition))
     ///     .handler(|_| Ok(()))
     ///     .start()?;
@@ -470,9 +472,9 @@ impl ConsumerBuilder {
     ///
     /// # Errors
     ///
-    /// Fails if there is not exactly one handler, another function or the filter was set twice, the settings are invalid or
-    /// do not match the existing topic, a consumer with this topic and name is already running in this process, or the
-    /// server is unreachable. Returns
+    /// Fails if the consumer has no [name](Self::name), there is not exactly one handler, another function or the filter was
+    /// set twice, the settings are invalid or do not match the existing topic, a consumer with this topic and name is already
+    /// running in this process, or the server is unreachable. Returns
     /// [`ErrorKind::Stopped`] if [`Streams::stop`](crate::Streams::stop) is called during
     /// this call. If the lanes were already starting, it returns a stopped consumer instead.
     pub fn start(mut self) -> Result<Consumer> {

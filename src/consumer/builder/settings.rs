@@ -32,9 +32,9 @@ macro_rules! setters {
 impl ConsumerBuilder {
     /// Sets the consumer name, under which positions are stored, and selects the `consumers` entry with that name.
     ///
-    /// Default: the name of the topic's only entry, then `consumer_name`, then the name of the executable.
-    /// A [transactional](Self::transactional_handler) or [forwarding](Self::forwarding_handler) handler refuses the last of
-    /// these, and other consumers log a warning.
+    /// Default: the name of the topic's only entry, then `consumer_name`. Without any of these, the consumer fails to start.
+    ///
+    /// All processes that use a name share its messages, so give each program its own.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self

@@ -367,7 +367,7 @@ fn one_failed_start_lists_everything_to_grant(Mode { delivery, .. }: Mode) {
         });
 
         start_twice(server, rules, || {
-            let builder = open()?.consumer(topic).delivery(delivery);
+            let builder = open()?.consumer(topic).name("c").delivery(delivery);
             let seen = Seen::default();
             let builder = match (database, delivery) {
                 (2, Delivery::Ordered) => {
@@ -400,6 +400,7 @@ fn failed_start_lists_the_keys_of_existing_streams(Mode { delivery, .. }: Mode) 
     start_twice(&server, "", || {
         let builder = Streams::open(settings.clone())?
             .consumer(topic)
+            .name("c")
             .delivery(delivery);
         recording(builder.block_timeout(SHORT), &Seen::default())
             .start()?
@@ -474,7 +475,11 @@ fn advised_rules_confine_each_client() {
         assert_denied(&server, "app", OF_OTHER_TOPICS);
 
         start_twice(&server, "", || {
-            let consumer = open()?.consumer("orders").handler(|_| Ok(())).start()?;
+            let consumer = open()?
+                .consumer("orders")
+                .name("c")
+                .handler(|_| Ok(()))
+                .start()?;
             consumer.drain(WAIT_TIMEOUT)
         });
         assert_denied(&server, "app", OF_OTHER_TOPICS);

@@ -90,23 +90,65 @@ fn batch_has_the_malformed_entries_that_pass_its_filter(mode: Mode) {
 }
 in_modes!(batch_has_the_malformed_entries_that_pass_its_filter: batch, polling);
 
-fn consumer_with_the_name_of_the_executable_is_logged(mode: Mode) {
-    let case = Case::new(mode, 2);
-    let consumer = |streams: &Streams| streams.consumer(&case.topic).delivery(mode.delivery);
-    let service = Streams::open(case.settings.clone().consumer_name("service")).unwrap();
-    for builder in [
-        consumer(&case.streams),
-        consumer(&case.streams).name("c"),
-        consumer(&service),
-        case.streams.reader(&case.topic),
+fn consumer_without_a_name_is_refused_before_it_writes(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let base = || Settings::default().url(case.server.url());
+    let imported = |json| {
+        let settings = Settings::import_redis_events_with(json, []).unwrap();
+        settings.url(case.server.url())
+    };
+    let entry = || ConsumerSettings::new("fresh");
+    let executable = base().default_consumer_name();
+    let start = |settings, name: Option<&str>| {
+        let streams = Streams::open(settings).unwrap();
+        let mut builder = streams.consumer("fresh").delivery(mode.delivery);
+        if let Some(name) = name {
+            builder = builder.name(name);
+        }
+        let consumer = builder.handler(case.handler()).start();
+        consumer.map(|consumer| consumer.name().to_owned())
+    };
+
+    for (settings, name, remedy) in [
+        (base(), None, "`consumer_name`"),
+        (base(), Some(" "), "`name`"),
+        (base().consumer_name(""), None, "`consumer_name`"),
+        (base().with_consumer(entry()), None, "`name`"),
+        (
+            imported(r#"{"Consumers": [{"Topic": "fresh"}]}"#),
+            None,
+            "`Consumer`",
+        ),
     ] {
-        let _ = builder.handler(case.handler()).start().unwrap().stop();
+        let e = start(settings, name).unwrap_err();
+        assert_eq!(e.kind(), ErrorKind::Config);
+        let old_name = format!("only {executable:?} keeps its progress");
+        assert_contains(&e.to_string(), &["needs a name", remedy, &old_name]);
+    }
+    let streams = Streams::open(base()).unwrap();
+    let e = streams.consumer("fresh").start_polling().unwrap_err();
+    assert_contains(&e.to_string(), &["needs a name"]);
+    assert!(!exists(&case.server, &stream_key("fresh", 0)));
+
+    for (settings, name, expected) in [
+        (base(), Some("c"), "c"),
+        (base().consumer_name("service"), None, "service"),
+        (base().with_consumer(entry().name("entry")), None, "entry"),
+        (
+            base().with_consumer(entry()),
+            Some(&*executable),
+            &executable,
+        ),
+        (imported(r#"{"Consumer": "peer"}"#), None, "peer"),
+    ] {
+        assert_eq!(start(settings, name).unwrap(), expected);
     }
 
-    let line = case.only_line(&["WARN", "event=consumer_unnamed"]);
-    assert_contains(&line, &[&case.settings.default_consumer_name()]);
+    let reader = streams.reader("fresh").handler(case.handler());
+    drop(reader.start().unwrap());
+    testing::TestConsumer::with_settings(&base(), "fresh", |c| c.handler(|_| Ok(()))).unwrap();
 }
-in_modes!(consumer_with_the_name_of_the_executable_is_logged: ordered, work_queue);
+in_modes!(consumer_without_a_name_is_refused_before_it_writes: ordered, work_queue);
 
 fn entry_for_another_topic_is_refused_or_logged(mode: Mode) {
     let case = Case::new(mode, 1);

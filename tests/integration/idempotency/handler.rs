@@ -252,7 +252,6 @@ fn source_without_an_order_or_a_stable_name_is_refused_at_the_start() {
         (named().delivery(Delivery::WorkQueue), "ordered"),
         (named().delivery(Delivery::LeasedQueue), "ordered"),
         (streams.reader("orders"), "live reader"),
-        (unnamed.consumer("orders"), "explicit name"),
     ] {
         let e = builder
             .forwarding_handler(to.clone(), ship)
@@ -261,6 +260,11 @@ fn source_without_an_order_or_a_stable_name_is_refused_at_the_start() {
         assert_eq!(e.kind(), ErrorKind::Config);
         case::assert_contains(&e.to_string(), &["forwarding handler", cause]);
     }
+
+    let unnamed = unnamed
+        .consumer("orders")
+        .forwarding_handler(to.clone(), ship);
+    case::assert_contains(&unnamed.start().unwrap_err().to_string(), &["needs a name"]);
 
     let unordered = |c: ConsumerBuilder| c.forwarding_handler(to.clone(), ship).concurrency(4);
     TestConsumer::new("orders", unordered).unwrap_err();

@@ -157,7 +157,9 @@ fn discovered_nodes_use_tls_and_the_server_name() {
     );
     let streams = Streams::open(pki.trust(settings(&seed, "t", 1))).unwrap();
     let seen = Seen::default();
-    let _consumer = recording(streams.consumer("t"), &seen).start().unwrap();
+    let _consumer = recording(streams.consumer("t").name("c"), &seen)
+        .start()
+        .unwrap();
     publish(&streams, "t", 0..3);
     assert_eq!(seen.wait_for(3), numbers(0..3));
 }
@@ -530,7 +532,7 @@ fn password_and_private_key_appear_in_no_output() {
         let publisher = streams.publisher("secrecy").unwrap();
         let dedicated = publisher.dedicated();
         dedicated.publish("k", "T", "x").unwrap();
-        let consumer = recording(streams.consumer("secrecy"), &Seen::default()).start();
+        let consumer = recording(streams.consumer("secrecy").name("c"), &Seen::default()).start();
         run_command(&server, &["CLIENT", "KILL", "TYPE", "normal"]);
 
         let values = (

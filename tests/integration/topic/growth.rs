@@ -567,7 +567,7 @@ fn topic_under_other_keys_is_refused_instead_of_created_again() {
         };
         let publish = || streams.publisher(topic)?.publish("k", "T", "B").map(drop);
         for result in [
-            start(streams.consumer(topic)),
+            start(streams.consumer(topic).name("c")),
             start(streams.reader(topic)),
             publish(),
         ] {

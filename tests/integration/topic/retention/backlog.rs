@@ -668,6 +668,7 @@ fn polled_batch_exempts_its_thread_until_it_is_dropped_on_any_thread() {
     let mut consumer = fixture
         .streams
         .consumer(&fixture.topic)
+        .name("c")
         .start_polling()
         .unwrap();
     let batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();

@@ -70,7 +70,7 @@ fn processed_messages_are_trimmed_to_free_memory() {
         streams.admin().create(topic, of_topic).unwrap();
 
         let ids = seen.clone();
-        let consumer = streams.consumer(topic).handler(move |m| {
+        let consumer = streams.consumer(topic).name("c").handler(move |m| {
             ids.push(m.id());
             Ok(())
         });
@@ -203,7 +203,9 @@ fn delayed_messages_are_rejected_and_still_become_due() {
         wait_until("the move to continue", || delayed() < left);
     }
 
-    let _consumer = recording(streams.consumer("t"), &seen).start().unwrap();
+    let _consumer = recording(streams.consumer("t").name("c"), &seen)
+        .start()
+        .unwrap();
     seen.wait_for(count);
     insist(schedule);
     assert_no_oom(&server);
@@ -219,7 +221,7 @@ fn handler_can_schedule_on_its_own_topic_beyond_the_reserve() {
     fill(&schedule);
 
     let results = seen.clone();
-    let consumer = streams.consumer("t").handler(move |_| {
+    let consumer = streams.consumer("t").name("c").handler(move |_| {
         results.push(schedule().is_ok());
         Ok(())
     });
@@ -318,12 +320,14 @@ fn stage_whose_output_for_one_message_exceeds_the_reserve_drains() {
     let seen = Seen::default();
     let source = streams.publisher("in").unwrap();
     let out = streams.publisher("out").unwrap();
-    let _sink = recording(streams.consumer("out"), &seen).start().unwrap();
+    let _sink = recording(streams.consumer("out").name("c"), &seen)
+        .start()
+        .unwrap();
     fill(|| source.publish("k", "T", BODY));
 
     let finished = Switch::default();
     let is_finished = finished.clone();
-    let stage = streams.consumer("in").handler(move |_| {
+    let stage = streams.consumer("in").name("c").handler(move |_| {
         if !is_finished.is_on() {
             for _ in 0..FAN_OUT {
                 out.publish("k", "T", BODY)?;
@@ -463,7 +467,7 @@ fn run_pipeline(policy: &str) {
 fn publisher_that_may_not_trim_a_full_server_reports_the_permission() {
     let (server, streams) = small_server();
     run_command(&server, &["ACL", "SETUSER", "default", "-xtrim"]);
-    let consumer = streams.consumer("denied").handler(|_| Ok(()));
+    let consumer = streams.consumer("denied").name("c").handler(|_| Ok(()));
     let _consumer = consumer.start().unwrap();
     let publisher = streams.publisher("denied").unwrap();
     let body = BODY.repeat(10);

@@ -20,7 +20,7 @@ fn stream_that_another_client_created_keeps_its_messages() {
         let streams = Streams::connect(server.url()).unwrap();
         match first {
             "consumer" => drop(
-                recording(streams.consumer("t"), &Seen::default())
+                recording(streams.consumer("t").name("c"), &Seen::default())
                     .start()
                     .unwrap(),
             ),
