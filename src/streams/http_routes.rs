@@ -216,7 +216,8 @@ fn ownership(o: &Ownership) -> Value {
     })
 }
 
-#[cfg(all(test, feature = "testing"))]
+#[cfg(test)]
+#[cfg(feature = "testing")]
 mod tests {
     use super::*;
     use crate::{
@@ -249,7 +250,7 @@ mod tests {
                 .on_error(OnError::StopPartition);
             let _consumer = consumer.handler(handler).start().unwrap();
             let has_stopped = || streams.health().cause == Cause::Stopped;
-            assert!(eventually(Duration::from_secs(60), has_stopped));
+            assert!(eventually(Duration::from_mins(1), has_stopped));
 
             for (peer, is_local) in [
                 ("127.0.0.1", true),

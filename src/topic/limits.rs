@@ -487,6 +487,7 @@ pub(crate) struct LimitsReply {
 }
 
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 struct LimitsState {
     /// `None` before the first refresh.
     record: Option<RetentionRecord>,
