@@ -96,35 +96,39 @@ fn length_setting_that_comes_after_the_store_is_logged() {
 
 #[test]
 fn later_projection_gets_every_event_while_a_plain_topic_is_trimmed() {
-    const COUNT: usize = 25_000;
-
+    // A small backlog limit shortens the resend window, which delays trimming.
+    let of_topic = || unset().max_backlog(40_000);
     let server = server();
-    let streams = process(&server, "events", unset());
     let consume = |topic, name| {
+        let streams = process(&server, topic, of_topic());
         let seen = Seen::default();
-        let consumer = recording(streams.consumer(topic).name(name), &seen);
-        (consumer.start().unwrap(), seen)
+        let builder = streams.consumer(topic).name(name).commit_interval(SOON);
+        let consumer = recording(builder, &seen).start().unwrap();
+        (streams, consumer, seen)
     };
 
     // The projection creates the topic, and its process has read the default limits.
-    let (first, _) = consume("events", "first");
-    let writer = process(&server, "events", unset());
-    let store = writer.event_store("events").unwrap();
-    append(&store, COUNT);
-    first.drain(WAIT_TIMEOUT).unwrap();
+    let (_streams, _first, seen) = consume("events", "first");
+    let store = process(&server, "events", of_topic()).event_store("events");
+    let store = store.unwrap();
+    append(&store, 20_000);
+    seen.wait_for(20_000);
+    append(&store, 10_000);
 
-    // The same client trims this topic, so it has had its chance to trim the events.
+    // This topic is filled later, so the events would be trimmed first.
+    let (streams, _plain, _) = consume("plain", "first");
     let _outbox = streams.outbox("plain").unwrap();
-    let (_plain, _) = consume("plain", "first");
     let publisher = streams.publisher("plain").unwrap();
-    let batch = vec![Record::new("T", "x").partition(0); 500];
+    let batch = vec![Record::new("T", "x"); 500];
+    let mut sent = 0;
     wait_until("the plain topic to be trimmed", || {
         assert!(publisher.send_batch(&batch).iter().all(Result::is_ok));
-        streams.trim_stats().iter().any(|s| &*s.topic == "plain")
+        sent += 500;
+        stream_len(&server, "plain", 0) < sent
     });
 
-    let (later, seen) = consume("events", "later");
+    let (_streams, later, seen) = consume("events", "later");
     append(&store, 500);
     later.drain(WAIT_TIMEOUT).unwrap();
-    assert_eq!(seen.len(), COUNT + 500);
+    assert_eq!(seen.len(), 30_500);
 }
