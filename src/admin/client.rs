@@ -350,7 +350,8 @@ impl<'a> TopicClient<'a> {
         let key = key.as_bytes();
         let node = self.context.target.for_key(key).cluster_node();
         cache.get_or_load(node, self.deadline(), || {
-            commands::if_available(self.run(&commands::server_memory(key)))
+            let request = commands::server_memory(self.connection.routing_key(key));
+            commands::if_available(self.run(&request))
         })
     }
 

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use super::memory_reading::MemoryReading;
 use crate::{
     base::{clock, lock::Mutex},
     config::{Commit, ConsumerSettings, Delivery, ResolvedSettings, Settings, TopicSettings},
@@ -54,6 +55,7 @@ pub(crate) struct ConsumerEnv {
     pub(crate) counters: Arc<ConsumerCounters>,
     pub(crate) trims: Arc<TrimCounters>,
     pub(crate) cleanup: Arc<Cleanup>,
+    pub(crate) memory: MemoryReading,
     /// Set by [`begin_stop`](Self::begin_stop).
     pub(crate) stop_deadline: OnceLock<Instant>,
     /// Set by [`begin_stop_report`](Self::begin_stop_report).
@@ -85,11 +87,13 @@ impl ConsumerEnv {
         let topic_settings = client.topic(topic);
         let fields = topic_settings.existing_streams().map(|e| e.fields);
         let filter = Filter::new(&settings.filter).for_consumer(topic, &name, fields);
+        let keys = key_names.consumer(topic, &name);
 
         Self {
             topic: topic.into(),
             topic_id: TopicId::new(&key_names, topic, &target),
-            keys: key_names.consumer(topic, &name),
+            memory: MemoryReading::new(&keys.dead_letters),
+            keys,
             cleanup: Arc::new(Cleanup::new(&name, &settings)),
             name: name.into(),
             member: if is_queue {

@@ -3,6 +3,7 @@
 //! - `consumers`: the started consumers and the shutdown signal.
 //! - `consumer_env`: the names, settings and keys of one running consumer.
 //! - `isolation`: the lock that suspected poison messages take.
+//! - `memory_reading`: the server's memory, for the budget of a consumer's dead letters and retries.
 //! - `reservations`: the keys that transactional lanes reserve after repeated conflicts.
 //! - `topic_watcher`: the service that detects new partitions and changed retention limits, and runs the janitor.
 //! - `registrations`: restores the lost registrations of running consumers, for the topic watcher.
@@ -19,6 +20,7 @@ mod counters;
 mod durability_check;
 mod filter_check;
 mod isolation;
+mod memory_reading;
 mod registrations;
 mod replica_watch;
 mod reservations;

@@ -139,7 +139,7 @@ impl Command {
     }
 
     /// Runs the command in its own round trip.
-    pub(super) fn call(&self, c: &mut Connection, deadline: Deadline) -> Result<Reply, Error> {
+    pub(crate) fn call(&self, c: &mut Connection, deadline: Deadline) -> Result<Reply, Error> {
         Reply::parse(c.request(deadline, |out| self.encode(out))?.bytes())
     }
 

@@ -72,7 +72,7 @@ fn memory_and_keyspace_are_read_once_per_server_and_the_registry_once_per_topic(
     let lines = std::iter::repeat_with(|| monitor.receive().unwrap().text());
     let lines: Vec<_> = lines.take_while(|line| !line.contains("ECHO")).collect();
     for (command, expected) in [
-        (r#"lua] "INFO" "memory""#, 1),
+        (r#"] "INFO" "memory""#, 1),
         (r#"] "INFO" "replication""#, 1),
         (r#"] "SCAN" "0""#, 1),
         (r#"] "HGETALL" "re:c:"#, TOPICS),

@@ -50,6 +50,22 @@ pub fn cutting_proxy(
     Stub::start(script).unwrap()
 }
 
+/// Forwards commands to `server`, but makes `INFO` fail inside scripts, like a managed service. Supports transactions.
+pub fn proxy_without_info_in_scripts(server: &PrivateServer) -> Stub {
+    let address = ([127, 0, 0, 1], server.port());
+    let mut connections = BTreeMap::new();
+    let rewrite = |arg: &Vec<u8>| match str::from_utf8(arg) {
+        Ok(text) => text.replace("call('INFO'", "call('FORBIDDEN'").into(),
+        Err(_) => arg.clone(),
+    };
+    let script = move |args: &[Vec<u8>], number| {
+        let connect = || Client::connect(address.into()).unwrap();
+        let args: Vec<_> = args.iter().map(rewrite).collect();
+        pass_through(connections.entry(number).or_insert_with(connect), &args)
+    };
+    Stub::start(script).unwrap()
+}
+
 /// A proxy that refuses some commands, like a managed service. It supports transactions.
 pub struct RefusingProxy {
     stub: Stub,

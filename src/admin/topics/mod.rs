@@ -69,7 +69,7 @@ pub struct TopicDescription {
     pub limits: RetentionLimits,
     /// The number of delayed messages ([`Publisher::schedule`](crate::Publisher::schedule)).
     pub delayed: u64,
-    /// The memory of the server that stores the first partition. `None` without the `EVAL` and `INFO` permissions.
+    /// The memory of the server that stores the first partition. `None` without the `INFO` permission.
     pub server_memory: Option<ServerMemory>,
     /// When processed messages were last deleted early to [free memory](crate::guide::retention#server-memory), by
     /// the clock of the client that deleted them.

@@ -3,6 +3,7 @@
 --
 -- KEYS: 1 dead-letter stream.
 -- ARGV: for each dead letter, the number of its arguments, and those of consumer/lane/deliver/prelude/dead_letter.lua.
+--   Last, a reading of the memory, which must not be empty.
 -- Reply: the result of `add_dead_letter` for each.
 local key = KEYS[1]
 -- ARGV[2] and ARGV[3] are the maximum length and the eviction flag of the first dead letter. Without eviction,
@@ -10,7 +11,7 @@ local key = KEYS[1]
 local max_len = ARGV[3] == '1' and dead_letter_limit(key, ARGV[2], '1') or 1e12
 local results = {}
 local at = 1
-while ARGV[at] do
+while at < #ARGV do
   local last = at + tonumber(ARGV[at])
   results[#results + 1] = add_dead_letter(key, at + 1, last, max_len, function() end)
   at = last + 1

@@ -53,8 +53,8 @@ impl JoinedLetters {
 
         let room = match self.room {
             Some(room) => room,
-            None => match transaction.call(&read_room(control)) {
-                Ok(reply) => parse_room(&reply),
+            None => match query_room(transaction, control) {
+                Ok(room) => room,
                 Err(e) if requires_reconnect(&e) => return Err(e),
                 Err(_) => 0, // Storing the dead letter alone reports the cause.
             },
@@ -65,6 +65,7 @@ impl JoinedLetters {
 
         self.room = Some(room - 1);
         self.bytes = bytes;
+        control.env().memory.debit(&args);
         self.letters.push(args);
         Ok(true)
     }
@@ -77,24 +78,35 @@ impl JoinedLetters {
 
         let letters = mem::take(self).letters;
         let count = letters.len();
-        let has_room = Condition::check(read_room(control), move |r| parse_room(r) >= count);
+        let reading = control.env().memory.latest_argument();
+        let has_room = Condition::check(read_room(control, &reading), move |r| {
+            parse_room(r) >= count
+        });
 
         let add = Command::new("EVAL").arg(ADD_DEAD_LETTERS.text).arg(1);
         let mut add = add.key(&control.env().keys.dead_letters);
         for args in letters {
             add = args.iter().fold(add.arg(args.len()), Command::arg);
         }
-        Some((has_room, add))
+        Some((has_room, add.arg(&reading)))
     }
 }
 
+fn query_room(transaction: &mut BatchTransaction, control: &Control) -> Result<usize> {
+    let (c, by) = transaction.connection();
+    let read = |c: &mut _, reading: &str| read_room(control, reading).call(c, by);
+    let reply = control.env().memory.with_argument(c, by, read)?;
+    Ok(parse_room(&reply))
+}
+
 /// The stream is not marked as a key, so it is not watched. The dead letters of other partitions would cause conflicts.
-fn read_room(control: &Control) -> Command {
+fn read_room(control: &Control, reading: &str) -> Command {
     let settings = control.settings();
     let read = Command::new("EVAL").arg(DEAD_LETTER_ROOM.text).arg(1);
     read.arg(&control.env().keys.dead_letters)
         .arg(settings.dead_letters_max_len)
         .arg(u32::from(settings.dead_letters_evict))
+        .arg(reading)
 }
 
 fn parse_room(reply: &Reply) -> usize {

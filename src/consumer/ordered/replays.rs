@@ -378,7 +378,15 @@ impl<T: ReplayLane> ReplayTracker<'_, T> {
             operation,
             args,
         );
-        let reply = UPDATE_REPLAY.invoke(connection, keys, args, timeout);
+        let invoke = |c: &mut _, reading: Option<&str>| {
+            UPDATE_REPLAY.invoke(c, keys, (args, reading), timeout)
+        };
+        let reply = if operation == "dead-letter" {
+            let memory = &control.env().memory;
+            memory.with_argument(connection, timeout, |c, reading| invoke(c, Some(reading)))
+        } else {
+            invoke(connection, None)
+        };
 
         // The lane retries until a renewal restores the lease or stops it.
         if let Err(e) = &reply
@@ -464,6 +472,7 @@ impl<T: ReplayLane> Tracker for ReplayTracker<'_, T> {
         let mut letter = message.dead_letter(control).after_crashes(self.unfinished);
         letter.metadata.last = self.entry;
         let args = letter.script_args();
+        control.env().memory.debit(&args);
 
         // The inner error ends the retries, so that a full stream does not occupy a worker.
         let reply = retry(self, io, control, |tracker, io| {

@@ -126,26 +126,32 @@ fn run_script(
 
     let connection = io.connection(OPERATION)?;
     let timeout = control.settings().read_timeout;
-    let reply = eval(connection, timeout, |out, mode| {
-        group.begin_script(
-            script,
-            mode,
-            out,
-            LaneStream { lane, stream },
-            &keys,
-            args.len(),
-        );
-        for arg in &args {
-            resp::arg(out, arg);
+    let invoke = |connection: &mut _, reading: Option<&str>| {
+        let reply = eval(connection, timeout, |out, mode| {
+            let source = LaneStream { lane, stream };
+            let count = args.len() + usize::from(reading.is_some());
+            group.begin_script(script, mode, out, source, &keys, count);
+            for arg in &args {
+                resp::arg(out, arg);
+            }
+            if let Some(reading) = reading {
+                resp::arg(out, reading.as_bytes());
+            }
+        });
+        match reply?.text()? {
+            b"x" => Ok(RejectResult::NotOwner),
+            b"d" => Ok(RejectResult::Done(None)),
+            text => StoredDeadLetter::parse(text)
+                .map(|stored| RejectResult::Done(Some(stored)))
+                .ok_or_else(|| Error::script_reply(OPERATION)),
         }
-    });
-    let result = reply.and_then(|reply| match reply.text()? {
-        b"x" => Ok(RejectResult::NotOwner),
-        b"d" => Ok(RejectResult::Done(None)),
-        text => StoredDeadLetter::parse(text)
-            .map(|stored| RejectResult::Done(Some(stored)))
-            .ok_or_else(|| Error::script_reply(OPERATION)),
-    });
+    };
+    let memory = &group.env.memory;
+    let result = match message.retry_after {
+        Some(_) => invoke(connection, None),
+        None => memory.with_argument(connection, timeout, |c, reading| invoke(c, Some(reading))),
+    };
+    memory.debit(&args);
 
     result.or_else(|e| {
         group.check_lease_error(&e);

@@ -2,17 +2,20 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use super::request::{Request, eval, request};
+use super::{
+    history::if_available,
+    request::{Request, request, run_each, script},
+};
 use crate::{
     error::Result,
     net::{
         Connection, ReplicationReport,
+        routing::NODE_OF,
         scripts::{NO_ARGS, scripts},
     },
 };
 
 scripts! {
-    SERVER_MEMORY = "server_memory", "no-writes", [memory];
     HAS_REPLICA = "has_replica", "no-writes", [];
 }
 
@@ -60,8 +63,9 @@ fn info_fields(section: Option<&str>) -> Request<HashMap<String, String>> {
 }
 
 /// The memory of one server, in bytes.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct MemoryInfo {
+    /// The memory that counts towards `maxmemory`.
     pub(crate) used: u64,
     /// `maxmemory`, or 0 if it is unset or unknown.
     pub(crate) limit: u64,
@@ -69,22 +73,43 @@ pub(crate) struct MemoryInfo {
     pub(crate) evicts: bool,
 }
 
-/// Returns the memory of the node that has `key`.
-pub(crate) fn server_memory(key: &[u8]) -> Request<MemoryInfo> {
-    eval((SERVER_MEMORY.text, 1, key)).map(|(used, limit, evicts)| MemoryInfo {
-        used,
-        limit,
-        evicts,
+/// Returns a section of `INFO` from the node that has the [`routing_key`](Connection::routing_key).
+fn node_info(section: &str, routing_key: Option<&[u8]>) -> Request<String> {
+    request("INFO", (section, routing_key.map(|key| (NODE_OF, key))))
+}
+
+/// Returns the memory of the node that has the [`routing_key`](Connection::routing_key). It uses no script, because
+/// some managed services forbid `INFO` there.
+pub(crate) fn server_memory(routing_key: Option<&[u8]>) -> Request<MemoryInfo> {
+    node_info("memory", routing_key).map(|text| {
+        let field = |name| text.lines().find_map(|line| line.strip_prefix(name));
+        let bytes = |name| field(name).and_then(|n| n.parse().ok()).unwrap_or(0_u64);
+        MemoryInfo {
+            used: bytes("used_memory:").saturating_sub(bytes("mem_not_counted_for_evict:")),
+            limit: bytes("maxmemory:"),
+            evicts: field("maxmemory_policy:").is_some_and(|policy| policy.contains('-')),
+        }
     })
 }
 
-/// Returns whether the node that has `key` has a connected replica, or `false` if `INFO` is unavailable.
+/// Returns whether the node that has `key` has a connected replica, or `false` if `INFO` is unavailable. Takes one round
+/// trip, and includes that node in the next `WAIT`.
+///
+/// Only the script follows a redirect, and only the plain `INFO` works where scripts may not call it.
 pub(crate) fn has_replica(
     c: &mut Connection,
     key: impl AsRef<[u8]>,
     timeout: Duration,
 ) -> Result<bool> {
-    HAS_REPLICA.invoke(c, key.as_ref(), NO_ARGS, timeout)
+    let key = key.as_ref();
+    let plain = node_info("replication", c.routing_key(key));
+    let requests = [
+        script(&HAS_REPLICA, key, NO_ARGS),
+        plain.map(|text| text.contains("state=online")),
+    ];
+    let mut replies = run_each(c, requests, timeout)?.into_iter();
+    let mut next = || replies.next().unwrap_or(Ok(false));
+    Ok(next()? || if_available(next())?.unwrap_or(false))
 }
 
 /// Returns whether `user` has the ACL permissions for `command`, without running it.

@@ -221,6 +221,11 @@ impl Connection {
         self.pacer.take()
     }
 
+    /// Returns `key` if this connection selects a node for each command, and `None` if it has only one server.
+    pub(crate) fn routing_key<'a>(&self, key: &'a [u8]) -> Option<&'a [u8]> {
+        self.channel.router.as_ref().map(|_| key)
+    }
+
     /// Has no effect outside a cluster.
     pub(crate) fn set_routing(&mut self, routing: Routing) {
         if let Some(router) = &mut self.channel.router {

@@ -34,10 +34,13 @@ use crate::{
         transport::Interrupt,
     },
     wire::{
-        resp::{Cursor, Head, error_text},
+        resp::{Cursor, Head, encode_command, error_text},
         slot_of,
     },
 };
+
+/// `INFO <section> node-of <key>` sends `INFO <section>` to the node that has the key according to the slot map.
+pub(crate) const NODE_OF: &[u8] = b"node-of";
 
 /// The index of the link to the home node.
 const HOME: usize = 0;
@@ -169,7 +172,11 @@ impl KeyRouter {
             return (Some(link), Follow::Nothing);
         }
 
-        let slot = match (self.routing, key_of(name, args).map(slot_of)) {
+        let key = match args {
+            [b"INFO", _, NODE_OF, key] => Some(*key),
+            _ => key_of(name, args),
+        };
+        let slot = match (self.routing, key.map(slot_of)) {
             (Routing::Home, _) => return (Some(HOME), Follow::Ask),
             _ if matches!(name, "WAIT" | "WAITAOF") => return (None, Follow::All),
             (Routing::Unpinned, slot) => slot.unwrap_or(self.home_slot),
@@ -545,9 +552,12 @@ impl CommandRouter for KeyRouter {
             }
 
             let (link, follow) = self.route(home, &args, &rest[len..], by);
-            match link {
-                Some(link) => self.links[link].push(&rest[..len]),
-                None => self.pipeline_wait(&rest[..len]),
+            match (link, &args[..]) {
+                (Some(link), [b"INFO", _, NODE_OF, _]) => {
+                    self.links[link].push_with(|out| encode_command(out, &args[..2]));
+                }
+                (Some(link), _) => self.links[link].push(&rest[..len]),
+                (None, _) => self.pipeline_wait(&rest[..len]),
             }
 
             self.pending.push_back(RoutedCommand {

@@ -38,6 +38,7 @@ mod worker;
 pub(crate) use self::{
     cluster_wait::{IN_SYNC, IN_SYNC_THEN_MORE},
     dialer::Dialer,
+    key_router::NODE_OF,
     monitor::TopologyProblem,
     redirect::{RedirectState, follow_redirects, is_redirect, retry_write},
     target::Target,

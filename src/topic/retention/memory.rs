@@ -69,7 +69,7 @@ impl Memory {
         partitions: u64,
         by: Deadline,
     ) -> Result<Option<Self>> {
-        let reply = if_available(commands::server_memory(key).run(c, by))?;
+        let reply = if_available(commands::server_memory(c.routing_key(key)).run(c, by))?;
         Ok(reply.and_then(|info| Self::from_info(info, partitions)))
     }
 

@@ -74,7 +74,8 @@ impl Usage {
             commands::sampled_memory_usage(topic.keys.delay_items(owner))
         };
 
-        let read_memory = |key: &String| commands::server_memory(key.as_bytes());
+        let read_memory = |key: &String| commands::server_memory(c.routing_key(key.as_bytes()));
+        let read_memories = servers.into_iter().map(read_memory).collect();
         let with_payloads = if topic.has_payloads() {
             partitions
         } else {
@@ -85,7 +86,7 @@ impl Usage {
         let requests: (Vec<_>, Vec<_>, Vec<_>, Vec<_>, Vec<_>) = (
             partitions.iter().map(|p| topic.length(*p)).collect(),
             size_requests(c, &streams, by)?,
-            servers.into_iter().map(read_memory).collect(),
+            read_memories,
             queues.into_iter().map(measure_queue).collect(),
             with_payloads.iter().map(measure_payloads).collect(),
         );

@@ -66,10 +66,7 @@ fn idle_topics_share_connections_and_are_only_polled() {
         match &*command[0] {
             "HMGET" => reads.push(command[1].clone()),
             "EXISTS" | "XLEN" | "INFO" | "ZMSCORE" => {}
-            _ => assert!(
-                command.iter().any(|arg| arg.contains("server_memory")),
-                "{command:?}"
-            ),
+            _ => panic!("{command:?}"),
         }
     }
 

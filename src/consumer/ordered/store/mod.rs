@@ -445,7 +445,7 @@ impl PositionStore {
     }
 
     /// Writes the dead letter and commits the position in one script. Allocates, and blocks for one
-    /// round trip, or two if the script is not cached.
+    /// round trip, and more if the script is not cached or needs a new reading of the memory.
     ///
     /// # Errors
     ///
@@ -459,12 +459,17 @@ impl PositionStore {
         mark: Option<&MarkChange>,
         timeout: Duration,
     ) -> Result<(PositionCommit, Option<StoredDeadLetter>)> {
-        let reply = eval(connection, timeout, |out, mode| {
-            self.encode_dead_letter(mode, out, letter, position, mark);
-        });
-        parse_dead_letter_reply(reply?.text()?)
+        let memory = &self.lease.env.memory;
+        memory.with_argument(connection, timeout, |connection, reading| {
+            let reply = eval(connection, timeout, |out, mode| {
+                self.encode_dead_letter(mode, out, letter, position, mark);
+                resp::arg(out, reading.as_bytes());
+            });
+            parse_dead_letter_reply(reply?.text()?)
+        })
     }
 
+    /// Encodes all but the last argument, which is the reading of the memory.
     fn encode_dead_letter(
         &self,
         eval: EvalMode,
@@ -474,8 +479,9 @@ impl PositionStore {
         mark: Option<&MarkChange>,
     ) {
         let args = letter.script_args();
+        self.lease.env.memory.debit(&args);
         let keys = if mark.is_some() { 7 } else { 6 };
-        DEAD_LETTER_AND_COMMIT.begin(out, eval, keys, 8 + args.len());
+        DEAD_LETTER_AND_COMMIT.begin(out, eval, keys, 9 + args.len());
         self.encode_keys(out);
         resp::arg(out, self.dead_letters_key());
         resp::arg(out, self.lease.env.keys.dead_letters_meta.as_bytes());

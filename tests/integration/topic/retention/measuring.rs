@@ -30,7 +30,7 @@ fn renewal_on_a_full_server_takes_one_round_trip_until_the_reserve_is_used_up() 
     let renewals = relay.of("streams-credit");
     assert!(renewals.len() >= 8, "{renewals:?}");
     for requests in renewals {
-        let parts = ["XLEN", "'MEMORY', 'USAGE'", "'INFO', 'memory'"];
+        let parts = ["XLEN", "'MEMORY', 'USAGE'", "\nINFO"];
         assert!(parts.iter().all(|p| requests.contains(p)), "{requests}");
     }
 }

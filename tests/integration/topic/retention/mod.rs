@@ -1,6 +1,7 @@
 //! Tests of the `topic::retention` module.
 //!
 //! `background_trim`, `backlog` and `memory` test the limits on age, backlog and server memory.
+//! `memory_readings` tests how and where the server's memory is read.
 //! `history` tests which processed messages are kept.
 //! `measuring` tests the requests that those limits cost. `uncounted` tests backlogs that have no entry count.
 //! `recreation` and `redis_events_defaults` test which rules a topic gets.
@@ -10,6 +11,7 @@ mod backlog;
 mod history;
 mod measuring;
 mod memory;
+mod memory_readings;
 mod recreation;
 mod redis_events_defaults;
 mod uncounted;

@@ -2,15 +2,16 @@
 --
 -- The arguments of a dead letter: maximum length, `1` to evict or else `0`, ms since
 -- the first failure, ms since the last failure, number of metadata fields, the metadata fields, the
--- message fields.
+-- message fields. The script's last argument is that of `memory`.
 
 -- Returns the maximum length of the stream `key`, and the setting that raises it. `is_small` is whether the new dead
 -- letters are known to fit into a stream node. Only larger ones can make the oldest nodes too low a sample.
+-- Returns nil if it needs a reading of the memory.
 local function dead_letter_limit(key, max_len, evicts, is_small)
   local len = redis.call('XLEN', key)
-  if len < tonumber(max_len) and exceeds_budget({key}, 10000, evicts == '1', not is_small) then
-    return math.max(len, 1), 'maxmemory'
-  end
+  local exceeds = len < tonumber(max_len) and exceeds_budget({key}, 10000, evicts == '1', not is_small)
+  if exceeds == nil then return nil end
+  if exceeds then return math.max(len, 1), 'maxmemory' end
   return tonumber(max_len), 'dead_letters_max_len'
 end
 
@@ -33,13 +34,15 @@ local function add_dead_letter(key, first, last, max_len, on_added)
   return trimmed > 0 and id .. ' ' .. trimmed or id
 end
 
--- Like `add_dead_letter`, for the rest of ARGV. Returns an error reply if the stream is full.
+-- Like `add_dead_letter`, for the rest of ARGV. Returns an error reply if the stream is full, or to request a reading.
 local function append_dead_letter(key, first, on_added)
   local evicts = ARGV[first + 1]
+  local last = #ARGV - 1
   local bytes = 0
-  for i = first, #ARGV do bytes = bytes + #ARGV[i] end
+  for i = first, last do bytes = bytes + #ARGV[i] end
 
   local max_len, remedy = dead_letter_limit(key, ARGV[first], evicts, bytes <= 4096)
+  if not max_len then return request_reading() end
   if evicts == '0' then
     local len = redis.call('XLEN', key)
     if len >= max_len then
@@ -47,5 +50,5 @@ local function append_dead_letter(key, first, on_added)
         ' dead letters; replay and delete them, or raise ' .. remedy)
     end
   end
-  return add_dead_letter(key, first, #ARGV, max_len, on_added)
+  return add_dead_letter(key, first, last, max_len, on_added)
 end
