@@ -1,5 +1,7 @@
 //! How the server's memory is read: outside scripts, from the node of a key, and only when it is needed.
 
+use std::{collections::BTreeSet, ops::RangeInclusive};
+
 use streamlane::{
     config::{OnError, TopicSettings},
     consumer::{ConsumerBuilder, LaneState},
@@ -18,7 +20,7 @@ use crate::support::{
 const MAX_MEMORY: usize = 16 << 20;
 const BODY: &[u8] = &[b'x'; 4000];
 /// The messages that fill a tenth of the memory, depending on the server's overhead.
-const BUDGET: std::ops::RangeInclusive<u64> = 250..=500;
+const BUDGET: RangeInclusive<u64> = 250..=500;
 
 fn limit_memory(server: &PrivateServer, bytes: usize) {
     run_command(server, &["CONFIG", "SET", "maxmemory", &bytes.to_string()]);
@@ -106,17 +108,18 @@ fn retries_block_without_info_in_scripts() {
 
 #[test]
 fn dead_letters_share_their_readings_and_small_streams_need_none() {
-    for (letters, readings) in [(30, 0..=0), (200, 1..=50)] {
+    for (letters, readings) in [(30, 0..=0), (200, 3..=50)] {
         let (_server, proxy, streams) = managed_service();
         publish(&streams, 0, letters).unwrap();
         let _consumer = dead_letter_all(Mode::ORDERED, streams.consumer("t"));
         wait_for_dead_letters(&streams, "t", letters as usize);
 
         let all = proxy.received();
-        let lane = all.iter().find(|c| c.text().contains("!since"));
-        let lane = lane.expect("the script of a dead letter").connection;
-        let of_lane = all.iter().filter(|c| c.connection == lane);
-        let count = of_lane.filter(|c| c.text() == "INFO memory").count();
+        let scripts = all.iter().filter(|c| c.name() == "EVALSHA");
+        let stores = scripts.filter(|c| c.args.iter().any(|arg| arg == BODY));
+        let lanes: BTreeSet<_> = stores.map(|c| c.connection).collect();
+        let of_lanes = all.iter().filter(|c| lanes.contains(&c.connection));
+        let count = of_lanes.filter(|c| c.text() == "INFO memory").count();
         assert!(readings.contains(&count), "{count} for {letters}");
     }
 }
