@@ -137,15 +137,13 @@ pub mod __private {
         stored::{stored_fields, stored_value},
         url::url,
     };
-    #[cfg(feature = "testing")]
-    pub use crate::idempotency::forwarder::forward_at;
     #[cfg(feature = "admin")]
     pub use crate::{
         admin::{
             entries::tail::initial_lengths,
             session::{
-                Session, check_aof_replay, current_endpoint, known_replicas, primary_conflict,
-                session_for_key, try_commit, try_wait,
+                Session, check_aof_replay, current_endpoint, is_local, known_replicas,
+                primary_conflict, session_for_key, try_commit, try_wait,
             },
             status::{StatusReader, TopicReader},
             write_rejection::WriteRejection,
@@ -156,7 +154,7 @@ pub mod __private {
         base::{
             command_line::CommandBuilder,
             escape::{Escaped, escape_json},
-            remedy::ENABLE_AOF,
+            remedy::set_and_store,
         },
         config::{
             acl::acl_table,
@@ -164,12 +162,14 @@ pub mod __private {
             suggestion::{command_builder, database_of},
         },
         net::KnownServerBug,
-        services::AofReplay,
+        services::{AofReplay, LossFacts, LossRisk},
         wire::{
             DocumentedKey, keys_of, keys_table,
             topic::{MAX_PARTITIONS, excess_partitions_error},
         },
     };
+    #[cfg(feature = "testing")]
+    pub use crate::{idempotency::forwarder::forward_at, streams::open_as_remote};
 }
 
 /// Compiles the README's code blocks as doctests.

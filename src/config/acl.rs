@@ -74,7 +74,8 @@ roles! {
          xinfo|groups xinfo|stream xlen xpending xrange xrevrange xtrim";
     RateLimit, "`rate_limit`": "get set";
     WaitForReplicas, "A number in `wait_for_replicas`, and consumers of a spread topic": "set wait";
-    WaitForFsync, "`wait_for_fsync`, on Redis 7.2 or later and Valkey": "set waitaof";
+    WaitForFsync, "`wait_for_fsync`, on Redis 7.2 or later and Valkey. Only Valkey and Redis 7.4.0 to 7.4.2 need \
+        `CONFIG GET`, which also reveals passwords in the server's configuration": "config|get set waitaof";
     ExistingStreams, "Existing streams": "type xinfo|groups";
     ServerCheck, "Optional checks of persistence and replicas. `CONFIG GET` also reveals passwords in the server's configuration":
         "acl|dryrun config|get";

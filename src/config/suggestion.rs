@@ -41,3 +41,28 @@ pub fn command_builder(settings: &Settings, file: Option<&Path>) -> CommandBuild
 pub fn database_of(settings: &Settings) -> u32 {
     settings.connect_options().map_or(0, |options| options.db)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn allow_data_loss_is_parsed_and_kept_in_suggested_commands() {
+        for (url, is_allowed) in [
+            ("redis://h?allowDataLoss=true", true),
+            ("redis://u:s3cret@h?allowDataLoss=true", true),
+            ("unix:///r.sock?pass=s3cret&allowDataLoss=true", true),
+            ("h,password=s3cret,allowDataLoss=true", true),
+            ("h,allowDataLoss=false", false),
+            ("redis://h", false),
+        ] {
+            let settings = Settings::default().url(url);
+            let options = settings.connect_options().unwrap();
+            assert_eq!(options.allows_data_loss, is_allowed, "{url}");
+
+            let command = command_builder(&settings, None).build("status", "", "");
+            assert_eq!(command.contains("allowDataLoss=true"), is_allowed, "{url}");
+            assert!(!command.contains("s3cret"), "{command}");
+        }
+    }
+}

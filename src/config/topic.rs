@@ -73,7 +73,8 @@ section! {
             set(replicas: u32) Some(replicas);
         /// Whether a publish also waits until the primary has flushed the message to disk (`WAITAOF`). If
         /// `wait_for_replicas` is set, it also waits for the disks of that many replicas. Requires Redis 7.2 or Valkey, and
-        /// an AOF on those servers: see "Turn on the AOF" in the guide.
+        /// an AOF on those servers: see "Turn on the AOF" in the guide. On Valkey and Redis 7.4.0 to 7.4.2, publishers are
+        /// refused unless `CONFIG GET` shows `appendfsync always`. Set that on the replicas too, which are not checked.
         wait_for_fsync: bool = false, FLAG;
         /// Whether state streams also store each event's correlation ID, trace context and headers.
         /// Published messages always include them.

@@ -204,6 +204,8 @@ pub(crate) struct ConnectOptions {
     pub(crate) db: u32,
     /// Whether startup waits for an unreachable server (`abortConnect=false`).
     pub(crate) wait_for_server: bool,
+    /// Whether writes to a server that can lose them are allowed (`allowDataLoss=true`).
+    pub(crate) allows_data_loss: bool,
     pub(crate) connect_timeout: Option<Duration>,
     pub(crate) sentinel: SentinelOptions,
 }
@@ -453,13 +455,16 @@ impl ConnectOptions {
             }
             "sslHost" => self.ssl_host = Some(decode_utf8("parameter sslHost", value)?),
             "abortConnect" => self.wait_for_server = !parse_bool("parameter abortConnect", value)?,
+            "allowDataLoss" => {
+                self.allows_data_loss = parse_bool("parameter allowDataLoss", value)?;
+            }
             // The client chooses the protocol version itself.
             "protocol" => {}
             _ => {
                 return Err(invalid(
                     "query",
-                    "has an unknown parameter; expected db, user, pass, abortConnect, sslHost, \
-                     sentinelUser or sentinelPassword",
+                    "has an unknown parameter; expected db, user, pass, abortConnect, allowDataLoss, \
+                     sslHost, sentinelUser or sentinelPassword",
                 ));
             }
         }
@@ -518,6 +523,7 @@ impl ConnectOptions {
             }
             "sslhost" => self.ssl_host = non_empty(value),
             "abortconnect" => self.wait_for_server = !parse_bool("option abortConnect", value)?,
+            "allowdataloss" => self.allows_data_loss = parse_bool("option allowDataLoss", value)?,
             "connecttimeout" => {
                 self.connect_timeout = Some(parse_millis("option connectTimeout", value)?);
             }
@@ -534,7 +540,7 @@ impl ConnectOptions {
                 "ignoring an unknown connection string option \
                  (event=questionable_setting); the supported options are password, \
                  user, serviceName, sentinelUser, sentinelPassword, \
-                 defaultDatabase, connectTimeout, abortConnect, ssl and sslHost"
+                 defaultDatabase, connectTimeout, abortConnect, allowDataLoss, ssl and sslHost"
             ),
         }
 
@@ -835,6 +841,8 @@ mod tests {
             ("password=s3cret", "host is missing"),
             ("h,defaultDatabase=s3cret", "defaultDatabase must be"),
             ("h,abortConnect=s3cret", "abortConnect must be"),
+            ("h,allowDataLoss=s3cret", "allowDataLoss must be"),
+            ("redis://h?allowDataLoss", "allowDataLoss must be"),
             ("h,connectTimeout=0", "connectTimeout must be"),
         ] {
             let e = ConnectOptions::parse(input).unwrap_err();

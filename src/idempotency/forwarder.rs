@@ -428,6 +428,10 @@ impl ForwardState {
             .iter()
             .map(|m| encoder.route(m, || encoder.next_partition()))
             .collect::<Result<Vec<_>>>()?;
+        // Only a marker detects the repetition of a dedupe ID. Otherwise the mark does.
+        if let MarkerId::Shared(_) = source.marker {
+            self.connection.check_dedupe(&encoder, 0, deadline)?;
+        }
         encoder.admit_all(&partitions, deadline)?;
 
         let mut wait = FirstWait::default();

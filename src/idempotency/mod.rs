@@ -206,9 +206,11 @@ impl Idempotency {
     fn mark(&self, id: &[u8], value: &str, ttl: Duration) -> Result<Option<Vec<u8>>> {
         check_marker("claim", id, ttl).map_err(|e| self.shared.add_context(e))?;
         let cmd = commands::set_nx_get(self.shared.key(id), value, clock::ceil_ms(ttl));
+        let deadline = self.shared.deadline();
         let reply = self
             .shared
-            .call(&cmd, Repeat::IfNotApplied, self.shared.deadline())
+            .check_expiring_keys(deadline)
+            .and_then(|()| self.shared.call(&cmd, Repeat::IfNotApplied, deadline))
             .map_err(|e| e.with_operation("claim"))?;
 
         Ok(match reply {

@@ -43,7 +43,9 @@ pub(crate) mod scripts;
 mod transport;
 
 pub use self::handshake::server_bugs::KnownServerBug;
-pub(crate) use self::handshake::server_bugs::replays_aof_as_default_user;
+pub(crate) use self::handshake::server_bugs::{
+    confirms_without_fsync, replays_aof_as_default_user,
+};
 pub use self::replicas::ReplicaStatus;
 #[cfg(feature = "tls")]
 pub(crate) use self::transport::{check_tls_options, is_certificate_error};

@@ -1,6 +1,6 @@
 //! The state that every publisher needs, and client-side message validation.
 
-use std::{sync::Arc, time::Duration};
+use std::{iter, sync::Arc, time::Duration};
 
 use super::{
     marker::{Dedupe, check_marker},
@@ -10,16 +10,16 @@ use super::{
 use crate::{
     background::ServiceHandle,
     base::{Deadline, random},
-    config::{AclRole, AclRules},
+    config::{AclRole, AclRules, WhenFull},
     error::{Error, ErrorKind, Result},
     metrics::PublishCounts,
     net::{Connection, Dialer, Interrupt, Pool, Target},
-    services::{Context, SetupQueue},
+    services::{Context, DurabilityCheck, SetupQueue, WriteKind},
     topic::{
         ActiveTopics, ClientRole, StreamKeys, Topic, ensure_topic, retention::grant_first_credit,
     },
     trace::Tracing,
-    wire::{Entry, Traceparent, client_name, topic::read_only_error},
+    wire::{Entry, Traceparent, client_name, slot_of, topic::read_only_error},
 };
 
 /// Writing a larger message would delay other callers too long.
@@ -43,6 +43,9 @@ pub(crate) struct PublishContext {
     /// All topics of the client, because their publishers share connections.
     pub(crate) topics: Arc<ActiveTopics>,
     pub(super) setups: Arc<SetupQueue>,
+    pub(super) durability: Arc<DurabilityCheck>,
+    /// Whether the handle also writes the user's state, whose loss `drop_oldest` does not accept.
+    writes_state: bool,
     pub(crate) trace: Tracing,
     /// Keeps the delay scheduler running for a publisher that outlives its `Streams`.
     pub(crate) scheduler: Arc<ServiceHandle>,
@@ -107,6 +110,8 @@ impl PublishContext {
             min_writer_bytes,
             counts,
             setups: Arc::clone(&context.setups),
+            durability: Arc::clone(&context.durability),
+            writes_state: acl_role == AclRole::Outbox,
             trace: context.trace.clone(),
             scheduler: Arc::clone(&context.delays),
             scheduler_token: Arc::clone(&context.token),
@@ -249,9 +254,51 @@ impl PublishContext {
         self.topic.note_publisher();
         grant_first_credit(c, &self.topic, count, deadline)?;
         self.topic.register(c, deadline)?;
+        self.check_servers(c, &streams, deadline)?;
         self.topic.tails.init(c, deadline.remaining())?;
         self.topic.update_and_notify(count);
         Ok(streams)
+    }
+
+    /// Fails if a server of the topic would lose its messages. The topic's limits must be loaded.
+    fn check_servers(
+        &self,
+        c: &mut Connection,
+        streams: &StreamKeys,
+        deadline: Deadline,
+    ) -> Result<()> {
+        let is_lossy = self.topic.limits.current().when_full == WhenFull::DropOldest;
+        let waits_for_fsync = self.topic.settings.wait_for_fsync;
+        let kinds = [
+            (!is_lossy || self.writes_state).then_some(WriteKind::Messages),
+            waits_for_fsync.then_some(WriteKind::Synced),
+        ];
+
+        let home = self.target.slot();
+        let mut unreachable: Vec<Arc<Target>> = Vec::new();
+        for slot in iter::once(home).chain(streams.iter().map(|key| slot_of(key))) {
+            for kind in kinds.into_iter().flatten() {
+                if self.durability.has_passed(kind, slot) {
+                    continue;
+                }
+
+                // A spread topic starts without the nodes that are down.
+                let node = self.target.for_slot(slot);
+                let is_optional = self.target.is_in_cluster() && !node.same_node(&self.target);
+                let has_failed = unreachable.iter().any(|other| other.same_node(&node));
+                if is_optional && (has_failed || node.outage().is_some()) {
+                    continue;
+                }
+
+                match self.durability.require(kind, slot, c, deadline) {
+                    Err(e) if is_optional && e.kind() == ErrorKind::Connect => {
+                        unreachable.push(node);
+                    }
+                    checked => checked?,
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Fails if the topic is spread over a cluster, where a transaction cannot span its keys.

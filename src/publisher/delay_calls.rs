@@ -209,6 +209,10 @@ fn try_schedule<T>(
 
     let routed = encoder.route(record, || encoder.next_partition())?;
     let partition = *call.partition.get_or_insert(routed);
+    if dedupe.is_some() {
+        let connection = &mut writer.connection;
+        connection.check_dedupe(&encoder, partition, call.deadline)?;
+    }
     encoder.admit_delayed(partition, record.size(), call.deadline)?;
     let destination = delayed::destination(&encoder, record, partition);
     delayed::encode_item(&mut writer.item, &entry, destination);

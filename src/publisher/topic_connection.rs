@@ -17,9 +17,9 @@ use crate::{
         Target, WriteSocket, retry_on_dead_socket,
         scripts::{self, Script, scripts},
     },
-    services::{SetUp, background_setup_deadline},
+    services::{SetUp, WriteKind, background_setup_deadline},
     topic::delay::{CANCEL_SCHEDULED, SCHEDULE},
-    wire::resp::Reply,
+    wire::{resp::Reply, slot_of},
 };
 
 scripts! {
@@ -523,6 +523,30 @@ impl TopicConnection {
         });
         self.mark_idle();
         result
+    }
+
+    /// Fails if the server of a partition would lose dedupe markers. Sends nothing once that server has passed.
+    #[inline]
+    pub(crate) fn check_dedupe(
+        &mut self,
+        encoder: &Encoder,
+        partition: u32,
+        deadline: Deadline,
+    ) -> Result<()> {
+        let context = encoder.context();
+        let kind = WriteKind::ExpiringKeys;
+        let slot = if encoder.is_spread() {
+            slot_of(encoder.stream(partition))
+        } else {
+            context.target.slot()
+        };
+        if context.durability.has_passed(kind, slot) {
+            return Ok(());
+        }
+
+        let check = |c: &mut Connection, by| context.durability.require(kind, slot, c, by);
+        self.request(Repeat::Always, deadline, check)
+            .map_err(|e| context.add_context(e))
     }
 
     /// Takes the socket of the last request. [Return](Self::return_connection) it only if no replies are outstanding.

@@ -32,6 +32,8 @@ pub(super) struct TopicWriter {
     results: Vec<RoutedResult>,
     /// The partitions in which a message of the current batch has failed, and the error for the later ones.
     blocked: BTreeMap<u32, Error>,
+    /// The partitions whose server is refused for dedupe IDs, so that a batch does not check it for each message.
+    without_dedupe: BTreeMap<u32, Error>,
     pub(super) encode_buffers: EncodeBuffers,
     /// Scratch buffer for delay queue items.
     pub(super) item: Vec<u8>,
@@ -54,6 +56,7 @@ impl TopicWriter {
             pipeline: Pipeline::default(),
             results: Vec::new(),
             blocked: BTreeMap::new(),
+            without_dedupe: BTreeMap::new(),
             encode_buffers: EncodeBuffers::default(),
             item: Vec::new(),
         }
@@ -108,6 +111,9 @@ impl TopicWriter {
             .entry_with_dedupe(record, &mut self.encode_buffers)?;
         let encoder = connection.ensure_ready(deadline)?;
         let partition = encoder.route(record, || encoder.next_partition())?;
+        if dedupe.is_some() {
+            connection.check_dedupe(&encoder, partition, deadline)?;
+        }
         encoder.admit(partition, deadline)?;
 
         pipeline.begin(&encoder);
@@ -238,6 +244,7 @@ impl TopicWriter {
         self.pipeline.begin_batch();
         self.results.clear(); // An earlier call may have panicked.
         self.blocked.clear();
+        self.without_dedupe.clear();
     }
 
     /// Adds a message to the chunk.
@@ -256,6 +263,21 @@ impl TopicWriter {
         let pushed = entry.and_then(|(entry, dedupe)| {
             if let Some(e) = self.blocked.get(&partition) {
                 return Err(e.clone());
+            }
+            if dedupe.is_some() {
+                if let Some(e) = self.without_dedupe.get(&partition) {
+                    return Err(e.clone());
+                }
+                if let Err(e) = self.connection.check_dedupe(encoder, partition, deadline) {
+                    // No message may overtake one that the caller can retry.
+                    let failed = if e.is_retryable() {
+                        &mut self.blocked
+                    } else {
+                        &mut self.without_dedupe
+                    };
+                    failed.insert(partition, e.clone());
+                    return Err(e);
+                }
             }
             self.pipeline.admit(encoder, partition, deadline, None)?;
             self.pipeline.push(encoder, partition, &entry, dedupe);

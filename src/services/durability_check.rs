@@ -1,183 +1,288 @@
-//! Startup warnings about server configurations that can lose data.
+//! Reads the settings of servers, and refuses the writes that they would lose.
+//!
+//! A server that has passed is not checked again, so no later change stops a running service. The result is stored for
+//! the server's hash slots, because those remain after a failover. A refusal is not stored, so the next attempt notices
+//! a correction.
 
-use std::time::Duration;
-
-use super::Context;
-use crate::{
-    base::{log, remedy::ENABLE_AOF},
-    net::{Connection, KnownServerBug, commands, replays_aof_as_default_user},
+use std::{
+    array,
+    collections::{HashMap, HashSet},
+    fmt,
+    net::IpAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
-/// Timeout of each request. It is short because the warnings are optional.
-const TIMEOUT: Duration = Duration::from_secs(1);
+use super::loss_risk::{AofReplay, LossFacts, LossRisk, WriteKind};
+use crate::{
+    base::{Deadline, lock::Mutex, log},
+    error::{Error, ErrorKind, Outcome, Result},
+    net::{
+        Connection, KnownServerBug, Target, commands, confirms_without_fsync,
+        replays_aof_as_default_user,
+    },
+};
 
-/// Whether the ACL permissions of the default user make a server lose data when it loads its AOF.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum AofReplay {
-    /// The AOF is off, the version is not affected, or the default user can make the writes.
-    Safe,
-    /// A restart skips the writes of transactions and scripts.
-    LosesData,
-    /// The version or the permissions could not be read.
-    #[default]
-    Unknown,
+/// The timeout of the check at startup. It is short, because the first writer repeats a check that has failed.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+const SLOTS: u16 = 16_384;
+
+/// Returns whether an address belongs to this machine.
+pub(crate) type AddressTest = fn(&IpAddr) -> bool;
+
+/// Remembers which servers of one client are safe for each kind of write.
+#[derive(Debug)]
+pub(crate) struct DurabilityCheck {
+    target: Arc<Target>,
+    prefix: String,
+    is_loopback: AddressTest,
+    /// By [`WriteKind`].
+    passed: [SlotSet; 3],
+    /// Each risk of an endpoint is logged once.
+    logged: Mutex<HashSet<(String, LossRisk)>>,
 }
 
-impl AofReplay {
-    /// Describes [`Self::LosesData`].
-    pub const PROBLEM: &str = "even a clean restart loses messages and commits: this server version replays its AOF \
-        with the ACL permissions of the default user, which cannot make those writes";
+impl DurabilityCheck {
+    pub(crate) fn new(target: &Arc<Target>, prefix: &str, is_loopback: AddressTest) -> Self {
+        let allows_loss = target.options().allows_data_loss;
+        Self {
+            target: Arc::clone(target),
+            prefix: prefix.into(),
+            is_loopback,
+            passed: [allows_loss, allows_loss, false].map(SlotSet::new),
+            logged: Mutex::default(),
+        }
+    }
 
-    /// The remedy for [`Self::LosesData`]. `ACL SETUSER` would give open anonymous connections all permissions, and
-    /// the next start would still read the old rules. Sentinel can rewrite the file of a running server.
-    pub const REMEDY: &str = "give clients, replicas and sentinels their own users; then stop each server, replace \
-        the default user's line in its configuration or ACL file with `user default off ~* &* +@all`, and start it; \
-        with replicas, or if a server has already restarted, first read 'The default user' in the security guide, \
-        or you can lose data";
+    /// Warns about the known bugs and the risks of the client's first server.
+    pub(super) fn check_at_startup(&self, connection: &mut Connection) {
+        if let Some(bug) = connection
+            .server_version()
+            .and_then(KnownServerBug::for_version)
+        {
+            log::warn!(
+                "this server version has a known bug: {1}; {2} (event=known_server_bug \
+                 server={0}); upgrade to {3} or later",
+                connection.endpoint(),
+                bug.description,
+                bug.workaround,
+                bug.fixed_in
+            );
+        }
 
-    /// Checks the keys with `prefix`. `info` returns a field of `INFO`. Blocks for one round trip if the
-    /// AOF is on and the version is affected.
-    pub(crate) fn check<'a>(
+        let _ = self.inspect(connection, false, Deadline::after(STARTUP_TIMEOUT));
+    }
+
+    /// Returns whether [`Self::require`] would succeed without a request.
+    #[inline]
+    pub(crate) fn has_passed(&self, kind: WriteKind, slot: u16) -> bool {
+        self.passed[kind as usize].contains(slot)
+    }
+
+    /// Fails with [`ErrorKind::Config`] if the server of `slot` would lose writes of `kind`. Opens another connection
+    /// if `connection` leads to another cluster node.
+    #[inline]
+    pub(crate) fn require(
+        &self,
+        kind: WriteKind,
+        slot: u16,
         connection: &mut Connection,
-        info: impl Fn(&str) -> Option<&'a str>,
-        prefix: &str,
-        timeout: Duration,
-    ) -> Self {
-        match (info("aof_enabled"), replays_aof_as_default_user(&info)) {
-            (Some("0"), _) | (_, Some(false)) => return Self::Safe,
-            (None, _) | (_, None) => return Self::Unknown,
-            _ => {}
+        deadline: Deadline,
+    ) -> Result<()> {
+        if self.has_passed(kind, slot) {
+            return Ok(());
         }
-
-        // The keys are of different kinds, because an ACL pattern can cover only some.
-        let key = |kind| format!("{prefix}{kind}:{{streamlane}}");
-        let writes: [&[&str]; 5] = [
-            &["XADD", &key("s"), "*", "field", ""],
-            &["HSET", &key("p"), "field", ""],
-            &["ZADD", &key("dl"), "0", ""],
-            &["SET", &key("kv"), ""],
-            &["DEL", &key("kv")],
-        ];
-
-        let requests = writes.map(|command| commands::acl_dryrun("default", command));
-        match commands::run_all(connection, requests, timeout) {
-            Ok(allowed) if allowed.contains(&false) => Self::LosesData,
-            Ok(_) => Self::Safe,
-            Err(_) => Self::Unknown,
-        }
-    }
-}
-
-/// Warns about known server bugs and unsafe configuration.
-pub(super) fn check_server(context: &Context, connection: &mut Connection) {
-    if let Some(bug) = connection
-        .server_version()
-        .and_then(KnownServerBug::for_version)
-    {
-        log::warn!(
-            "this server version has a known bug: {1}; {2} (event=known_server_bug \
-             server={0}); upgrade to {3} or later",
-            connection.endpoint(),
-            bug.description,
-            bug.workaround,
-            bug.fixed_in
-        );
+        self.check_server(kind, slot, connection, deadline)
+            .map_err(|e| e.with_outcome(Outcome::NotApplied))
     }
 
-    // Managed servers often disable `CONFIG`, so it provides only the setting that `INFO` lacks.
-    let Ok(mut config) = commands::info().run(connection, TIMEOUT) else {
-        return;
-    };
-
-    if let Ok(save) = commands::config_get(&["save"]).run(connection, TIMEOUT) {
-        config.extend(save);
-    }
-
-    let get = |key: &str| config.get(key).map(String::as_str);
-    let mut warnings = durability_warnings(get);
-
-    // The default user can replay its own writes. A provider can return any user.
-    let options = context.target.options();
-    let is_other_user = options
-        .credentials()
-        .is_some_and(|(user, _)| user != "default");
-    if is_other_user || options.provider.is_some() {
-        let replay = AofReplay::check(connection, get, context.keys.prefix(), TIMEOUT);
-        if replay == AofReplay::LosesData {
-            warnings.push(format!("{}; {}", AofReplay::PROBLEM, AofReplay::REMEDY));
-        }
-    }
-
-    for line in warnings {
-        log::warn!(
-            "{line} (event=server_not_durable server={})",
-            connection.endpoint()
-        );
-    }
-}
-
-/// Returns a warning for each server setting that can lose data.
-fn durability_warnings<'c>(get: impl Fn(&str) -> Option<&'c str>) -> Vec<String> {
-    let mut lines = Vec::new();
-    if get("save") == Some("") && get("aof_enabled") == Some("0") {
-        lines.push(format!(
-            "persistence is disabled: a server restart loses all messages, positions and \
-             leases; {ENABLE_AOF}"
-        ));
-    }
-
-    let limited = get("maxmemory") != Some("0");
-    if let Some(policy) = get("maxmemory_policy").filter(|p| limited && *p != "noeviction") {
-        // Volatile policies only evict keys with a TTL. Topics and positions have none.
-        let evicted = if policy.starts_with("allkeys") {
-            "whole topics and positions"
+    #[cold]
+    fn check_server(
+        &self,
+        kind: WriteKind,
+        slot: u16,
+        connection: &mut Connection,
+        deadline: Deadline,
+    ) -> Result<()> {
+        let server = self.target.for_slot(slot);
+        let mut other;
+        let connection = if server.can_reuse(connection) && connection.needs_idle_home() {
+            connection
         } else {
-            "keys with a TTL (keyed state with a ttl, claim_check_above bodies with a claim_check_ttl, dedupe markers, idempotency claims and locks)"
+            let timeout = server.options().effective_connect_timeout();
+            other = server.connect("streams-check", None, timeout.min(deadline.remaining()))?;
+            &mut other
         };
-        lines.push(format!(
-            "maxmemory-policy is {policy}: the server may evict {evicted} when memory is low; \
-             run `CONFIG SET maxmemory-policy noeviction`, and store that in the server's configuration"
-        ));
+
+        let mut risks = self.inspect(connection, kind == WriteKind::Synced, deadline)?;
+        risks.retain(|risk| risk.refuses(kind));
+        if risks.is_empty() {
+            return Ok(());
+        }
+        Err(refusal(kind, &risks).with_endpoint(connection.endpoint()))
     }
 
-    lines
+    /// Returns the risks of a server, logs them, and records the kinds of writes that have passed.
+    fn inspect(
+        &self,
+        connection: &mut Connection,
+        waits_for_fsync: bool,
+        deadline: Deadline,
+    ) -> Result<Vec<LossRisk>> {
+        let fields = read_fields(connection, waits_for_fsync, deadline)?;
+        let field = |name: &str| fields.get(name).map(String::as_str);
+
+        // The default user can replay its own writes. A provider can return any user.
+        let options = self.target.options();
+        let is_other_user = options
+            .credentials()
+            .is_some_and(|(user, _)| user != "default");
+        let aof_replay = if is_other_user || options.provider.is_some() {
+            read_aof_replay(connection, field, &self.prefix, deadline)?
+        } else {
+            AofReplay::Safe
+        };
+
+        let risks = LossRisk::find(&LossFacts {
+            field,
+            aof_replay,
+            is_local: connection.is_local(self.is_loopback),
+            waits_for_fsync,
+        });
+
+        let kinds = [WriteKind::Messages, WriteKind::ExpiringKeys];
+        let synced = waits_for_fsync.then_some(WriteKind::Synced);
+        for kind in kinds.into_iter().chain(synced) {
+            if !risks.iter().any(|risk| risk.refuses(kind)) {
+                let slots = (0..SLOTS).filter(|slot| self.target.reaches(connection, *slot));
+                slots.for_each(|slot| self.passed[kind as usize].insert(slot));
+            }
+        }
+
+        for risk in &risks {
+            self.log_once(connection.endpoint(), *risk);
+        }
+        Ok(risks)
+    }
+
+    fn log_once(&self, endpoint: &str, risk: LossRisk) {
+        let is_new = self.logged.lock().insert((endpoint.into(), risk));
+        if is_new {
+            log::warn!(
+                "{}; {} (event=server_not_durable server={endpoint})",
+                risk.problem(),
+                risk.remedy()
+            );
+        }
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::collections::HashMap;
+fn refusal(kind: WriteKind, risks: &[LossRisk]) -> Error {
+    let describe = |risk: &LossRisk| format!("{}; {}", risk.problem(), risk.remedy());
+    let risks: Vec<_> = risks.iter().map(describe).collect();
+    let waiver = match kind {
+        WriteKind::Synced => "",
+        _ => "; to accept the loss instead, add allowDataLoss=true to the URL",
+    };
+    Error::config(format!("{}{waiver}", risks.join("; also, ")))
+}
 
-    use super::*;
+/// Returns the fields of `INFO`, and the settings that [`LossRisk::find`] needs for this server.
+fn read_fields(
+    connection: &mut Connection,
+    waits_for_fsync: bool,
+    deadline: Deadline,
+) -> Result<HashMap<String, String>> {
+    let mut fields = if_readable(commands::info().run(connection, deadline))?;
+    if let (Some(product), Some(version)) =
+        (connection.server_product(), connection.server_version())
+    {
+        // `INFO` may be denied.
+        let name = format!("{product}_version");
+        fields.entry(name).or_insert_with(|| version.into());
+    }
 
-    #[test]
-    fn warns_about_settings_that_can_lose_data() {
-        let warnings_for = |pairs: &[(&str, &'static str)]| {
-            let map: HashMap<_, _> = pairs.iter().copied().collect();
-            durability_warnings(|k| map.get(k).copied())
-        };
-        assert!(warnings_for(&[("save", "3600 1"), ("aof_enabled", "0")]).is_empty());
-        assert!(warnings_for(&[("save", ""), ("aof_enabled", "1")]).is_empty());
-        assert!(
-            warnings_for(&[("save", ""), ("aof_enabled", "0")])[0]
-                .contains("persistence is disabled")
-        );
+    // Managed servers often disable `CONFIG`, so it provides only the settings that `INFO` lacks.
+    let field = |name: &str| fields.get(name).map(String::as_str);
+    let setting = match (field("aof_enabled"), field("repl_backlog_active")) {
+        _ if waits_for_fsync && confirms_without_fsync(field) => "appendfsync",
+        (Some("0"), Some("1")) => "save",
+        _ => return Ok(fields),
+    };
+    let config = commands::config_get(&[setting]).run(connection, deadline);
+    fields.extend(if_readable(config)?);
+    Ok(fields)
+}
 
-        assert!(
-            warnings_for(&[("maxmemory", "0"), ("maxmemory_policy", "allkeys-lru")]).is_empty()
-        );
-        assert!(warnings_for(&[("maxmemory", "1"), ("maxmemory_policy", "noeviction")]).is_empty());
-        assert!(
-            warnings_for(&[("maxmemory", "1"), ("maxmemory_policy", "allkeys-lru")])[0]
-                .contains("whole topics")
-        );
-        assert!(
-            warnings_for(&[("maxmemory", "1"), ("maxmemory_policy", "volatile-ttl")])[0]
-                .contains("TTL")
-        );
+/// Checks whether the default user can write the keys with `prefix`. `info` returns a field of `INFO`. Blocks for one
+/// round trip if the AOF is on and the version is affected.
+pub(crate) fn read_aof_replay<'a>(
+    connection: &mut Connection,
+    info: impl Fn(&str) -> Option<&'a str>,
+    prefix: &str,
+    deadline: Deadline,
+) -> Result<AofReplay> {
+    match (info("aof_enabled"), replays_aof_as_default_user(&info)) {
+        (Some("0"), _) | (_, Some(false)) => return Ok(AofReplay::Safe),
+        (None, _) | (_, None) => return Ok(AofReplay::Unknown),
+        _ => {}
+    }
 
-        assert!(
-            warnings_for(&[]).is_empty(),
-            "unknown settings must not cause warnings"
-        );
+    // The keys are of different kinds, because an ACL pattern can cover only some.
+    let key = |kind| format!("{prefix}{kind}:{{streamlane}}");
+    let writes: [&[&str]; 5] = [
+        &["XADD", &key("s"), "*", "field", ""],
+        &["HSET", &key("p"), "field", ""],
+        &["ZADD", &key("dl"), "0", ""],
+        &["SET", &key("kv"), ""],
+        &["DEL", &key("kv")],
+    ];
+
+    let requests = writes.map(|command| commands::acl_dryrun("default", command));
+    let allowed = commands::run_all(connection, requests, deadline);
+    if_readable(allowed.map(|allowed| {
+        if allowed.contains(&false) {
+            AofReplay::LosesData
+        } else {
+            AofReplay::Safe
+        }
+    }))
+}
+
+/// Returns the default if the server denies or lacks the command. An outage remains an error, so that it cannot make a
+/// server pass.
+fn if_readable<T: Default>(reply: Result<T>) -> Result<T> {
+    match reply {
+        Err(e) if e.is_permanent_rejection() || e.kind() == ErrorKind::Protocol => Ok(T::default()),
+        reply => reply,
+    }
+}
+
+/// A set of hash slots that is read without a lock.
+struct SlotSet([AtomicU64; SLOTS as usize / 64]);
+
+impl SlotSet {
+    fn new(is_full: bool) -> Self {
+        let bits = if is_full { u64::MAX } else { 0 };
+        Self(array::from_fn(|_| AtomicU64::new(bits)))
+    }
+
+    #[inline]
+    fn contains(&self, slot: u16) -> bool {
+        self.0[usize::from(slot / 64)].load(Relaxed) & (1 << (slot % 64)) != 0
+    }
+
+    fn insert(&self, slot: u16) {
+        self.0[usize::from(slot / 64)].fetch_or(1 << (slot % 64), Relaxed);
+    }
+}
+
+impl fmt::Debug for SlotSet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SlotSet").finish_non_exhaustive()
     }
 }

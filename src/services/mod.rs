@@ -11,7 +11,7 @@
 //! - `wakeups`: wakes the assignment tasks when members or leases change.
 //! - `setup_queue`: sets up new handles, in the background after an outage.
 //! - `counters`: per-topic metrics.
-//! - `durability_check`: startup warnings about the server's configuration.
+//! - `durability_check`: refuses the writes that a server would lose, by the rules in `loss_risk`.
 
 mod consumer_env;
 mod consumers;
@@ -19,6 +19,7 @@ mod counters;
 mod durability_check;
 mod filter_check;
 mod isolation;
+mod loss_risk;
 mod registrations;
 mod replica_watch;
 mod reservations;
@@ -33,11 +34,15 @@ use std::{
     time::Duration,
 };
 
-pub use self::durability_check::AofReplay;
+#[cfg(feature = "admin")]
+pub(crate) use self::durability_check::read_aof_replay;
+pub use self::loss_risk::{AofReplay, LossFacts, LossRisk};
 pub(crate) use self::{
     consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK, STOP_RETRY_DELAY},
     consumers::{ConsumerSet, ConsumerStatus, RunningConsumer},
+    durability_check::{AddressTest, DurabilityCheck},
     isolation::{Isolation, IsolationGuard, IsolationLock},
+    loss_risk::WriteKind,
     reservations::{Reservation, Reservations},
     setup_queue::{SetUp, SetupQueue, background_setup_deadline},
     wakeups::{Subscription, Wakeups},
@@ -76,6 +81,7 @@ pub(crate) struct Context {
     pub(crate) token: Arc<str>,
     handle_pools: Arc<Mutex<Vec<Weak<Pool>>>>,
     pub(crate) setups: Arc<SetupQueue>,
+    pub(crate) durability: Arc<DurabilityCheck>,
     pub(crate) renewers: Arc<TaskPool>,
     pub(crate) wakeups: Arc<Wakeups>,
     pub(crate) flushers: Arc<TaskPool>,
@@ -90,7 +96,7 @@ pub(crate) struct Context {
 
 impl Context {
     /// Validates the settings, without connecting.
-    pub(crate) fn new(mut settings: Settings) -> Result<Self> {
+    pub(crate) fn new(mut settings: Settings, is_loopback: AddressTest) -> Result<Self> {
         // Report invalid settings and an invalid address together.
         let checked = settings.check();
         let target = settings.connect_options().map(Target::new);
@@ -157,6 +163,7 @@ impl Context {
             handle_pools: Arc::default(),
             counters,
             setups: SetupQueue::new(settings.effective_connect_timeout()),
+            durability: Arc::new(DurabilityCheck::new(&target, keys.prefix(), is_loopback)),
             renewers: TaskPool::new("leases", &client_name(&["streams-leases", &pod])),
             wakeups: Wakeups::new(&pod),
             flushers: TaskPool::new("positions", &client_name(&["streams-positions", &pod])),
@@ -188,11 +195,11 @@ impl Context {
     }
 
     /// Validates the settings and checks the server.
-    pub(crate) fn open(settings: Settings) -> Result<Self> {
-        let context = Self::new(settings)?;
+    pub(crate) fn open(settings: Settings, is_loopback: AddressTest) -> Result<Self> {
+        let context = Self::new(settings, is_loopback)?;
         if context.target.options().wait_for_server {
             match context.dial_any("streams") {
-                Ok(mut c) => durability_check::check_server(&context, &mut c),
+                Ok(mut c) => context.durability.check_at_startup(&mut c),
                 Err(e) if e.is_retryable() => {
                     log::warn!(
                         "cannot connect, starting anyway because abortConnect=false: {e} \
@@ -205,7 +212,7 @@ impl Context {
             let mut connection = context
                 .retry_until_ready(|| context.dial_any("streams-admin"))
                 .map_err(|e| context.with_all_acl_rules(e))?;
-            durability_check::check_server(&context, &mut connection);
+            context.durability.check_at_startup(&mut connection);
         }
 
         Ok(context)

@@ -22,7 +22,7 @@ use crate::{
         DelayChange, DeliveryTime, DurableWait, EncodeBuffers, Encoder, MIN_SERVER_LIMIT,
         PublishContext, QueueUpdate, Record, release_if_large, requires_reconnect,
     },
-    services::Context,
+    services::{Context, WriteKind},
     wire::{
         StreamId, client_name, hash_of,
         resp::{self, Cursor, Head},
@@ -378,9 +378,24 @@ impl BatchTransaction {
 
     pub(crate) fn write_state(&mut self, key: &StateKey, value: StateValue) -> Result<()> {
         self.check_slot(key.prefix())?;
+        if key.ttl.is_some() && value.is_some() {
+            self.check_expiring_keys()?;
+        }
         let index = self.state.index(&key.bytes);
         self.state.write(index, value, key.ttl);
         Ok(())
+    }
+
+    fn check_expiring_keys(&mut self) -> Result<()> {
+        let (kind, slot) = (WriteKind::ExpiringKeys, self.target.slot());
+        let check = &self.context.durability;
+        if check.has_passed(kind, slot) {
+            return Ok(());
+        }
+
+        let deadline = self.deadline();
+        let checked = check.require(kind, slot, &mut self.connection, deadline);
+        checked.map_err(|e| e.with_operation("write state with a ttl"))
     }
 
     fn check_keys(&self, command: &Command) -> Result<()> {

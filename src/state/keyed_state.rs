@@ -69,7 +69,8 @@ impl<T> KeyedState<T> {
     /// Reads do not extend the time. It passes on the server's clock, **also while consumers are stopped or behind**.
     /// A change applies to a value at its next write, and a write without a `ttl` makes the value permanent.
     ///
-    /// The server needs `maxmemory-policy noeviction`. The `volatile-*` policies delete such values early.
+    /// The server needs `maxmemory-policy noeviction`. The `volatile-*` policies delete such values early, so the
+    /// write is [refused](crate::Streams::open) on such a server, and blocks its message.
     ///
     /// ```
     /// use std::time::Duration;

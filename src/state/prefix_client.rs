@@ -8,19 +8,20 @@ use crate::{
     background::ServiceHandle,
     base::{Deadline, clock},
     config::{AclRole, AclRules},
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     net::{
         Connection, Dialer, Pool, Repeat, Target, is_silent, retry_on_dead_socket, retry_write,
         scripts::{self, Script},
     },
     publisher::{CallSlots, MAX_CONCURRENT_CALLS},
-    services::{Context, SetUp},
+    services::{Context, DurabilityCheck, SetUp, WriteKind},
     wire::client_name,
 };
 
 /// Borrows a connection for each command.
 pub(crate) struct PrefixClient {
     target: Arc<Target>,
+    durability: Arc<DurabilityCheck>,
     connect_timeout: Duration,
     timeout: Duration,
     prefix: String,
@@ -67,6 +68,7 @@ impl PrefixClient {
         let client = Arc::new(Self {
             pool: context.new_handle_pool(&client_name),
             slots: CallSlots::new(MAX_CONCURRENT_CALLS),
+            durability: Arc::clone(&context.durability),
             _watcher: Arc::clone(&context.watcher),
             target,
             connect_timeout: context.settings.effective_connect_timeout(),
@@ -89,6 +91,26 @@ impl PrefixClient {
     }
 
     pub(crate) fn call(&self, cmd: &Cmd, repeat: Repeat, deadline: Deadline) -> Result<Value> {
+        self.request(repeat, deadline, |connection, by| connection.call(cmd, by))
+    }
+
+    /// Fails if the server would lose keys with a TTL. Sends nothing once the server has passed.
+    pub(crate) fn check_expiring_keys(&self, deadline: Deadline) -> Result<()> {
+        let (kind, slot) = (WriteKind::ExpiringKeys, self.target.slot());
+        if self.durability.has_passed(kind, slot) {
+            return Ok(());
+        }
+        self.request(Repeat::Always, deadline, |connection, by| {
+            self.durability.require(kind, slot, connection, by)
+        })
+    }
+
+    fn request<T>(
+        &self,
+        repeat: Repeat,
+        deadline: Deadline,
+        request: impl Fn(&mut Connection, Deadline) -> Result<T>,
+    ) -> Result<T> {
         let slot = self.slots.acquire(deadline, Dialer::default);
         let mut dialer = slot.map_err(|e| self.add_context(e))?;
 
@@ -100,9 +122,11 @@ impl PrefixClient {
                     None => self.connect(&mut dialer, deadline)?,
                 };
 
-                let reply = connection.call(cmd, by);
+                let reply = request(&mut connection, by);
                 match &reply {
-                    Err(e) if !e.is_connection_reusable() => self.pool.close_stale(|_| true),
+                    Err(e) if !e.is_connection_reusable() && e.kind() != ErrorKind::Config => {
+                        self.pool.close_stale(|_| true)
+                    }
                     _ => self.pool.put(connection, clock::coarse_ms()),
                 }
                 reply

@@ -10,6 +10,7 @@ mod tracing;
 
 use std::{
     fmt,
+    net::IpAddr,
     sync::{Arc, Weak},
 };
 
@@ -27,7 +28,7 @@ use crate::{
         BufferedPublisher, BufferedRegistry, BufferedShutdown, PublishContext, Publisher,
         PublisherConnections,
     },
-    services::Context,
+    services::{AddressTest, Context},
     state::{EventStore, KeyedState, Outbox, StateReader},
     wire::{check_scope, client_name},
 };
@@ -100,13 +101,32 @@ impl Streams {
     /// With `abortConnect=false` in the
     /// URL or connection string, succeeds even if the server is not up yet.
     ///
+    /// # Servers that lose data
+    ///
+    /// This call only warns about such a server, and consumers, readers and admin calls work on it. These writes fail
+    /// with [`ErrorKind::Config`](crate::ErrorKind::Config):
+    ///
+    /// | The server has | Refused |
+    /// |---|---|
+    /// | Neither an AOF nor a replica, unless it is on loopback or a Unix socket | Outboxes, event stores, other writes to topics without `drop_oldest`, and the next row |
+    /// | `maxmemory` and a `volatile-*` policy | Dedupe IDs, idempotency claims, and state with a `ttl` |
+    /// | `maxmemory` and a policy that evicts any key | As in the first row |
+    /// | An AOF that its default user cannot replay | As in the first row |
+    ///
+    /// To accept the loss, add `allowDataLoss=true` to the URL or connection string. Settings that cannot be read count
+    /// as safe. A refused call succeeds once the server is corrected. A server that has passed is not checked again.
+    ///
     /// # Errors
     ///
     /// Fails if the server is unreachable, authentication fails or the settings are invalid. The
     /// error lists all invalid settings.
     pub fn open(settings: Settings) -> Result<Self> {
+        Self::open_with(settings, IpAddr::is_loopback)
+    }
+
+    fn open_with(settings: Settings, is_loopback: AddressTest) -> Result<Self> {
         Ok(Self {
-            context: Arc::new(Context::open(settings)?),
+            context: Arc::new(Context::open(settings, is_loopback)?),
             publishers: Arc::default(),
         })
     }
@@ -348,4 +368,14 @@ impl WeakStreams {
             publishers: Arc::clone(&self.publishers),
         })
     }
+}
+
+/// Like [`Streams::open`], but treats a TCP server on loopback as if it were on another machine.
+///
+/// # Errors
+///
+/// As for [`Streams::open`].
+#[cfg(feature = "testing")]
+pub fn open_as_remote(settings: Settings) -> Result<Streams> {
+    Streams::open_with(settings, |_| false)
 }

@@ -178,7 +178,7 @@ impl TestConsumer {
         builder: impl FnOnce(&Arc<Context>) -> ConsumerBuilder,
     ) -> Result<Self> {
         let settings = shared.lock().transactions.settings.clone();
-        let context = Arc::new(Context::new(settings)?);
+        let context = Arc::new(Context::new(settings, |_| true)?);
         let resources = Arc::new(builder(&context).offline_resources()?);
 
         let lanes = Arc::new(Mutex::new(Lanes {

@@ -53,7 +53,7 @@ impl Site {
     /// Opens a client, and returns its warning.
     fn warning(&self, settings: Settings) -> Option<String> {
         let address = format!(":{})", self.server.port());
-        let warnings = || logged(&["WARN", "event=server_not_durable", &address]);
+        let warnings = || logged(&["WARN", "event=server_not_durable", "default user", &address]);
 
         let before = warnings().len();
         Streams::open(settings).unwrap();
@@ -82,7 +82,7 @@ impl Site {
         const STATE: KeyedState<u32> = KeyedState::new("state");
 
         self.query(&["SET", "re:kv:{state}:old", "1"]);
-        let streams = Streams::connect(self.url("app")).unwrap();
+        let streams = Streams::connect(self.url("app") + "?allowDataLoss=true").unwrap();
         let records = ["a", "b", "c"].map(|key| Record::new("T", "").key(key));
         let results = streams.publisher("t").unwrap().send_batch(&records);
         assert!(results.iter().all(Result::is_ok));
@@ -123,11 +123,24 @@ impl Site {
         let warning = self.warning_as("app");
         let finding = self.finding_as("app");
 
+        let published = program(&[
+            "publish",
+            "other",
+            "--type=T",
+            "body",
+            "--url",
+            &self.url("app"),
+        ])
+        .output();
+        let published = CliOutput::of(&published.unwrap());
+        let is_refused = published.status != 0 && published.err.contains("allowDataLoss=true");
+
         self.run_service();
         let before = self.data();
         self.restart();
         let is_lost = self.data() != before;
 
+        assert_eq!(is_refused, is_lost, "{case}: {}", published.err);
         assert_eq!(warning.is_some(), is_lost, "{case}: {warning:?}");
         assert_eq!(finding["status"] == "error", is_lost, "{case}: {finding}");
         assert_ne!(finding["status"], "unknown", "{case}");

@@ -19,6 +19,7 @@ mod set;
 
 use std::{
     fmt, mem,
+    net::IpAddr,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -271,6 +272,17 @@ impl Connection {
 
     pub(crate) fn set_history_id(&mut self, id: HistoryId) {
         self.history_id = Some(id);
+    }
+
+    /// Returns whether the peer is a Unix socket, or has an address that passes `is_loopback`.
+    pub(crate) fn is_local(&self, is_loopback: fn(&IpAddr) -> bool) -> bool {
+        let peer = self.channel.node.socket.peer_ip();
+        peer.is_ok_and(|ip| ip.as_ref().is_none_or(is_loopback))
+    }
+
+    /// Returns the product, such as `valkey`, if the server reported one.
+    pub(crate) fn server_product(&self) -> Option<&str> {
+        self.channel.node.server.product.as_deref()
     }
 
     /// Returns the version, such as `7.0.15`, if the server reported one.

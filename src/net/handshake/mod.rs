@@ -30,7 +30,7 @@ pub(super) struct HelloReply {
     /// Such as `7.0.15`; `None` where `HELLO` is unknown or refused.
     pub(super) version: Option<Box<str>>,
     /// Such as `redis`. A proxy that replies itself reports its own name and version.
-    product: Option<Box<str>>,
+    pub(super) product: Option<Box<str>>,
     role: Option<Box<str>>,
     mode: Option<Box<str>>,
     /// `None` unless the server has reported the ID and accepted the name.

@@ -19,6 +19,8 @@ pub struct KnownServerBug {
     pub fixed_in: &'static str,
     /// Whether `XAUTOCLAIM` must be avoided.
     pub(crate) no_autoclaim: bool,
+    /// Whether `WAITAOF` can reply before the fsync. Such a bug affects only `wait_for_fsync`.
+    pub confirms_without_fsync: bool,
 }
 
 /// Version-specific bugs only. Workarounds that apply to all versions are not reported.
@@ -32,6 +34,16 @@ const KNOWN_BUGS: &[KnownServerBug] = &[
          are not reclaimed",
         fixed_in: "7.0.5",
         no_autoclaim: true,
+        confirms_without_fsync: false,
+    },
+    KnownServerBug {
+        first: [7, 4, 0],
+        last: [7, 4, 2],
+        description: "WAITAOF can reply before the fsync (redis#13793)",
+        workaround: "wait_for_fsync is refused without appendfsync always",
+        fixed_in: "7.4.3",
+        no_autoclaim: false,
+        confirms_without_fsync: true,
     },
     KnownServerBug {
         first: [8, 2, 0],
@@ -41,6 +53,7 @@ const KNOWN_BUGS: &[KnownServerBug] = &[
         workaround: "XACKDEL is not sent",
         fixed_in: "8.2.3",
         no_autoclaim: false,
+        confirms_without_fsync: false,
     },
 ];
 
@@ -72,6 +85,13 @@ pub(crate) fn replays_aof_as_default_user<'a>(
         [8, 1, patch] => patch < 10,
         version => version < [9, 1, 2],
     })
+}
+
+/// Returns whether `WAITAOF` can reply before the fsync, unless `appendfsync` is `always`. That applies to all versions
+/// of Valkey. `info` returns a field of `INFO`.
+pub(crate) fn confirms_without_fsync<'a>(info: impl Fn(&str) -> Option<&'a str>) -> bool {
+    let bug = info("redis_version").and_then(KnownServerBug::for_version);
+    info("valkey_version").is_some() || bug.is_some_and(|bug| bug.confirms_without_fsync)
 }
 
 /// Returns `true` if `version` is older than Redis 7.0. A version that cannot be parsed is accepted.
@@ -131,6 +151,8 @@ mod tests {
             ("7.0.5", None),
             ("7.0.15", None),
             ("7.2.4", None),
+            ("7.4.2", Some("7.4.3")),
+            ("7.4.3", None),
             ("8.1.9", None),
             ("8.2.0", Some("8.2.3")),
             ("8.2", Some("8.2.3")),
@@ -144,9 +166,9 @@ mod tests {
             assert_eq!(found.map(|t| t.fixed_in), fixed_in, "{version}");
         }
 
-        let [old, new] = KNOWN_BUGS else {
+        let [old, fsync, new] = KNOWN_BUGS else {
             panic!("update this test for the new table entry");
         };
-        assert!(old.no_autoclaim && !new.no_autoclaim);
+        assert!(old.no_autoclaim && !fsync.no_autoclaim && !new.no_autoclaim);
     }
 }

@@ -228,11 +228,12 @@ impl Target {
 
     /// Returns whether a connection of another target reaches this target's server. Does not allocate.
     pub(crate) fn can_reuse(&self, connection: &Connection) -> bool {
-        !connection.is_in_cluster()
-            || self
-                .router
-                .cluster()
-                .is_owner(self.slot, connection.address())
+        self.reaches(connection, self.slot)
+    }
+
+    /// Returns whether `connection` was opened to the server of `slot`.
+    pub(crate) fn reaches(&self, connection: &Connection, slot: u16) -> bool {
+        !connection.is_in_cluster() || self.router.cluster().is_owner(slot, connection.address())
     }
 
     /// Describes the current outage of the server, if any.

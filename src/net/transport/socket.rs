@@ -6,6 +6,7 @@ use std::{
         self,
         ErrorKind::{Interrupted, TimedOut, WouldBlock},
     },
+    net::IpAddr,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::{Duration, Instant},
 };
@@ -70,6 +71,12 @@ impl Socket {
         )?;
         self.tls.get_or_init(|| Box::new(session));
         Ok(())
+    }
+
+    /// Returns `None` for a Unix socket.
+    pub(in crate::net) fn peer_ip(&self) -> io::Result<Option<IpAddr>> {
+        let peer = self.inner.peer_addr()?.as_socket();
+        Ok(peer.map(|peer| peer.ip().to_canonical()))
     }
 
     #[cfg(test)]

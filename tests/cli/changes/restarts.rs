@@ -112,7 +112,7 @@ fn remedies_for_a_missing_aof_keep_all_messages() {
         // A remedy of `doctor` can restart the server.
         assert!(remedy.find(" store ") < remedy.find("doctor"), "{remedy}");
         if problem == "persistence is disabled" {
-            wait_for_log(&[problem, &remedy, &format!(":{})", server.port())]);
+            wait_for_log(&["AOF is disabled", &remedy, &format!(":{})", server.port())]);
         }
     }
 }

@@ -5,5 +5,6 @@
 
 mod acl;
 mod acl_denials;
+mod data_loss;
 mod startup;
 mod threads;

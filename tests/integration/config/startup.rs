@@ -351,7 +351,7 @@ fn durability_warnings_are_logged_once() {
 
     let socket = server.socket_path();
     let socket = socket.to_str().unwrap();
-    for text in ["persistence is disabled", "maxmemory-policy is allkeys-lru"] {
+    for text in ["the AOF is disabled", "eviction of any key"] {
         let lines = logged(&["WARN", socket, text]);
         assert_eq!(lines.len(), 1, "{text}: {lines:?}");
     }

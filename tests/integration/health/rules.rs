@@ -796,7 +796,7 @@ fn eviction_policy_is_reported_without_config() {
     let lines = logged(&[
         "event=server_not_durable",
         &address,
-        "volatile-lru",
+        "volatile policy",
         "claim_check_above",
     ]);
     assert_eq!(lines.len(), 1);

@@ -212,7 +212,7 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
     wait_until_running(&b.consumer);
 
     let endpoint = server.socket_path().display().to_string();
-    let warning = ["WARN", &endpoint, "maxmemory-policy is allkeys-lru"];
+    let warning = ["WARN", &endpoint, "eviction of any key"];
     assert!(!logged(&warning).is_empty());
     let owned = [a.consumer.owned(), b.consumer.owned()];
 

@@ -34,6 +34,7 @@ fn unsupported_and_buggy_versions_are_errors() {
         ("redis_version", "7.0.3", Error),
         ("redis_version", "7.0.4", Error),
         ("redis_version", "7.0.5", Fine),
+        ("redis_version", "7.4.2", Warn),
         ("redis_version", "8.2.0", Error),
         ("redis_version", "8.2.1", Error),
         ("redis_version", "8.2.2", Error),
@@ -91,6 +92,36 @@ fn checks_persistence_settings() {
 }
 
 #[test]
+fn refusals_are_errors_with_a_remedy_that_needs_no_config() {
+    for (aof, backlog, is_local, waits_for_fsync, expected) in [
+        ("0", "0", false, false, Error),
+        ("0", "0", true, false, Warn),
+        ("0", "1", false, false, Fine),
+        ("1", "0", false, false, Fine),
+        ("1", "0", true, true, Error),
+    ] {
+        let info = [
+            ("valkey_version", "9.1.2"),
+            ("aof_enabled", aof),
+            ("repl_backlog_active", backlog),
+        ];
+        let facts = ServerFacts {
+            is_local,
+            waits_for_fsync,
+            ..facts(&info, &[])
+        };
+
+        let found = persistence(&facts).pop().unwrap();
+        assert_eq!(found.status, expected, "{facts:?}");
+        assert!(
+            found
+                .fix
+                .is_none_or(|fix| fix.contains("where CONFIG is disabled"))
+        );
+    }
+}
+
+#[test]
 fn checks_memory_usage_and_eviction_policy() {
     let mb = |n: u64| (n << 20).to_string();
     let limit = mb(100);
@@ -110,7 +141,10 @@ fn checks_memory_usage_and_eviction_policy() {
     for (policy, limit, evicted, expected) in [
         ("noeviction", "1", "0", Fine),
         ("allkeys-lru", "1", "0", Error),
-        ("volatile-ttl", "1", "0", Error),
+        ("volatile-ttl", "1", "0", Warn),
+        ("volatile-ttl", "1", "3", Error),
+        ("optimistic-volatile", "1", "0", Error),
+        ("novel", "1", "0", Unknown),
         ("allkeys-lru", "0", "0", Warn),
         ("allkeys-lru", "0", "3", Error),
     ] {

@@ -1,0 +1,339 @@
+//! Writes that a server would lose are refused, and everything else keeps working.
+
+use streamlane::{
+    __private::open_as_remote,
+    config::TopicSettings,
+    publisher::DeliveryTime,
+    state::KeyedState,
+    testing::{Aof, PrivateServer},
+    *,
+};
+
+use crate::support::{harness::PrivateCluster, replication::*, retention::dropping, *};
+
+const WAIVER: &str = "to accept the loss instead, add allowDataLoss=true to the URL";
+const ANY_KEY: &str = "allkeys-lru";
+const EXPIRING: &str = "volatile-lru";
+const SAFE: &str = "noeviction";
+
+fn set_policy(server: &PrivateServer, policy: &str) {
+    let command = [
+        "CONFIG",
+        "SET",
+        "maxmemory",
+        "1gb",
+        "maxmemory-policy",
+        policy,
+    ];
+    run_command(server, &command);
+}
+
+fn server_with_policy(policy: &str) -> PrivateServer {
+    let server = server();
+    set_policy(&server, policy);
+    server
+}
+
+fn publish_one(streams: &Streams, topic: &str) -> Result<StreamId> {
+    streams.publisher(topic)?.publish("", "T", "")
+}
+
+fn deduped(id: &str) -> Record<'_> {
+    Record::new("T", "").dedupe(id, HOUR)
+}
+
+#[track_caller]
+fn assert_refused<T: std::fmt::Debug>(result: Result<T>, remedy: &str) {
+    let e = assert_publish_fails(result, ErrorKind::Config, Outcome::NotApplied);
+    let text = e.to_string();
+    assert!(text.contains(remedy) && text.contains(WAIVER), "{text}");
+}
+
+#[test]
+fn every_writer_is_refused_until_the_server_is_corrected() {
+    let evicting = server_with_policy(ANY_KEY);
+    let without_aof = server();
+    for (server, setting, value) in [
+        (&evicting, "maxmemory-policy", SAFE),
+        (&without_aof, "appendonly", "yes"),
+    ] {
+        let mut settings = settings(&server.tcp_url(), "t", 1);
+        settings = settings.with_topic("events", TopicSettings::default());
+        let streams = if value == SAFE {
+            Streams::open(settings)
+        } else {
+            open_as_remote(settings)
+        };
+        let streams = streams.unwrap();
+        let claims = streams.idempotency("s").unwrap();
+        let attempts = || {
+            [
+                publish_one(&streams, "t").map(drop),
+                streams.buffered("t").map(drop),
+                streams.outbox("t").map(drop),
+                streams.event_store("events").map(drop),
+                streams.forwarder("t").map(drop),
+                claims.try_begin("a", HOUR).map(drop),
+                claims.claim("b", HOUR).map(drop),
+            ]
+        };
+
+        for result in attempts() {
+            assert_refused(result, &format!("CONFIG SET {setting} {value}"));
+        }
+        assert_eq!(stream_len(server, "t", 0), 0);
+
+        run_command(server, &["CONFIG", "SET", setting, value]);
+        for result in attempts() {
+            result.unwrap();
+        }
+    }
+}
+
+#[test]
+fn backlog_can_be_rescued_from_a_refused_server() {
+    let server = server_with_policy(ANY_KEY);
+    let url = format!("{}?allowDataLoss=true", server.tcp_url());
+    let accepting = open(&url, "t", 1);
+    for (name, publish) in publish_apis(&accepting, "t") {
+        publish(TestMessage::default()).expect(name);
+    }
+    accepting.admin().create("prices", dropping()).unwrap();
+
+    let streams = open(&server.tcp_url(), "t", 1);
+    let seen = Seen::default();
+    let record = seen.clone();
+    let consumer = streams.consumer("t").name("c").handler(move |m| {
+        record.push(m.id());
+        Ok(())
+    });
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.all().len() as i64, stream_len(&server, "t", 0));
+
+    // Only the stored metadata has `drop_oldest`, which does not cover markers and state.
+    publish_one(&streams, "prices").unwrap();
+    assert_refused(
+        streams.publisher("prices").unwrap().send(&deduped("a")),
+        SAFE,
+    );
+    assert_refused(streams.outbox("prices"), SAFE);
+    assert_refused(publish_one(&streams, "t"), SAFE);
+
+    let address = format!(":{})", server.port());
+    assert_eq!(
+        logged(&["WARN", "any key", &address]).len(),
+        2,
+        "one per client"
+    );
+}
+
+#[test]
+fn safe_and_unreadable_servers_pass() {
+    let [primary, replica] = replicated_pair(PrivateServer::builder());
+    let remote = |url: String| open_as_remote(settings(&url, "t", 1)).unwrap();
+    publish_one(&remote(primary.tcp_url()), "t").unwrap();
+    promote(&replica);
+    publish_one(&remote(replica.tcp_url()), "t").unwrap();
+
+    let server = server();
+    run_command(&server, &["CONFIG", "SET", "maxmemory-policy", ANY_KEY]);
+    publish_one(&remote(server.url()), "t").unwrap();
+    for host in ["127.0.0.1", "localhost"] {
+        let url = format!("redis://{host}:{}", server.port());
+        publish_one(&open(&url, "t", 1), "t").unwrap();
+    }
+
+    set_policy(&server, ANY_KEY);
+    run_command(&server, &["ACL", "SETUSER", "default", "-info"]);
+    publish_one(&remote(server.tcp_url()), "t").unwrap();
+}
+
+#[test]
+fn server_that_has_passed_is_never_refused() {
+    let server = server();
+    let streams = open(&server.url(), "t", 1);
+    publish_one(&streams, "t").unwrap();
+
+    set_policy(&server, ANY_KEY);
+    run_command(&server, &["CLIENT", "KILL", "TYPE", "normal"]);
+    for (name, publish) in publish_apis(&streams, "another") {
+        publish(TestMessage::default()).expect(name);
+    }
+    assert!(
+        streams
+            .idempotency("s")
+            .unwrap()
+            .try_begin("a", HOUR)
+            .unwrap()
+    );
+    assert_refused(publish_one(&open(&server.url(), "t", 1), "t"), SAFE);
+}
+
+#[test]
+fn server_that_starts_later_is_refused_and_buffered_messages_wait() {
+    capture_logs();
+    let builder = PrivateServer::builder().tcp().config("maxmemory 1gb");
+    let server = builder
+        .config("maxmemory-policy allkeys-lru")
+        .start()
+        .unwrap();
+    server.kill();
+
+    let url = format!("{}?abortConnect=false", server.tcp_url());
+    let streams = Streams::open(settings(&url, "t", 1).connect_timeout(SECOND)).unwrap();
+    let publisher = streams.publisher("t").unwrap();
+    let dedicated = publisher.dedicated();
+    let mut buffered = streams.buffered("t").unwrap();
+    buffered.enqueue(&Record::new("T", "")).unwrap();
+    server.restart().unwrap();
+
+    let record = Record::new("T", "");
+    wait_until("the refusal", || {
+        publisher.send(&record).unwrap_err().kind() == ErrorKind::Config
+    });
+    assert_refused(dedicated.send(&record), SAFE);
+    assert_refused(
+        publisher
+            .send_batch(std::slice::from_ref(&record))
+            .remove(0),
+        SAFE,
+    );
+    assert_refused(publisher.schedule(&record, DeliveryTime::After(HOUR)), SAFE);
+    wait_until("the cause of the delay", || {
+        let e = buffered.flush(ms(10)).into_result().unwrap_err();
+        e.to_string().contains(WAIVER)
+    });
+    assert_eq!(stream_len(&server, "t", 0), 0);
+
+    set_policy(&server, SAFE);
+    publisher.send(&record).unwrap();
+    buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
+    assert_eq!(stream_len(&server, "t", 0), 2);
+}
+
+#[test]
+fn volatile_policy_refuses_only_expiring_keys() {
+    let server = server_with_policy(EXPIRING);
+    let streams = open(&server.url(), "t", 1);
+    let publisher = streams.publisher("t").unwrap();
+    let claims = streams.idempotency("s").unwrap();
+    let later = DeliveryTime::After(HOUR);
+    let attempts = || {
+        let batch = [deduped("a"), Record::new("T", ""), deduped("b")];
+        let mut batch = publisher.send_batch(&batch);
+        batch.remove(1).unwrap();
+        publisher.schedule(&Record::new("T", ""), later).unwrap();
+        [
+            batch.remove(0).map(drop),
+            batch.remove(0).map(drop),
+            publisher.send(&deduped("c")).map(drop),
+            publisher.schedule(&deduped("d"), later).map(drop),
+            claims.try_begin("e", HOUR).map(drop),
+        ]
+    };
+
+    for result in attempts() {
+        assert_refused(result, SAFE);
+    }
+    assert_eq!(stream_len(&server, "t", 0), 1);
+
+    set_policy(&server, SAFE);
+    for result in attempts() {
+        result.unwrap();
+    }
+    assert_eq!(stream_len(&server, "t", 0), 5);
+}
+
+#[test]
+fn refused_write_of_a_transactional_handler_blocks_its_message() {
+    const STATE: KeyedState<u32> = KeyedState::new("state");
+
+    for (policy, has_ttl) in [(EXPIRING, true), (ANY_KEY, false)] {
+        let server = server();
+        publish(&open(&server.url(), "t", 1), "t", 0..1);
+        set_policy(&server, policy);
+
+        let streams = open(&server.url(), "t", 1);
+        let errors = Seen::default();
+        let record = errors.clone();
+        let builder = streams.consumer("t").name("c");
+        let builder = builder.transactional_handler(move |_, tx| {
+            tx.set(STATE, "permanent", &1).unwrap();
+            tx.delete(STATE.ttl(HOUR), "deleted").unwrap();
+            let written = if has_ttl {
+                tx.set(STATE.ttl(HOUR), "expiring", &1)
+            } else {
+                tx.send("out", &Record::new("T", ""))
+            };
+            Ok(written.inspect_err(|e| record.push(e.clone()))?)
+        });
+        let consumer = builder.start().unwrap();
+
+        wait_until("the refusal", || !errors.all().is_empty());
+        assert_refused::<()>(Err(errors.all().remove(0)), SAFE);
+        assert!(!exists(&server, "re:kv:{state}:permanent"));
+
+        set_policy(&server, SAFE);
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert!(exists(&server, "re:kv:{state}:permanent"));
+    }
+}
+
+#[test]
+fn each_cluster_node_of_a_topic_is_checked() {
+    let cluster = PrivateCluster::start(2, 0).unwrap();
+    let spread = TopicSettings::default().partitions(8);
+    let spread = spread.co_locate_partitions(false);
+    let home = cluster.owner("{t}").unwrap();
+
+    for node in cluster.nodes() {
+        set_policy(node, ANY_KEY);
+        let streams = open_with_topic(&cluster.url(), "spread", spread.clone());
+        assert_refused(streams.publisher("spread"), &format!(":{}", node.port()));
+        assert_eq!(streams.publisher("t").is_err(), node.port() == home.port());
+
+        set_policy(node, EXPIRING);
+        let publisher = streams.publisher("spread").unwrap();
+        for p in 0..8 {
+            let owner = cluster.owner(&format!("re:s:spread:{p}")).unwrap();
+            let result = publisher.send(&deduped("a").partition(p));
+            assert_eq!(result.is_err(), owner.port() == node.port(), "{result:?}");
+        }
+        set_policy(node, SAFE);
+    }
+}
+
+#[test]
+fn wait_for_fsync_needs_a_server_that_syncs_before_it_confirms() {
+    capture_logs();
+    let builder = PrivateServer::builder().tcp().aof(Aof::EverySecond);
+    let server = builder.start().unwrap();
+    if !knows(&server, "waitaof") {
+        return;
+    }
+
+    let info = command_text(&server, &["INFO", "server"]);
+    let affected = ["valkey_version", ":7.4.0\r", ":7.4.1\r", ":7.4.2\r"];
+    let is_affected = affected.iter().any(|text| info.contains(text));
+
+    // Accepting the loss of data does not make a false confirmation acceptable.
+    let url = format!("{}?allowDataLoss=true", server.tcp_url());
+    let open = || open_with_topic(&url, "t", TopicSettings::default().wait_for_fsync(true));
+    let streams = open();
+    let assert_refused_if_affected = |streams: &Streams| {
+        let e = publish_one(streams, "t").err();
+        assert_eq!(e.is_some(), is_affected, "{e:?}");
+        assert!(e.is_none_or(|e| {
+            e.kind() == ErrorKind::Config && e.to_string().contains("CONFIG SET appendfsync always")
+        }));
+    };
+    assert_refused_if_affected(&streams);
+    publish_one(&streams, "plain").unwrap();
+
+    run_command(&server, &["CONFIG", "SET", "appendfsync", "always"]);
+    publish_one(&streams, "t").unwrap();
+
+    run_command(&server, &["ACL", "SETUSER", "default", "-config", "-info"]);
+    publish_one(&streams, "t").unwrap();
+    assert_refused_if_affected(&open());
+}
