@@ -127,6 +127,7 @@ impl Site {
             "publish",
             "other",
             "--type=T",
+            "--create",
             "body",
             "--url",
             &self.url("app"),

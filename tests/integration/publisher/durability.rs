@@ -333,7 +333,8 @@ fn durable_calls(streams: &Streams) -> Vec<(&'static str, Call)> {
     // Another client schedules the message, so that only the cancellation waits.
     let publisher = streams.publisher("t").unwrap();
     let settings = streams.settings().clone();
-    let other = Streams::open(settings.with_topic("t", claim_check_settings())).unwrap();
+    let without_wait = claim_check_settings().wait_for_replicas(0);
+    let other = Streams::open(settings.with_topic("t", without_wait)).unwrap();
     let cancel = move || {
         let record = Record::new("T", "");
         let scheduled = other.publisher("t")?.schedule(&record, later)?;

@@ -408,6 +408,8 @@ fn commit_waits_for_the_replica_and_then_for_the_disks() {
     }
     let durable = TopicSettings::default().partitions(1).wait_for_replicas(1);
     let settings = Bank::settings(&server.url()).publish_timeout(2 * SECOND);
+    let orders = settings.topic("orders").wait_for_replicas(0);
+    let settings = settings.with_topic("orders", orders);
     let bank = Bank::with(settings.with_topic("payments", durable.wait_for_fsync(true)));
 
     run_command(server, &["ACL", "SETUSER", "default", "-wait"]);
