@@ -125,7 +125,7 @@ impl PrefixClient {
                 let reply = request(&mut connection, by);
                 match &reply {
                     Err(e) if !e.is_connection_reusable() && e.kind() != ErrorKind::Config => {
-                        self.pool.close_stale(|_| true)
+                        self.pool.close_stale(|_| true);
                     }
                     _ => self.pool.put(connection, clock::coarse_ms()),
                 }
