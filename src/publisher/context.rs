@@ -45,7 +45,7 @@ pub(crate) struct PublishContext {
     pub(super) setups: Arc<SetupQueue>,
     pub(super) durability: Arc<DurabilityCheck>,
     /// Whether the handle also writes the user's state, whose loss `drop_oldest` does not accept.
-    writes_state: bool,
+    pub(super) writes_state: bool,
     pub(crate) trace: Tracing,
     /// Keeps the delay scheduler running for a publisher that outlives its `Streams`.
     pub(crate) scheduler: Arc<ServiceHandle>,
