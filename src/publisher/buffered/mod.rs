@@ -430,6 +430,8 @@ mod tests {
         let service = Arc::new(ServiceHandle::new("unused", "test", &target, LONG));
         let topics = Arc::new(ActiveTopics::unreachable());
         let context = PublishContext {
+            durability: Arc::new(crate::services::DurabilityCheck::new(&target, "", |_| true)),
+            writes_state: false,
             scheduler: Arc::clone(&service),
             scheduler_token: "token".into(),
             target,

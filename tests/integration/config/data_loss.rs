@@ -108,7 +108,7 @@ fn backlog_can_be_rescued_from_a_refused_server() {
         Ok(())
     });
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
-    assert_eq!(seen.all().len() as i64, stream_len(&server, "t", 0));
+    assert_eq!(seen.all().len(), entries(&server, "t", 0).len());
 
     // Only the stored metadata has `drop_oldest`, which does not cover markers and state.
     publish_one(&streams, "prices").unwrap();
