@@ -23,9 +23,10 @@ use crate::{
 /// back if a command fails during `EXEC`.
 ///
 /// The topic keeps its events too, so that a projection can be added later: opening the store records `trim = "none"`,
-/// also for a topic that exists. It does not if the topic has a chosen `max_len`, `trim`, `retention` or
+/// also for a topic that exists. It does not if the topic was created or altered with `max_len`, `trim`, `retention` or
 /// `when_full = "drop_oldest"`, which is the default of imported RedisEvents settings. Each event therefore uses memory
-/// twice, and appends fail when the server is full. To limit the topic, run `streamlane topics alter --max-len`.
+/// twice, and appends fail when the server is full. To limit the topic later, run `streamlane topics alter --max-len`.
+/// A later setting only logs `retention_setting_ignored`.
 ///
 /// A state's *version* is its number of events. Pass the version you read to
 /// [`append`](Self::append) for optimistic concurrency control.

@@ -203,6 +203,10 @@ fn plan_metadata(
 
     let mut limits = topic.known.limits.unwrap_or(configured);
     limits.when_full.get_or_insert(WhenFull::Reject);
+    if topic.known.has_events {
+        // Once recorded, the length of rebuilt metadata would count as a chosen limit.
+        limits = limits.for_events();
+    }
     if limits.max_len.is_none() && !has_partitions {
         // Nobody has said how large the messages are. A topic that has lost its metadata may have had a `max_len`.
         limits.max_history_bytes = Some(TopicSettings::DEFAULT_MAX_HISTORY_BYTES);

@@ -411,7 +411,7 @@ impl RetentionRecord {
     }
 
     /// Returns the record for the topic of an event store, which is not trimmed unless someone has chosen a limit.
-    fn for_events(self) -> Self {
+    pub(super) fn for_events(self) -> Self {
         let limits = self.limits();
         let is_chosen = self.max_history_bytes == Some(UNLIMITED)
             || limits.retention.is_some()
@@ -471,6 +471,8 @@ pub(crate) struct LimitsCache {
 pub(crate) struct KnownMetadata {
     pub(super) partitions: Option<u32>,
     pub(super) limits: Option<RetentionRecord>,
+    /// Whether this process has opened an event store on the topic.
+    pub(super) has_events: bool,
 }
 
 /// The reply to [`LimitsCache::request`].
@@ -592,6 +594,7 @@ impl LimitsCache {
         KnownMetadata {
             partitions: state.recorded_partitions,
             limits: state.record,
+            has_events: state.has_events,
         }
     }
 

@@ -66,6 +66,23 @@ fn store_stops_trimming_unless_the_creator_chose_a_limit() {
 }
 
 #[test]
+fn store_that_rebuilds_lost_metadata_keeps_its_events() {
+    let server = server();
+    for (topic, of_topic, expected) in [
+        ("kept", unset(), Trim::None),
+        ("limited", unset().max_len(100), Trim::Approx),
+    ] {
+        let open = || process(&server, topic, of_topic.clone()).event_store(topic);
+        append(&open().unwrap(), 500);
+        let metadata = format!("re:m:{{{topic}}}");
+        assert_eq!(command_int(&server, &["DEL", &metadata]), 1);
+
+        let _store = open().unwrap();
+        assert_eq!(recorded_trim(&server, topic), expected, "{topic}");
+    }
+}
+
+#[test]
 fn limit_of_an_operator_outlasts_running_and_new_stores() {
     let server = server();
     let admin = admin_with_topic(&server, "aged", 1);
