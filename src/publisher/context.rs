@@ -260,24 +260,29 @@ impl PublishContext {
         Ok(streams)
     }
 
-    /// Fails if a server of the topic would lose its messages. The topic's limits must be loaded.
-    fn check_servers(
-        &self,
-        c: &mut Connection,
-        streams: &StreamKeys,
-        deadline: Deadline,
-    ) -> Result<()> {
+    /// Returns the kinds of writes for which the topic's servers must pass. The topic's limits must be loaded.
+    pub(super) fn write_kinds(&self) -> impl Iterator<Item = WriteKind> + Clone + use<> {
         let is_lossy = self.topic.limits.current().when_full == WhenFull::DropOldest;
         let waits_for_fsync = self.topic.settings.wait_for_fsync;
         let kinds = [
             (!is_lossy || self.writes_state).then_some(WriteKind::Messages),
             waits_for_fsync.then_some(WriteKind::Synced),
         ];
+        kinds.into_iter().flatten()
+    }
 
+    /// Fails if a reachable server of the topic would lose its messages. The encoder checks the others before their first write.
+    fn check_servers(
+        &self,
+        c: &mut Connection,
+        streams: &StreamKeys,
+        deadline: Deadline,
+    ) -> Result<()> {
+        let kinds = self.write_kinds();
         let home = self.target.slot();
         let mut unreachable: Vec<Arc<Target>> = Vec::new();
         for slot in iter::once(home).chain(streams.iter().map(|key| slot_of(key))) {
-            for kind in kinds.into_iter().flatten() {
+            for kind in kinds.clone() {
                 if self.durability.has_passed(kind, slot) {
                     continue;
                 }

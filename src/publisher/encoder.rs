@@ -23,10 +23,12 @@ use crate::{
         Connection, Interrupt, Target,
         scripts::{EvalMode, Script, scripts},
     },
+    services::WriteKind,
     topic::{PartitionCredit, PartitionTail, RetentionLimits, Size, StreamKeys, retention},
     wire::{
         Entry, StreamId, TOKEN, packed,
         resp::{self, Head},
+        slot_of,
     },
 };
 
@@ -67,6 +69,8 @@ pub(crate) struct Encoder {
     limits_generation: u32,
     /// By partition.
     credits: Vec<Arc<PartitionCredit>>,
+    /// The kinds of writes for which a server had not passed yet, for example because it was down. Usually empty.
+    unchecked: Vec<WriteKind>,
     /// The encoded `XADD` arguments after the key, up to and including `*`.
     trim: Vec<u8>,
     trim_args: usize,
@@ -183,7 +187,11 @@ impl Encoder {
 
         let tails = context.topic.tails.for_streams(&streams, &context.target);
 
+        let has_passed = |kind, key: &[u8]| context.durability.has_passed(kind, slot_of(key));
+        let is_unchecked = |kind: &WriteKind| streams.iter().any(|key| !has_passed(*kind, key));
+
         Self {
+            unchecked: context.write_kinds().filter(is_unchecked).collect(),
             is_spread: streams.iter().any(|key| context.target.is_cross_slot(key)),
             format,
             markers: streams.iter().map(|key| marker(key)).collect(),
@@ -300,15 +308,32 @@ impl Encoder {
         Ok(partition)
     }
 
-    /// Returns whether the partition has room, as far as that is known without a round trip. Otherwise, call
-    /// [`Self::admit`].
+    /// Returns whether [`Self::admit`] is known to succeed without a round trip.
     #[inline]
-    pub(crate) fn has_credit(&self, partition: u32) -> bool {
+    pub(crate) fn is_admitted(&self, partition: u32) -> bool {
+        self.has_credit(partition) && self.unchecked.is_empty()
+    }
+
+    #[inline]
+    fn has_credit(&self, partition: u32) -> bool {
         !self.limits.rejects() || self.credits[partition as usize].is_available()
     }
 
-    /// Fails unless the partition has room for a message, batch or transaction. Blocks only if this process has no
-    /// credit for it.
+    /// Fails if the partition's server would lose the write. Blocks only until that server has passed once.
+    pub(crate) fn check_server(&self, partition: u32, deadline: Deadline) -> Result<()> {
+        for &kind in &self.unchecked {
+            let slot = slot_of(self.stream(partition));
+            let check = &self.context.durability;
+            if !check.has_passed(kind, slot) {
+                let checked = check.connect_and_require(kind, slot, deadline);
+                checked.map_err(|e| self.add_context(e, partition))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails unless the partition has room for a message, batch or transaction, and its server would keep it. Blocks
+    /// only if this process has no credit for it, or has not [checked](Self::check_server) that server.
     #[inline]
     pub(crate) fn admit(&self, partition: u32, deadline: Deadline) -> Result<()> {
         self.admit_interruptibly(partition, deadline, None)
@@ -322,15 +347,19 @@ impl Encoder {
         deadline: Deadline,
         interrupt: Option<&Interrupt>,
     ) -> Result<()> {
-        if self.has_credit(partition) {
+        if self.is_admitted(partition) {
             return Ok(());
         }
-        retention::admit(&self.context().topic, partition, deadline, interrupt)
-            .map_err(|e| self.add_context(e, partition))
+        if !self.has_credit(partition) {
+            retention::admit(&self.context().topic, partition, deadline, interrupt)
+                .map_err(|e| self.add_context(e, partition))?;
+        }
+        self.check_server(partition, deadline)
     }
 
     /// Fails unless the partition's delay queue has room for a message of `bytes`. Blocks like [`Self::admit`].
     pub(super) fn admit_delayed(&self, partition: u32, bytes: usize, by: Deadline) -> Result<()> {
+        self.check_server(partition, by)?;
         retention::admit_delayed(&self.context.topic, partition, bytes, by)
             .map_err(|e| self.add_context(e, partition))
     }

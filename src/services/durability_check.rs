@@ -77,6 +77,19 @@ impl DurabilityCheck {
         let _ = self.inspect(connection, false, Deadline::after(STARTUP_TIMEOUT));
     }
 
+    /// Lets the server of a new handle pass now, so that a change before the handle's first write cannot stop it.
+    pub(crate) fn check_early(
+        &self,
+        slot: u16,
+        connection: &mut Connection,
+        deadline: Deadline,
+    ) -> Result<()> {
+        if !self.has_passed(WriteKind::Messages, slot) {
+            self.inspect(connection, false, deadline)?;
+        }
+        Ok(())
+    }
+
     /// Returns whether [`Self::require`] would succeed without a request.
     #[inline]
     pub(crate) fn has_passed(&self, kind: WriteKind, slot: u16) -> bool {
@@ -96,34 +109,44 @@ impl DurabilityCheck {
         if self.has_passed(kind, slot) {
             return Ok(());
         }
-        self.check_server(kind, slot, connection, deadline)
-            .map_err(|e| e.with_outcome(Outcome::NotApplied))
+        if self.target.reaches(connection, slot) && connection.needs_idle_home() {
+            return self.check_server(kind, connection, deadline);
+        }
+        self.connect_and_require(kind, slot, deadline)
+    }
+
+    /// Like [`Self::require`], for a caller without a connection. Makes one attempt to connect.
+    #[cold]
+    pub(crate) fn connect_and_require(
+        &self,
+        kind: WriteKind,
+        slot: u16,
+        deadline: Deadline,
+    ) -> Result<()> {
+        let server = self.target.for_slot(slot);
+        let timeout = server.options().effective_connect_timeout();
+        let mut connection = server
+            .connect("streams-check", None, timeout.min(deadline.remaining()))
+            .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+        self.check_server(kind, &mut connection, deadline)
     }
 
     #[cold]
     fn check_server(
         &self,
         kind: WriteKind,
-        slot: u16,
         connection: &mut Connection,
         deadline: Deadline,
     ) -> Result<()> {
-        let server = self.target.for_slot(slot);
-        let mut other;
-        let connection = if server.can_reuse(connection) && connection.needs_idle_home() {
-            connection
-        } else {
-            let timeout = server.options().effective_connect_timeout();
-            other = server.connect("streams-check", None, timeout.min(deadline.remaining()))?;
-            &mut other
-        };
-
-        let mut risks = self.inspect(connection, kind == WriteKind::Synced, deadline)?;
+        let mut risks = self
+            .inspect(connection, kind == WriteKind::Synced, deadline)
+            .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
         risks.retain(|risk| risk.refuses(kind));
         if risks.is_empty() {
             return Ok(());
         }
-        Err(refusal(kind, &risks).with_endpoint(connection.endpoint()))
+        let refused = refusal(kind, &risks).with_endpoint(connection.endpoint());
+        Err(refused.with_outcome(Outcome::NotApplied))
     }
 
     /// Returns the risks of a server, logs them, and records the kinds of writes that have passed.
@@ -208,9 +231,9 @@ fn read_fields(
 
     // Managed servers often disable `CONFIG`, so it provides only the settings that `INFO` lacks.
     let field = |name: &str| fields.get(name).map(String::as_str);
-    let setting = match (field("aof_enabled"), field("repl_backlog_active")) {
+    let setting = match (field("aof_enabled"), LossRisk::is_replicated(field)) {
         _ if waits_for_fsync && confirms_without_fsync(field) => "appendfsync",
-        (Some("0"), Some("1")) => "save",
+        (Some("0"), true) => "save",
         _ => return Ok(fields),
     };
     let config = commands::config_get(&[setting]).run(connection, deadline);

@@ -64,10 +64,10 @@ impl LossRisk {
     pub fn find<'a>(facts: &LossFacts<impl Fn(&str) -> Option<&'a str>>) -> Vec<Self> {
         let field = &facts.field;
 
-        // Unlike `connected_slaves`, the backlog remains on a promoted replica.
-        let persistence = match (field("aof_enabled"), field("repl_backlog_active")) {
-            (Some("0"), Some("0")) if facts.is_local => Some(Self::NoLocalCopy),
-            (Some("0"), Some("0")) => Some(Self::NoCopy),
+        let is_alone = field("repl_backlog_active").is_some() && !Self::is_replicated(field);
+        let persistence = match (field("aof_enabled"), is_alone) {
+            (Some("0"), true) if facts.is_local => Some(Self::NoLocalCopy),
+            (Some("0"), true) => Some(Self::NoCopy),
             (Some("0"), _) if field("save") == Some("") => Some(Self::NoPersistence),
             _ => None,
         };
@@ -84,6 +84,14 @@ impl LossRisk {
 
         let risks = [persistence, eviction, replay, fsync];
         risks.into_iter().flatten().collect()
+    }
+
+    /// Returns whether the fields of `INFO` show a replica, or that the server was one.
+    pub fn is_replicated<'a>(field: impl Fn(&str) -> Option<&'a str>) -> bool {
+        // Only the backlog remains on a promoted replica, and the proxy of a managed service may report only replicas.
+        ["repl_backlog_active", "connected_slaves"]
+            .into_iter()
+            .any(|name| field(name).is_some_and(|value| value != "0"))
     }
 
     /// Returns the risk that a `maxmemory-policy` has once `maxmemory` is set, or `None` if it is safe or unknown.
@@ -196,6 +204,8 @@ mod tests {
             ("aof_enabled=0 repl_backlog_active=0 save=60", &[NoCopy]),
             ("aof_enabled=0 repl_backlog_active=0 local", &[NoLocalCopy]),
             ("aof_enabled=0 repl_backlog_active=1 connected_slaves=0", &[]),
+            ("aof_enabled=0 repl_backlog_active=0 connected_slaves=1", &[]),
+            ("aof_enabled=0 repl_backlog_active=0 connected_slaves=0", &[NoCopy]),
             ("aof_enabled=0 repl_backlog_active=1 save=", &[NoPersistence]),
             ("aof_enabled=1 repl_backlog_active=0 save=", &[]),
             ("aof_enabled=0", &[]),

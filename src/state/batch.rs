@@ -224,6 +224,8 @@ impl BatchTransaction {
         let dial_timeout = target.options().add_turn_wait(timeout);
         let mut connection = target.with_history().connect(&name, None, dial_timeout)?;
         connection.time_only_silence();
+        let check = &context.durability;
+        check.check_early(target.slot(), &mut connection, Deadline::after(timeout))?;
 
         Ok(Self {
             connection,
@@ -429,7 +431,7 @@ impl BatchTransaction {
             encoder.require_plain("transactions")?;
             let entry = context.entry(record, &mut self.encode_buffers)?;
             let partition = encoder.route(record, || encoder.next_partition())?;
-            if !encoder.has_credit(partition) {
+            if !encoder.is_admitted(partition) {
                 let deadline = Deadline::after(context.timeout);
                 encoder.admit(partition, deadline)?;
             }

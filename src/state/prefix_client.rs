@@ -45,6 +45,8 @@ impl SetUp for PrefixClient {
 
     fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
         let mut connection = self.connect(&mut Dialer::default(), deadline)?;
+        self.durability
+            .check_early(self.target.slot(), &mut connection, deadline)?;
         if !self.scripts.is_empty() {
             scripts::preload(&mut connection, &self.scripts, deadline)?;
         }

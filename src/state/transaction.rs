@@ -230,6 +230,7 @@ impl TransactionConnection {
     fn try_commit(&mut self, parts: &TransactionParts, deadline: Deadline) -> Result<CommitResult> {
         let encoder = self.connection.ensure_ready(deadline)?;
         self.context.check_transactions()?; // The server may have been unreachable at the start.
+        encoder.check_server(0, deadline)?; // A commit without messages also writes state.
         let routes = self.route(parts, &encoder, deadline)?;
         encoder.admit_all(&routes.partitions, deadline)?;
         let mut wait = FirstWait::default();

@@ -4,7 +4,7 @@ use streamlane::{
     __private::open_as_remote,
     config::TopicSettings,
     publisher::DeliveryTime,
-    state::KeyedState,
+    state::{Command, KeyedState},
     testing::{Aof, PrivateServer},
     *,
 };
@@ -300,6 +300,97 @@ fn each_cluster_node_of_a_topic_is_checked() {
             assert_eq!(result.is_err(), owner.port() == node.port(), "{result:?}");
         }
         set_policy(node, SAFE);
+    }
+}
+
+#[test]
+fn cluster_node_that_was_down_is_checked_before_its_first_write() {
+    let cluster = PrivateCluster::start(2, 0).unwrap();
+    let spread = TopicSettings::default().partitions(8);
+    let spread = spread.co_locate_partitions(false);
+    let home = cluster.owner("{spread}").unwrap();
+    let key = |p| format!("re:s:spread:{p}");
+    let is_away = |p: &u32| cluster.owner(&key(*p)).unwrap().port() != home.port();
+    let partition = (0..8).find(is_away).unwrap();
+    let away = cluster.owner(&key(partition)).unwrap();
+    publish_one(
+        &open_with_topic(&cluster.url(), "spread", spread.clone()),
+        "spread",
+    )
+    .unwrap();
+    let stored = command_int(away, &["XLEN", &key(partition)]);
+
+    // The node refuses connections without leaving the cluster.
+    set_policy(away, ANY_KEY);
+    let mut operator = away.client().unwrap();
+    operator
+        .command(&["CONFIG", "SET", "maxclients", "1"])
+        .unwrap();
+    let streams = open_with_topic(&home.tcp_url(), "spread", spread);
+    let publisher = streams.publisher("spread").unwrap();
+    let mut buffered = streams.buffered("spread").unwrap();
+    operator
+        .command(&["CONFIG", "SET", "maxclients", "100"])
+        .unwrap();
+
+    let record = Record::new("T", "").partition(partition);
+    wait_until("the refusal", || {
+        publisher.send(&record).unwrap_err().kind() == ErrorKind::Config
+    });
+    assert_refused(publisher.dedicated().send(&record), SAFE);
+    assert_refused(
+        publisher
+            .send_batch(std::slice::from_ref(&record))
+            .remove(0),
+        SAFE,
+    );
+    assert_refused(publisher.schedule(&record, DeliveryTime::After(HOUR)), SAFE);
+    buffered.enqueue(&record).unwrap();
+    wait_until("the buffered refusal", || {
+        let e = buffered.flush(ms(10)).into_result().unwrap_err();
+        e.to_string().contains(WAIVER)
+    });
+    assert_eq!(command_int(away, &["XLEN", &key(partition)]), stored);
+
+    set_policy(away, SAFE);
+    publisher.send(&record).unwrap();
+}
+
+#[test]
+fn outbox_is_refused_although_a_publisher_has_set_up_its_topic() {
+    let builder = PrivateServer::builder().tcp().config("maxmemory 1gb");
+    let server = builder
+        .config("maxmemory-policy allkeys-lru")
+        .start()
+        .unwrap();
+    server.kill();
+
+    let url = format!("{}?abortConnect=false", server.tcp_url());
+    let settings = Settings::default().url(url).connect_timeout(SECOND);
+    let streams = Streams::open(settings.with_topic("t", dropping())).unwrap();
+    let outbox = streams.outbox("t").unwrap();
+    let publisher = streams.publisher("t").unwrap();
+    server.restart().unwrap();
+
+    wait_until("the publisher", || publisher.publish("", "T", "").is_ok());
+    let set = Command::new("SET")
+        .key(outbox.state_key("a").unwrap())
+        .arg("1");
+    assert_refused(outbox.transaction().command(set).commit(), SAFE);
+}
+
+#[test]
+fn handles_on_every_cluster_node_outlast_a_later_change() {
+    let cluster = PrivateCluster::start(2, 0).unwrap();
+    let names = ["a", "b", "c", "d"];
+    let for_claims = open(&cluster.url(), "t", 1);
+    let claims = names.map(|name| for_claims.idempotency(name).unwrap());
+
+    for node in cluster.nodes() {
+        set_policy(node, EXPIRING);
+    }
+    for claims in claims {
+        assert!(claims.try_begin("id", HOUR).unwrap());
     }
 }
 
