@@ -100,6 +100,7 @@ macro_rules! pages {
 [cluster#resharding]: crate::guide::cluster#resharding
 [cluster#spreading-a-topic]: crate::guide::cluster#spreading-a-topic
 [concurrency#rate-limit]: crate::guide::concurrency#rate-limit
+[configuration#connection-strings]: crate::guide::configuration#connection-strings
 [consuming#exactly-once-into-sql]: crate::guide::consuming#exactly-once-into-sql
 [consuming#limits]: crate::guide::consuming#limits
 [deployment#autoscaling]: crate::guide::deployment#autoscaling
@@ -109,6 +110,7 @@ macro_rules! pages {
 [deployment#known-server-bugs]: crate::guide::deployment#known-server-bugs
 [deployment#limits]: crate::guide::deployment#limits
 [deployment#managed-servers]: crate::guide::deployment#managed-servers
+[deployment#refused-servers]: crate::guide::deployment#refused-servers
 [deployment#silent-instances-and-outages]: crate::guide::deployment#silent-instances-and-outages
 [error handling#dead-letters]: crate::guide::error_handling#dead-letters
 [error handling#error-policies]: crate::guide::error_handling#error-policies
@@ -159,6 +161,7 @@ macro_rules! pages {
 [runbooks#unblock-a-partition]: crate::guide::runbooks#unblock-a-partition
 [security#acl]: crate::guide::security#acl
 [security#credentials]: crate::guide::security#credentials
+[security#http-endpoints]: crate::guide::security#http-endpoints
 [security#the-default-user]: crate::guide::security#the-default-user
 [security#tls]: crate::guide::security#tls
 [security#what-the-roles-protect]: crate::guide::security#what-the-roles-protect
