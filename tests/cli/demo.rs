@@ -6,7 +6,7 @@ use std::{
 };
 
 use serde_json::Value;
-use streamlane::testing::{PrivateServer, eventually};
+use streamlane::testing::{Aof, PrivateServer, eventually};
 
 /// Covers both publishing phases and ends with a partial batch.
 const SMALL_RUN: [&str; 4] = ["--messages", "3333", "--blocking", "301"];
@@ -122,7 +122,7 @@ fn demo_deletes_its_topic_unless_keep_is_passed() {
     let server = PrivateServer::builder()
         .tcp()
         .password("p@ss")
-        .config("save 3600 1")
+        .aof(Aof::EverySecond)
         .start()
         .unwrap();
     let count = || server.command(&["DBSIZE"]).unwrap().int();
@@ -144,10 +144,7 @@ fn demo_deletes_its_topic_unless_keep_is_passed() {
 
 #[test]
 fn demo_reports_server_crash_and_verifies_partial_results() {
-    let server = PrivateServer::builder()
-        .config("save 3600 1")
-        .start()
-        .unwrap();
+    let server = PrivateServer::start().unwrap();
     let demo = Command::new(env!("CARGO_BIN_EXE_streamlane"))
         .args(["demo", "--messages", "5000000", "--url", &server.url()])
         .stdout(Stdio::piped())

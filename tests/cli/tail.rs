@@ -7,7 +7,8 @@ use std::{
 };
 
 use streamlane::{
-    Settings, Streams, admin::reset::ResetTo, config::TopicSettings, testing::PrivateServer,
+    Settings, Streams, admin::reset::ResetTo, config::TopicSettings, testing::Aof,
+    testing::PrivateServer,
 };
 
 use crate::support::*;
@@ -240,7 +241,11 @@ fn an_entry_is_shown_with_all_its_fields() {
 
 #[test]
 fn external_payloads_are_shown_or_reported_missing() {
-    let server = server();
+    // Without the AOF, `--verbose` adds a warning.
+    let server = PrivateServer::builder()
+        .aof(Aof::EverySecond)
+        .start()
+        .unwrap();
     let topic = TopicSettings::default()
         .partitions(1)
         .claim_check_above(64 << 10);

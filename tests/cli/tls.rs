@@ -1,6 +1,6 @@
 //! The TLS options.
 
-use streamlane::testing::PrivateServer;
+use streamlane::testing::{Aof, PrivateServer};
 
 use crate::{certificates::Pki, support::*};
 
@@ -38,7 +38,7 @@ fn connects_with_a_ca_file_or_the_system_roots() {
 #[test]
 fn demo_uses_the_tls_options_and_the_key_prefix() {
     let builder = Pki::new().server_for(&["db.test"], 2999);
-    let builder = builder.config("tls-auth-clients yes").config("save 3600 1");
+    let builder = builder.config("tls-auth-clients yes").aof(Aof::EverySecond);
     let server = builder.start().unwrap();
     let url = server.tcp_url() + "?sslHost=db.test";
     let file = "tls_ca = 'ca.pem'\nkey_prefix = 'file:'";

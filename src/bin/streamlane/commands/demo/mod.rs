@@ -102,8 +102,8 @@ impl Demo {
         let settings = if let Some(url) = &self.url {
             global.file_with_flags()?.url(url.as_str())
         } else {
-            // Snapshots avoid the persistence warning. The run ends before the first one.
-            temporary = PrivateServer::builder().config("save 3600 1").start()?;
+            temporary = PrivateServer::start()?;
+            log::set_max_level(log::LevelFilter::Error); // Opening warns that this server keeps no data.
             Settings::default().url(temporary.url())
         };
 
@@ -114,6 +114,7 @@ impl Demo {
             .when_full(WhenFull::DropOldest)
             .max_len(self.messages.into());
         let streams = Streams::open(settings.with_topic(&topic, limits))?;
+        log::set_max_level(log::LevelFilter::Warn);
         let report = self.measure(&streams, &topic);
 
         let deleted = if self.url.is_none() || self.keep {
