@@ -458,8 +458,11 @@ impl ForwardState {
             ForwardResult::Forwarded(ids) => (&ids[..], None),
             ForwardResult::AlreadyForwarded => (&[][..], Some(partitions[0])),
         };
-        self.connection
+        let connection = &mut self.connection;
+        let last = partitions.iter().zip(ids).next_back();
+        connection
             .confirm(wait, repeated_in, deadline)
+            .or_else(|e| connection.confirm_after_demotion(e, last, &self.out, deadline))
             .map_err(|e| not_durable(&e, ids, None))?;
 
         for (partition, id) in partitions.iter().zip(ids) {

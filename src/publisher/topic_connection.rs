@@ -11,15 +11,19 @@ use super::{
 use crate::{
     base::{Deadline, clock},
     config::Durability,
-    error::{Error, ErrorKind, Result},
+    error::{Error, ErrorKind, Result, ServerErrorKind},
     net::{
         Connection, Dialer, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Repeat, Routing,
-        Target, WriteSocket, retry_on_dead_socket,
+        Target, WriteSocket, commands, follow_redirects, retry_on_dead_socket,
         scripts::{self, Script, scripts},
     },
     services::{SetUp, WriteKind, background_setup_deadline},
     topic::delay::{CANCEL_SCHEDULED, SCHEDULE},
-    wire::{resp::Reply, slot_of},
+    wire::{
+        StreamId,
+        resp::{self, Reply},
+        slot_of,
+    },
 };
 
 scripts! {
@@ -249,6 +253,50 @@ impl TopicConnection {
         }
         self.wait_until_durable(first, deadline, deadline)
             .inspect_err(|e| self.on_wait_error(e))
+    }
+
+    /// Confirms an atomic write whose wait has failed with `e`, if a planned failover was the cause. Otherwise returns `e`.
+    ///
+    /// The new primary has the whole write if it has `last`, one of its entries. That server can have given the ID to
+    /// another message, so the entry's fields must also be in `sent`, the encoded write.
+    #[cold]
+    pub(crate) fn confirm_after_demotion(
+        &mut self,
+        e: Error,
+        last: Option<(&u32, &StreamId)>,
+        sent: &[u8],
+        deadline: Deadline,
+    ) -> Result<()> {
+        let is_demoted = e.server_code() == Some("UNBLOCKED")
+            || e.server_error_kind() == Some(ServerErrorKind::ReadOnly);
+        let Some((&partition, &id)) = last.filter(|_| is_demoted) else {
+            return Err(e);
+        };
+
+        let target = Arc::clone(&self.context.target);
+        let confirmed = follow_redirects(&target, deadline, || {
+            let encoder = self.ensure_ready(deadline)?;
+            let read = commands::xrange(encoder.stream(partition), id, id, 1);
+            let entries = self.request(Repeat::Always, deadline, |c, by| read.run(c, by))?;
+
+            let mut stored = Vec::new();
+            for (name, value) in entries.iter().flat_map(|(_, fields)| fields) {
+                resp::arg(&mut stored, name);
+                resp::arg(&mut stored, value);
+            }
+            if stored.is_empty() || !sent.windows(stored.len()).any(|part| part == stored) {
+                return Ok(false);
+            }
+            self.write_barrier(partition, deadline)
+                .and_then(|_| self.wait_until_durable(None, deadline, deadline))
+                .inspect_err(|e| self.on_wait_error(e))?;
+            Ok(true)
+        });
+        if confirmed.unwrap_or(false) {
+            Ok(())
+        } else {
+            Err(e)
+        }
     }
 
     /// Appends the first wait to the writes in `out` and returns `true`, unless they need none. Call

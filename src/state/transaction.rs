@@ -245,8 +245,11 @@ impl TransactionConnection {
             Ok(_) => (&[][..], Some(routes.home)),
             Err(_) => return result,
         };
-        self.connection
+        let connection = &mut self.connection;
+        let last = routes.partitions.iter().zip(ids).next_back();
+        connection
             .confirm(wait, repeated_in, deadline)
+            .or_else(|e| connection.confirm_after_demotion(e, last, &self.out, deadline))
             .map_err(|e| not_durable(&e, ids, None))?;
 
         for (partition, id) in routes.partitions.iter().zip(ids) {

@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     thread,
     time::{Duration, Instant},
 };
@@ -17,6 +20,7 @@ use streamlane::{
 use crate::support::{
     cluster::single_node_cluster_with,
     harness::{Stub, StubResponse},
+    proxy::intercepting_proxy,
     replication::Replicated,
     rng::Rng,
     *,
@@ -835,6 +839,57 @@ fn wait_that_reaches_a_demoted_primary_is_repeated() {
                 assert!(stub.count("WAIT") + stub.count("WAITAOF") > failing);
             });
         }
+    }
+}
+
+#[test]
+fn atomic_write_is_confirmed_after_a_demotion_only_if_its_entry_survived() {
+    let errors = [
+        "UNBLOCKED force unblock from blocking operation",
+        "ERR WAIT cannot be used with replica instances.",
+    ];
+    for (error, fate) in errors
+        .into_iter()
+        .flat_map(|e| ["kept", "lost", "replaced"].map(|f| (e, f)))
+    {
+        let server = server();
+        let is_armed = Arc::new(AtomicBool::new(false));
+        let demotes = Arc::clone(&is_armed);
+        let proxy = intercepting_proxy(&server, move |args, client| {
+            if args[0] != b"WAIT" {
+                return None;
+            } else if !demotes.swap(false, Relaxed) {
+                return Some(StubResponse::Reply(Reply::Int(1)));
+            }
+
+            let key = stream_key("t", 0);
+            let newest = client.command(&["XREVRANGE", &key, "+", "-", "COUNT", "1"]);
+            let id = newest.unwrap().items()[0].items()[0].text();
+            if fate != "kept" {
+                client.command(&["DEL", &key]).unwrap();
+            }
+            if fate == "replaced" {
+                client.command(&["XADD", &key, &id, "b", "other"]).unwrap();
+            }
+            Some(StubResponse::Reply(Reply::Error(error.into())))
+        });
+
+        let topic = TopicSettings::default().partitions(1).wait_for_replicas(1);
+        let streams = open_with_topic(&proxy.url(), "t", topic);
+        let apis = publish_apis(&streams, "t").into_iter();
+        let mut calls = 0;
+        for (name, publish) in
+            apis.filter(|(n, _)| ["outbox", "event store", "forwarder"].contains(n))
+        {
+            publish(TestMessage::default()).unwrap();
+            is_armed.store(true, Relaxed);
+            let kind = publish(TestMessage::default()).err().map(|e| e.kind());
+            let expected = (fate != "kept").then_some(ErrorKind::NotDurable);
+            assert_eq!(kind, expected, "{name}, {fate}, {error}");
+            assert!(!is_armed.load(Relaxed));
+            calls += 2;
+        }
+        assert!(fate != "kept" || stream_len(&server, "t", 0) == calls);
     }
 }
 
