@@ -5,7 +5,7 @@
 
 use std::{collections::HashSet, sync::Arc, thread};
 
-use streamlane::{consumer::GapCause, testing::Relay, *};
+use streamlane::{config::TopicSettings, consumer::GapCause, testing::Relay, *};
 
 use super::serial_guard;
 use crate::support::{replication::Replicated, *};
@@ -83,7 +83,9 @@ fn run(failure: Failure, replicas: u32) {
     };
 
     let deliver_unreplicated = || {
-        publish_to(&open(&old.url(), topic, 1), topic, 0, &["unreplicated"]);
+        let without_wait = TopicSettings::default().wait_for_replicas(0);
+        let streams = open_with_topic(&old.url(), topic, without_wait);
+        publish_to(&streams, topic, 0, &["unreplicated"]);
         wait_until("the delivery", || {
             seen.iter()
                 .all(|s| s.all().contains(&"unreplicated".into()))

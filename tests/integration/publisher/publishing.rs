@@ -238,6 +238,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     for _ in 0..2 {
         want.extend((0..4).map(|p| format!("XLEN re:s:{{t1}}:{p}")));
     }
+    want.push("INFO memory".into());
     want.push("MEMORY USAGE re:di:{t1} SAMPLES 200".into());
     want.extend(["ZADD re:topics 0 t1".to_owned(), info]); // Not part of RedisEvents.
     want.extend([(0, 0), (1, 1), (2, 0)].map(|(n, p)| {

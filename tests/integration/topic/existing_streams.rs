@@ -604,7 +604,11 @@ fn lag_is_not_derived_from_other_ids(Mode { delivery, .. }: Mode) {
     let settings = Settings::default().url(server.url());
     let settings = settings.sample_interval(SAMPLE_INTERVAL);
     let streams = Streams::open(settings.with_topic(topic, mapped(&["cdc"]))).unwrap();
-    let builder = streams.consumer(topic).delivery(delivery).batch_size(1);
+    let builder = streams
+        .consumer(topic)
+        .name("c")
+        .delivery(delivery)
+        .batch_size(1);
     let _consumer = builder.handler(|_| Err("down").or_block()).start().unwrap();
     let lag = || partition_status(&streams, topic, 0)?.lag;
     wait_until("the lag to grow", || lag() >= Some(SECOND));
