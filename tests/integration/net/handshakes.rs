@@ -170,7 +170,15 @@ fn slow_handshakes_are_not_abandoned(Mode { delivery, .. }: Mode) {
     link.wait_for_lanes(CLIENTS * total_lanes(delivery, 2));
 
     link.delay_new_connections(ms(950));
+    let closed = || {
+        link.relay
+            .accepted()
+            .saturating_sub(link.relay.open() as u64)
+    };
+    let expected = closed() + link.count(LANE) as u64;
     link.kill_lanes();
+    // Until the relay notices, a killed connection would count as a handshake.
+    wait_until("the relay to close the lanes", || closed() >= expected);
     let peak = link.wait_for_lanes(2 * CLIENTS);
     link.relay.heal();
 
