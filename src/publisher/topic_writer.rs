@@ -257,27 +257,19 @@ impl TopicWriter {
                 return;
             }
         };
+        if record.dedupe_marker().is_some()
+            && let Err(e) = self.check_dedupe(encoder, partition, deadline)
+        {
+            self.pipeline.push_rejected(partition, e);
+            return;
+        }
+
         let entry = encoder
             .context()
             .entry_with_dedupe(record, &mut self.encode_buffers);
         let pushed = entry.and_then(|(entry, dedupe)| {
             if let Some(e) = self.blocked.get(&partition) {
                 return Err(e.clone());
-            }
-            if dedupe.is_some() {
-                if let Some(e) = self.without_dedupe.get(&partition) {
-                    return Err(e.clone());
-                }
-                if let Err(e) = self.connection.check_dedupe(encoder, partition, deadline) {
-                    // No message may overtake one that the caller can retry.
-                    let failed = if e.is_retryable() {
-                        &mut self.blocked
-                    } else {
-                        &mut self.without_dedupe
-                    };
-                    failed.insert(partition, e.clone());
-                    return Err(e);
-                }
             }
             self.pipeline.admit(encoder, partition, deadline, None)?;
             self.pipeline.push(encoder, partition, &entry, dedupe);
@@ -286,6 +278,31 @@ impl TopicWriter {
         if let Err(e) = pushed {
             self.pipeline.push_rejected(partition, e);
         }
+    }
+
+    /// Fails if the partition's server would lose dedupe markers. A batch checks each partition at most once.
+    #[inline(never)]
+    fn check_dedupe(
+        &mut self,
+        encoder: &Encoder,
+        partition: u32,
+        deadline: Deadline,
+    ) -> Result<()> {
+        let earlier = self.blocked.get(&partition);
+        if let Some(e) = earlier.or(self.without_dedupe.get(&partition)) {
+            return Err(e.clone());
+        }
+
+        let checked = self.connection.check_dedupe(encoder, partition, deadline);
+        checked.inspect_err(|e| {
+            // No message may overtake one that the caller can retry.
+            let failed = if e.is_retryable() {
+                &mut self.blocked
+            } else {
+                &mut self.without_dedupe
+            };
+            failed.insert(partition, e.clone());
+        })
     }
 
     /// Sends the chunk and appends to `self.results`.
