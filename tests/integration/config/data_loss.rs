@@ -34,6 +34,17 @@ fn server_with_policy(policy: &str) -> PrivateServer {
     server
 }
 
+/// The policy is in the configuration, so that it applies after a restart.
+fn stopped_evicting_server() -> PrivateServer {
+    let builder = PrivateServer::builder().tcp().config("maxmemory 1gb");
+    let server = builder
+        .config("maxmemory-policy allkeys-lru")
+        .start()
+        .unwrap();
+    server.kill();
+    server
+}
+
 fn publish_one(streams: &Streams, topic: &str) -> Result<StreamId> {
     streams.publisher(topic)?.publish("", "T", "")
 }
@@ -172,13 +183,7 @@ fn server_that_has_passed_is_never_refused() {
 #[test]
 fn server_that_starts_later_is_refused_and_buffered_messages_wait() {
     capture_logs();
-    let builder = PrivateServer::builder().tcp().config("maxmemory 1gb");
-    let server = builder
-        .config("maxmemory-policy allkeys-lru")
-        .start()
-        .unwrap();
-    server.kill();
-
+    let server = stopped_evicting_server();
     let url = format!("{}?abortConnect=false", server.tcp_url());
     let streams = Streams::open(settings(&url, "t", 1).connect_timeout(SECOND)).unwrap();
     let publisher = streams.publisher("t").unwrap();
@@ -358,13 +363,7 @@ fn cluster_node_that_was_down_is_checked_before_its_first_write() {
 
 #[test]
 fn outbox_is_refused_although_a_publisher_has_set_up_its_topic() {
-    let builder = PrivateServer::builder().tcp().config("maxmemory 1gb");
-    let server = builder
-        .config("maxmemory-policy allkeys-lru")
-        .start()
-        .unwrap();
-    server.kill();
-
+    let server = stopped_evicting_server();
     let url = format!("{}?abortConnect=false", server.tcp_url());
     let settings = Settings::default().url(url).connect_timeout(SECOND);
     let streams = Streams::open(settings.with_topic("t", dropping())).unwrap();
