@@ -410,6 +410,12 @@ impl RetentionRecord {
         chosen.or(configured).or(self)
     }
 
+    /// Returns whether the default `max_len` would delete messages before the age limit of `wanted`.
+    pub(crate) fn needs_max_len_for(self, wanted: &RetentionLimits) -> bool {
+        let is_chosen = self.max_history_bytes == Some(UNLIMITED);
+        !is_chosen && wanted.retention.is_some() && wanted.trim != Trim::None
+    }
+
     /// Returns the record for the topic of an event store, which is not trimmed unless someone has chosen a limit.
     pub(super) fn for_events(self) -> Self {
         let limits = self.limits();
@@ -659,9 +665,12 @@ impl LimitsCache {
             wanted.trim = self.configured.trim.unwrap_or(Trim::Approx);
         }
 
-        let options = record.limits().alter_options(&wanted);
+        let mut options = record.limits().alter_options(&wanted);
         if options.is_empty() {
             return None;
+        }
+        if record.needs_max_len_for(&wanted) && !options[0].starts_with("--max-len") {
+            options.insert(0, format!("--max-len {}", wanted.max_len));
         }
 
         let alter = format!("topics alter {{T}} {} --dry-run", options.join(" "));

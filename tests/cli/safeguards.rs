@@ -133,7 +133,7 @@ fn discarding_unprocessed_messages_needs_its_flag() {
         (&[BEHIND], "topics alter t --max-len 1"),
         (&[GROUP, PENDING], "topics alter t --max-len 1"),
         (&[], "topics alter t --max-len 1"),
-        (&[], "topics alter t --retention 1h"),
+        (&[], "topics alter t --retention 1h --max-len 100"),
         (&[], "trim t --max-len 1"),
         (&[], "trim t --older-than 1h"),
         (&[AHEAD], "reset t c --to end"),

@@ -438,6 +438,89 @@ fn errors_name_flags_instead_of_library_options() {
 }
 
 #[test]
+fn age_limit_needs_a_chosen_length_limit_or_no_trimming() {
+    const DAY: Option<u64> = Some(86_400);
+    let server = server();
+    let cli = |line: &str| run(&server, &line.split_whitespace().collect::<Vec<_>>());
+    let limits = || cli("topics describe t --json").object(0)["limits"].clone();
+
+    // Columns: the options of `create`, those of `alter`; the age limit afterwards, or whether `--trim none` is a remedy.
+    for (create, alter, expected) in [
+        ("", "--retention 24h", Err(true)),
+        ("", "--retention 24h --trim exact", Err(true)),
+        ("--when-full drop_oldest", "--retention 24h", Err(false)),
+        ("--trim none", "--retention 24h --trim approx", Err(true)),
+        ("--trim none --retention 24h", "--trim approx", Err(true)),
+        ("", "--retention 24h --max-len 10000", Ok(DAY)),
+        ("", "--retention 24h --trim none", Ok(DAY)),
+        ("--max-len 10000", "--retention 24h", Ok(DAY)),
+        ("--trim none", "--retention 24h", Ok(DAY)),
+        ("--trim none --retention 24h", "--max-backlog 5", Ok(DAY)),
+        ("--trim none --retention 24h", "--max-len 5", Ok(DAY)),
+        ("--max-len 5 --retention 24h", "--trim exact", Ok(DAY)),
+        (
+            "--trim none --retention 24h",
+            "--retention none --trim approx",
+            Ok(None),
+        ),
+        ("", "--retention none", Ok(None)),
+    ] {
+        query(&server, "FLUSHALL");
+        cli(&format!("topics create t {create}")).stdout(0);
+        let before = limits();
+        let output = cli(&format!("topics alter t {alter} --yes"));
+        match expected {
+            Ok(age) => {
+                let text = output.stdout(0);
+                assert_eq!(
+                    limits()["retention_seconds"].as_u64(),
+                    age,
+                    "{create}; {alter}"
+                );
+                let has_note = text.contains("beyond max_len=10000 ");
+                assert_eq!(
+                    has_note,
+                    [create, alter].concat().contains("10000"),
+                    "{text}"
+                );
+            }
+            Err(can_keep_all) => {
+                let error = output.stderr(2);
+                assert!(error.contains("--max-len"), "{error}");
+                assert_eq!(error.contains("--trim none"), can_keep_all, "{error}");
+                assert_eq!(limits(), before);
+            }
+        }
+    }
+
+    // An earlier release has accepted the combination.
+    query(&server, "HSET re:m:{t} retentionSeconds 86400");
+    cli("topics alter t --retention 24h --yes").stderr(2);
+    cli("topics alter t --max-backlog 5 --yes").stdout(0);
+    cli("topics alter t --retention none --yes").stdout(0);
+
+    for (options, status, words) in [
+        (
+            "--retention 24h",
+            64,
+            "(--max-len), or delete only by age (--trim none)",
+        ),
+        ("--retention 24h --trim exact", 64, "--max-len"),
+        ("--retention 24h --stream-keys a", 64, "--stream-keys"),
+        ("--trim none --max-len 5", 2, "no effect"),
+        (
+            "--trim none --retention 24h --when-full drop_oldest",
+            2,
+            "no effect",
+        ),
+    ] {
+        let error = cli(&format!("topics create new {options}")).stderr(status);
+        assert!(error.contains(words), "{error}");
+        cli("topics describe new").stderr(1);
+    }
+}
+
+#[test]
 fn full_backlog_is_reported_and_can_be_raised() {
     let server = server();
     let cli = |line: &str| run(&server, &line.split(' ').collect::<Vec<_>>());

@@ -206,6 +206,7 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
 
     admin
         .alter(topic)
+        .max_len(10_000)
         .retention(Some(HOUR))
         .discard()
         .apply()

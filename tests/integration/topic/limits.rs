@@ -159,6 +159,12 @@ fn a_setting_that_differs_from_the_record_only_logs_its_command() {
         (unset(), unset().max_backlog(5), "--max-backlog 5", false),
         (unset(), unset().trim(Trim::Exact), "--trim exact", false),
         (unset(), dropping(), "--when-full drop_oldest", false),
+        (
+            unset(),
+            dropping().max_len(10_000).retention(HOUR),
+            "--max-len 10000 --when-full drop_oldest --retention 3600s",
+            false,
+        ),
         (exact(50), exact(5), "--max-len 5", false),
         (exact(50), exact(500), "--max-len 500", true),
         (exact(50), rejecting(), "--when-full reject", true),

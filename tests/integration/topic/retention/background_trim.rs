@@ -336,7 +336,11 @@ fn recorded_age_limit_is_enforced_without_a_setting() {
     let streams = Streams::open(settings).unwrap();
     let consumer = recording(streams.consumer("recorded").name("c"), &Seen::default());
     let _consumer = consumer.start().unwrap();
-    let alter = streams.admin().alter("recorded").retention(Some(SECOND));
+    let alter = streams
+        .admin()
+        .alter("recorded")
+        .max_len(1000)
+        .retention(Some(SECOND));
     alter.discard().apply().unwrap();
     wait_for_trim("the trim", || stream_len(&server, "recorded", 0) == 0);
 }

@@ -86,7 +86,8 @@ fn store_that_rebuilds_lost_metadata_keeps_its_events() {
 fn limit_of_an_operator_outlasts_running_and_new_stores() {
     let server = server();
     let admin = admin_with_topic(&server, "aged", 1);
-    admin.alter("aged").retention(Some(HOUR)).apply().unwrap();
+    let alter = admin.alter("aged").max_len(10_000);
+    alter.retention(Some(HOUR)).apply().unwrap();
     let streams = process(&server, "t", unset());
     let _stores = ["aged", "t"].map(|topic| streams.event_store(topic).unwrap());
     assert_eq!(recorded_trim(&server, "aged"), Trim::Approx);

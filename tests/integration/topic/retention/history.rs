@@ -198,8 +198,8 @@ fn size_limit_applies_only_until_max_len_is_chosen() {
             "expiring",
             one_partition(),
             |server| {
-                let alter = connect_admin(server).alter("t");
-                alter.retention(Some(HOUR)).apply().unwrap();
+                // Only an earlier release records an age limit with the default length.
+                run_command(server, &["HSET", "re:m:{t}", "retentionSeconds", "3600"]);
             },
             one_partition(),
         ),

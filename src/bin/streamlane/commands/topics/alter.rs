@@ -20,12 +20,15 @@ use crate::{
 /// Change how many messages a topic keeps, and for how long
 ///
 ///   streamlane topics alter orders --max-len 50000
-///   streamlane topics alter orders --retention 7d --dry-run
+///   streamlane topics alter orders --retention 7d --trim none --dry-run
 ///   streamlane topics alter ticks --when-full drop_oldest
 ///
 /// Shows what the new limits would delete and prompts for confirmation. Without
 /// options, shows the current limits. Running services apply the change within
 /// 5 seconds. Existing streams cannot have limits; run `trim` regularly instead.
+///
+/// The length limit applies together with --retention. If the topic has only the
+/// default of 10,000, --retention needs --max-len or --trim none.
 ///
 /// JSON output: one object with "topic", "before" and "after" (each with
 /// "max_len", "trim", "retention_seconds", "clamp_release_threshold",
@@ -72,9 +75,9 @@ pub(super) struct BacklogArgs {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct AgeLimit(Option<Duration>);
+pub(super) struct AgeLimit(pub(super) Option<Duration>);
 
-fn parse_age_limit(text: &str) -> std::result::Result<AgeLimit, String> {
+pub(super) fn parse_age_limit(text: &str) -> std::result::Result<AgeLimit, String> {
     if text == "none" {
         return Ok(AgeLimit(None));
     }
