@@ -140,7 +140,6 @@ pub mod __private {
     #[cfg(feature = "admin")]
     pub use crate::{
         admin::{
-            entries::tail::initial_lengths,
             session::{
                 Session, check_aof_replay, current_endpoint, is_local, known_replicas,
                 primary_conflict, session_for_key, try_commit, try_wait,

@@ -579,7 +579,8 @@ fn export_fails_if_payloads_are_trimmed_before_it_fetches_them_but_not_if_they_h
     }
     let payloads = query(&server, "KEYS re:x:*");
 
-    let export = |action: &dyn Fn()| tail_with_pause(&server, "--from start --raw", action);
+    let export =
+        |action: &dyn Fn()| tail_with_pause(&server, "--from start --allow-trimmed --raw", action);
     let (status, lines, error) = export(&|| {
         let trim = ["trim", "t", "--max-len", "1", "--discard", "--yes"];
         assert_eq!(run(&server, &trim).status, 0);
@@ -603,8 +604,177 @@ fn export_succeeds_after_earlier_deletions_and_with_a_filter() {
     query(&server, &format!("XDEL re:s:{{t}}:0 {id}"));
 
     for (filter, count) in [(["--type", "T"], 19), (["--key", "k1"], 2)] {
-        let args = [&["tail", "t", "--from", "start"], &filter[..]].concat();
-        assert_eq!(run(&server, &args).stdout(0).lines().count(), count);
+        let args = [
+            &["tail", "t", "--from", "start", "--allow-trimmed"],
+            &filter[..],
+        ]
+        .concat();
+        let output = run(&server, &args);
+        assert_eq!((output.status, output.out.lines().count()), (0, count));
+        assert!(
+            output.err.contains(": 11 messages were deleted"),
+            "{output:?}"
+        );
+    }
+}
+
+/// Recreates topic `t` with two partitions, and publishes `batches` times `count` messages of 1 kB to each.
+fn fill(server: &PrivateServer, options: &str, batches: usize, count: usize) {
+    query(server, "FLUSHALL");
+    let create = format!("topics create t {options}");
+    run(server, &create.split(' ').collect::<Vec<_>>()).stdout(0);
+    for partition in ["0", "1"] {
+        for _ in 0..batches {
+            append(server, partition, count);
+        }
+    }
+}
+
+fn append(server: &PrivateServer, partition: &str, count: usize) {
+    let args = [
+        "publish",
+        "t",
+        "--type",
+        "T",
+        "--lines",
+        "--partition",
+        partition,
+    ];
+    let input = format!("{}\n", "x".repeat(1000)).repeat(count);
+    run_with(server, &args, input.as_bytes()).stdout(0);
+}
+
+/// Trims partition 0 of topic `t` to `percent` of its entries.
+fn trim_to(server: &PrivateServer, percent: i64) {
+    let topic = run(server, &["topics", "describe", "t", "--json"]).object(0);
+    let key = topic["partitions"][0]["key"].as_str().unwrap();
+    let entries = number(server, &format!("XLEN {key}")) * percent / 100;
+    query(server, &format!("XTRIM {key} MAXLEN {entries}"));
+}
+
+const LAYOUTS: [&str; 3] = [
+    "--format plain",
+    "--format packed",
+    "--co-locate-partitions false",
+];
+
+#[test]
+fn export_reports_a_trimmed_start() {
+    const MAY: &str = "up to 10 messages may have been deleted";
+    let server = server();
+    for layout in LAYOUTS {
+        fill(&server, layout, 4, 5);
+        let tail = |options: &str| {
+            let line = format!("tail t --json --from {options}");
+            run(&server, &line.split(' ').collect::<Vec<_>>())
+        };
+        let check = |options: &str, status, lines, words: &str| {
+            let output = tail(options);
+            let case = format!("{layout}, {options}: {}", output.err);
+            assert_eq!(
+                (output.status, output.out.lines().count()),
+                (status, lines),
+                "{case}"
+            );
+            assert_eq!(
+                output.err.contains("the start was trimmed"),
+                !words.is_empty(),
+                "{case}"
+            );
+            assert!(output.err.contains(words), "{case}");
+            assert_eq!(output.err.is_empty(), words.is_empty(), "{case}");
+        };
+        let all = tail("start --partition 0").objects(0);
+        let field = |n: usize, name: &str| all[n][name].as_str().unwrap();
+        for from in ["start", "24h", "2020-01-01T00:00:00Z", "1-0"] {
+            check(from, 0, 40, "");
+        }
+
+        trim_to(&server, 50);
+        check("start", 2, 30, ": 10 messages were deleted");
+        check("24h", 2, 30, MAY);
+        check("2020-01-01T00:00:00Z", 2, 30, MAY);
+        check(field(2, "id"), 2, 30, MAY);
+        check("24h --lines 3", 2, 3, MAY);
+        check("24h --follow --lines 30", 2, 30, MAY);
+        check("24h --partition 0", 2, 10, MAY);
+        check("24h --allow-trimmed", 0, 30, MAY);
+        check("24h --partition 1", 0, 20, "");
+        check(field(10, "id"), 0, 29, "");
+        check("end", 0, 0, "");
+        if layout.contains("packed") {
+            check(field(9, "id"), 0, 30, "");
+        }
+
+        trim_to(&server, 0);
+        check("24h", 2, 20, ": 1 to 20 messages were deleted");
+        check(field(19, "id"), 0, 20, "");
+    }
+}
+
+#[test]
+fn tail_from_any_position_reports_only_trims_that_overtake_it() {
+    let server = server();
+    for layout in LAYOUTS {
+        // Columns: the options, the percentage that remains, and the exit status.
+        for (options, kept, expected) in [
+            ("--from 1h", 5, 2),
+            ("--from ID", 5, 2),
+            ("--from ID --allow-trimmed", 0, 2),
+            ("--from ID", 98, 0),
+            ("--from ID --lines 2100", 5, 2),
+            ("--from ID --follow --lines 2100", 5, 2),
+        ] {
+            fill(&server, layout, 1, 3000);
+            let first = ["tail", "t", "--from", "start", "--lines", "100", "--json"];
+            let id = run(&server, &first).objects(0)[99]["id"].clone();
+            let options = options.replace("ID", id.as_str().unwrap());
+            let (status, lines, error) =
+                tail_with_pause(&server, &options, || trim_to(&server, kept));
+
+            let case = format!("{layout} {options}: {lines} lines, {error}");
+            assert_eq!(status, expected, "{case}");
+            assert_eq!(
+                error.contains("before they were read"),
+                status == 2,
+                "{case}"
+            );
+            assert_eq!(lines == 5900, status == 0, "{case}");
+        }
+    }
+}
+
+#[test]
+fn library_tail_counts_the_messages_that_it_misses() {
+    let server = server();
+    for layout in LAYOUTS {
+        fill(&server, layout, 2, 5);
+        trim_to(&server, 50);
+        let streams = Streams::connect(server.url()).unwrap();
+        let mut tail = streams.admin().tail("t", ResetTo::Start).unwrap();
+        let mut read_all = || {
+            let mut read = 0;
+            while let n @ 1.. = tail.next(Duration::ZERO).unwrap().len() {
+                read += n;
+            }
+            let gaps = tail.take_gaps().into_iter();
+            (
+                read,
+                gaps.map(|g| (g.partition, g.min_lost, g.max_lost))
+                    .collect::<Vec<_>>(),
+            )
+        };
+        assert_eq!(read_all(), (15, vec![(0, 5, 5)]), "{layout}");
+
+        // Trimming the messages that were read is no gap.
+        trim_to(&server, 0);
+        append(&server, "0", 3);
+        assert_eq!(read_all(), (3, vec![]), "{layout}");
+
+        append(&server, "0", 7);
+        trim_to(&server, 0);
+        append(&server, "0", 2);
+        assert_eq!(read_all(), (2, vec![(0, 7, 7)]), "{layout}");
     }
 }
 

@@ -4,18 +4,19 @@
 //! [`Admin::tail`] to follow new entries. Each message of a [packed topic](crate::guide::packed_topics) appears as an
 //! entry of its own.
 
-// `stored` has the entry type, and `tail` follows new entries. `payloads` selects the external
-// payloads that fit in a page, and `payload_fetch` reads them in chunks.
+// `stored` has the entry type, `tail` follows new entries, and `gaps` counts those that it misses. `payloads` selects
+// the external payloads that fit in a page, and `payload_fetch` reads them in chunks.
 
+mod gaps;
 mod payload_fetch;
 mod payloads;
 mod stored;
-pub(crate) mod tail;
+mod tail;
 
 use std::cmp::Reverse;
 
 use self::payloads::page_len;
-pub use self::{payload_fetch::PayloadState, stored::StoredEntry, tail::Tail};
+pub use self::{gaps::TailGap, payload_fetch::PayloadState, stored::StoredEntry, tail::Tail};
 pub(super) use self::{payloads::fetch_page, stored::parse_entry};
 use super::{
     Admin, Page,

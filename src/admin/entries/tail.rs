@@ -1,8 +1,19 @@
 //! Tails a topic without a consumer.
 
-use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, VecDeque},
+    fmt,
+    sync::Arc,
+    time::Duration,
+};
 
-use super::{MAX_RECENT, StoredEntry, payloads::fetch_page, read_recent, stored::parse_entry};
+use super::{
+    MAX_RECENT, StoredEntry,
+    gaps::{GapCounter, TailGap},
+    payloads::fetch_page,
+    read_recent,
+    stored::parse_entry,
+};
 use crate::{
     admin::{
         Admin,
@@ -34,8 +45,8 @@ impl Admin {
     ///
     /// Writes no position, consumer group or lease. Blocks for a few round trips, at most the [timeout](Admin::with_timeout).
     ///
-    /// A tail does not delay trimming, and **skips deleted messages without an error**. Use a consumer to detect
-    /// [gaps](crate::consumer::Gap).
+    /// A tail does not delay trimming, and **skips deleted messages without an error**. [`Tail::take_gaps`] reports them,
+    /// including those that were trimmed before this call.
     ///
     /// ```no_run
     /// use std::time::Duration;
@@ -48,6 +59,9 @@ impl Admin {
     /// loop {
     ///     for entry in tail.next(Duration::from_secs(1))? {
     ///         println!("{entry}");
+    ///     }
+    ///     for gap in tail.take_gaps() {
+    ///         eprintln!("missed up to {} messages", gap.max_lost);
     ///     }
     /// }
     /// # }
@@ -77,7 +91,10 @@ impl Admin {
                     _ => Ok(position),
                 }
             });
-            let positions = positions.collect::<Result<_>>()?;
+            let positions: Vec<_> = positions.collect::<Result<_>>()?;
+            let starts = (0..).zip(positions.iter().zip(&infos));
+            let counters = starts.map(|(p, (start, info))| GapCounter::new(p, *start, info));
+            let counters = counters.collect();
 
             Ok(Tail {
                 context: Arc::clone(&self.context),
@@ -87,7 +104,8 @@ impl Admin {
                 streams,
                 field_map,
                 positions,
-                initial_lengths: infos.iter().map(StreamInfo::length).collect(),
+                initial_ends: infos.iter().map(|info| info.last).collect(),
+                counters,
                 next_refresh: Deadline::after(REFRESH_INTERVAL),
                 connection: Some(connection),
                 used_ms: clock::coarse_ms(),
@@ -110,7 +128,8 @@ pub struct Tail {
     field_map: Option<FieldMap>,
     /// The last ID returned from each partition.
     positions: Vec<StreamId>,
-    initial_lengths: Vec<u64>,
+    initial_ends: Vec<StreamId>,
+    counters: Vec<GapCounter>,
     /// The entries that follow each position.
     buffers: Vec<ReadAhead>,
     /// When to check for new partitions.
@@ -120,11 +139,6 @@ pub struct Tail {
     used_ms: u64,
     /// The `COUNT` of the last `XREAD`.
     count: usize,
-}
-
-/// Returns the number of messages that each partition had when `tail` was created.
-pub fn initial_lengths(tail: &Tail) -> &[u64] {
-    &tail.initial_lengths
 }
 
 /// The entries of a partition that were read, and wait for older entries of other partitions.
@@ -167,7 +181,8 @@ impl Tail {
     /// Returns the next entries of all partitions. Entries that are already stored are sorted by ID, also across calls.
     ///
     /// Returns an empty vector if none arrive within `wait`; a zero `wait` polls. Blocks for at
-    /// most `wait` plus the [timeout](Admin::with_timeout). External payloads (`claim_check_above`) are included.
+    /// most `wait` plus a few round trips, each at most the [timeout](Admin::with_timeout).
+    /// External payloads (`claim_check_above`) are included.
     ///
     /// # Errors
     ///
@@ -181,10 +196,6 @@ impl Tail {
         loop {
             let entries = self.read(deadline.remaining().min(REFRESH_INTERVAL));
             self.used_ms = clock::coarse_ms();
-            if entries.is_err() {
-                // Entries may have left the buffers, so the next call reads from the positions.
-                self.buffers.clear();
-            }
             let entries = entries.map_err(|e| e.with_operation("tail a topic"))?;
             if !entries.is_empty() || deadline.remaining().is_zero() {
                 return Ok(entries);
@@ -195,6 +206,30 @@ impl Tail {
     /// Returns the ID after which a partition continues, or `None` if the partition does not exist.
     pub fn position(&self, partition: u32) -> Option<StreamId> {
         self.positions.get(partition as usize).copied()
+    }
+
+    /// Returns the last ID that a partition had when the tail was created, or `None` if the partition did not exist.
+    pub fn initial_end(&self, partition: u32) -> Option<StreamId> {
+        self.initial_ends.get(partition as usize).copied()
+    }
+
+    /// Returns the gaps that were detected since the last call. Does not block.
+    ///
+    /// Before the first [`next`](Self::next), these are the messages after the start that were already trimmed or deleted.
+    /// With [`ResetTo::Start`], that is every message that the topic no longer has. Later gaps are messages that were
+    /// deleted before the tail read them. A tail reads ahead, so a gap can follow entries that it has not returned yet.
+    ///
+    /// ```no_run
+    /// # use streamlane::admin::reset::ResetTo;
+    /// # fn main() -> Result<(), streamlane::Error> {
+    /// # let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
+    /// let mut tail = streams.admin().tail("orders", ResetTo::Start)?;
+    /// let has_whole_history = tail.take_gaps().is_empty();
+    /// # Ok(()) }
+    /// ```
+    pub fn take_gaps(&mut self) -> Vec<TailGap> {
+        let counters = self.counters.iter_mut();
+        counters.flat_map(GapCounter::take_gaps).collect()
     }
 
     /// Like [`Admin::recent`], for the entries up to the current positions of one partition or of all. Also returns
@@ -242,6 +277,9 @@ impl Tail {
             self.streams.extend(streams.skip(self.positions.len()));
             let start = self.from.in_stream(StreamId::MIN);
             self.positions.resize(self.streams.len(), start);
+            let added = self.counters.len() as u32..self.streams.len() as u32;
+            let counters = added.map(|p| GapCounter::new(p, start, &StreamInfo::default()));
+            self.counters.extend(counters);
             self.next_refresh = Deadline::after(REFRESH_INTERVAL);
         }
 
@@ -249,11 +287,13 @@ impl Tail {
 
         let mut entries = take_merged(&mut self.buffers);
         if self.context.fetch_payloads {
-            let n = fetch_page(&mut connection, &mut entries, self.context.timeout)?;
+            let page = fetch_page(&mut connection, &mut entries, self.context.timeout);
+            let n = *page.as_ref().unwrap_or(&0);
             for entry in entries.drain(n..).rev() {
                 let buffer = &mut self.buffers[entry.partition as usize];
                 buffer.entries.push_front(entry);
             }
+            page?;
         }
 
         for entry in &entries {
@@ -274,6 +314,7 @@ impl Tail {
         let count = to_fill.filter_map(|buffer| buffer.count).min();
         self.count = count.unwrap_or(self.count);
 
+        let mut partitions = Vec::new();
         let mut keys = Vec::new();
         let mut after = Vec::new();
         for (partition, buffer) in self.buffers.iter_mut().enumerate() {
@@ -282,6 +323,7 @@ impl Tail {
                 continue;
             }
 
+            partitions.push(partition);
             keys.push(self.streams[partition].clone());
             after.push(buffer.last_id().unwrap_or(self.positions[partition]));
 
@@ -294,15 +336,34 @@ impl Tail {
         }
 
         let timeout = self.context.timeout;
-        for (key, reply) in read_streams(connection, &keys, &after, self.count, wait, timeout)? {
-            if let Some(partition) = self.streams.iter().position(|stream| *stream == key) {
-                self.buffer_reply(partition, reply);
-            }
+        let replies = read_streams(connection, &keys, &after, self.count, wait, timeout)?;
+        let mut replies: HashMap<_, _> = replies.into_iter().collect();
+
+        // An idle partition needs no check. Its next message reveals any that were added and deleted meanwhile.
+        partitions.retain(|p| {
+            replies.contains_key(&self.streams[*p]) || self.counters[*p].expects_messages()
+        });
+        let keys: Vec<_> = partitions
+            .iter()
+            .map(|p| self.streams[*p].clone())
+            .collect();
+        let deadline = self.context.deadline();
+        let mut client = TopicClient::new(&self.context, &self.topic, connection, deadline, false);
+        let infos = client.stream_infos(&keys)?;
+
+        for (partition, info) in partitions.into_iter().zip(infos) {
+            let reply = replies.remove(&self.streams[partition]).unwrap_or_default();
+            self.buffer_reply(partition, reply, &info.unwrap_or_default());
         }
         Ok(())
     }
 
-    fn buffer_reply(&mut self, partition: usize, mut reply: Vec<commands::StreamEntry>) {
+    fn buffer_reply(
+        &mut self,
+        partition: usize,
+        mut reply: Vec<commands::StreamEntry>,
+        info: &StreamInfo,
+    ) {
         let buffer = &mut self.buffers[partition];
         let read = reply.len();
         if self.field_map.is_none() {
@@ -315,6 +376,9 @@ impl Tail {
         let all_streams = bytes.saturating_mul(self.streams.len());
         buffer.count = (read > 0).then(|| next_count(all_streams, read));
         buffer.is_at_end = read < self.count;
+
+        let ids: Vec<_> = reply.iter().map(|(id, _)| *id).collect();
+        self.counters[partition].record_read(&ids, buffer.is_at_end, info);
 
         let source = PartitionStream {
             topic: &self.topic,

@@ -3,11 +3,10 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use streamlane::{
-    __private::initial_lengths,
     StreamId,
     admin::{
         Admin,
-        entries::{PayloadState, StoredEntry, Tail as TailReader},
+        entries::{PayloadState, StoredEntry, Tail as TailReader, TailGap},
         reset::ResetTo,
     },
     message::Text,
@@ -17,7 +16,11 @@ use crate::{
     args::{GlobalArgs, parse_header, time::parse_position},
     clock::sleep,
     exit::{CliError, Exit, Result},
-    output::{Output, entry, format::with_commas, stderr::print_err},
+    output::{
+        Output, entry,
+        format::{format_time, with_commas},
+        stderr::print_err,
+    },
 };
 
 /// The `BLOCK` timeout of each read. It is also the retry delay, so it limits how often an outage prints an error.
@@ -30,7 +33,7 @@ const MAX_RECENT: usize = 1000;
 ///   streamlane tail orders
 ///   streamlane tail orders --follow --type OrderPlaced
 ///   streamlane tail orders --from 2h --key customer-7 --json
-///   streamlane tail orders --from start --raw > bodies
+///   streamlane tail orders --from start --allow-trimmed --raw > bodies
 ///   streamlane tail orders --partition 3 --id 1726000000000-0
 ///
 /// Prints the newest messages by default. With --from, it reads from that
@@ -38,11 +41,15 @@ const MAX_RECENT: usize = 1000;
 /// consumers. Messages of a partition are in order, and partitions are merged by
 /// timestamp.
 ///
-/// With --from start, it exits with status 2 if messages are deleted before it
-/// reads them. It cannot detect that from another position, with --follow, or if
-/// --lines ends the output. On a busy topic with when_full = "drop_oldest", even
-/// a fast reader can fail, because the oldest messages are deleted first. Pause
-/// the publishers during such an export.
+/// If messages after --from were trimmed or deleted, it prints the others, reports
+/// that on stderr and exits with status 2. Redis does not record which IDs it has
+/// trimmed, so a position before the oldest message of a trimmed partition counts
+/// too. With --allow-trimmed, it exports the retained messages with status 0.
+///
+/// It also exits with status 2 if messages are deleted while it runs, before it
+/// reads them. On a busy topic with when_full = "drop_oldest", even a fast reader
+/// can fail, because the oldest messages are deleted first. Pause the publishers
+/// during such an export. With --follow, it reports each gap and continues.
 ///
 /// External payloads are fetched. Expired payloads are shown as missing.
 ///
@@ -68,6 +75,10 @@ pub(crate) struct Tail {
     /// Start position: start, end, an ID (exclusive), a timestamp or an age
     #[arg(long, value_name = "POSITION", value_parser = parse_position)]
     from: Option<ResetTo>,
+
+    /// Exit with status 0 even if messages after --from were already trimmed
+    #[arg(long, requires = "from")]
+    allow_trimmed: bool,
 
     /// Maximum number of messages (default: 10, or unlimited with --from)
     #[arg(long, short = 'n', value_name = "N")]
@@ -98,6 +109,27 @@ pub(crate) struct Tail {
     raw: bool,
 }
 
+/// The progress of the output.
+struct Printed {
+    /// How many more messages may be printed.
+    left: usize,
+    last: Option<StreamId>,
+}
+
+impl Printed {
+    fn up_to(lines: Option<usize>) -> Self {
+        Self {
+            left: lines.unwrap_or(usize::MAX),
+            last: None,
+        }
+    }
+
+    /// Returns whether the output lacks messages after `id`, as opposed to ending before them.
+    fn covers(&self, id: StreamId, out: &Output) -> bool {
+        self.left > 0 && !out.is_closed() || Some(id) < self.last
+    }
+}
+
 impl Tail {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?.without_payloads();
@@ -108,7 +140,6 @@ impl Tail {
             out.disable_buffering();
         }
 
-        let mut left = self.lines.unwrap_or(usize::MAX);
         let mut reader = admin.tail(&self.topic, self.from.unwrap_or(ResetTo::End))?;
         if let Some(partition) = self.partition
             && reader.position(partition).is_none()
@@ -117,70 +148,123 @@ impl Tail {
             return Err(CliError::NotFound(message));
         }
 
+        let trimmed = self.take_gaps(&mut reader);
+        let is_start_missing = !trimmed.is_empty() && !self.allow_trimmed;
+        if !trimmed.is_empty() {
+            print_err(format_args!("{}", describe_trimmed_start(&trimmed)));
+        }
+
+        let mut printed = Printed::up_to(self.from.and(self.lines));
         if self.from.is_none() {
             self.recent(&admin, &reader, out)?;
-            left = usize::MAX;
         }
 
-        if self.from.is_some() && !self.follow {
-            self.show_to_end(&admin, &mut reader, &mut left, out)?;
+        let mut is_complete = true;
+        if self.follow {
+            is_complete = self.show_new(&admin, &mut reader, &mut printed, out)?;
+        } else if self.from.is_some() {
+            self.show_to_end(&admin, &mut reader, &mut printed, out)?;
         }
 
-        while self.follow && left > 0 && !out.is_closed() {
-            let entries = self.with_retry(|| reader.next(WAIT))?;
-            self.show(&admin, entries, &mut left, out)?;
+        // A closed output is the usual end of --follow.
+        if self.follow && out.is_closed() {
+            return Ok(Exit::Success);
         }
-        Ok(Exit::Success)
+        if is_start_missing {
+            out.flush()?;
+            return Err(CliError::failed(
+                "the output has only the retained messages; add --allow-trimmed to accept that",
+            ));
+        }
+        Ok(if is_complete {
+            Exit::Success
+        } else {
+            Exit::Incomplete
+        })
     }
 
-    /// Prints up to `left` matching entries before the current end. From the start, fails if any were deleted meanwhile.
+    fn take_gaps(&self, reader: &mut TailReader) -> Vec<TailGap> {
+        let mut gaps = reader.take_gaps();
+        gaps.retain(|gap| self.selects(gap.partition));
+        gaps
+    }
+
+    /// Prints matching entries as they arrive, and reports gaps. Returns whether the output has none.
+    fn show_new(
+        &self,
+        admin: &Admin,
+        reader: &mut TailReader,
+        printed: &mut Printed,
+        out: &mut Output,
+    ) -> Result<bool> {
+        let mut first_gap = StreamId::MAX;
+        while printed.left > 0 && !out.is_closed() {
+            let entries = self.with_retry(|| reader.next(WAIT))?;
+            for gap in self.take_gaps(reader) {
+                first_gap = first_gap.min(gap.after);
+                print_err(format_args!(
+                    "{} deleted before they were read (partition={} after={})",
+                    describe_loss(&[gap]),
+                    gap.partition,
+                    gap.after
+                ));
+            }
+            self.show(admin, entries, printed, out)?;
+        }
+        Ok(!printed.covers(first_gap, out))
+    }
+
+    /// Prints the matching entries before the initial end. Fails if any were deleted meanwhile.
     fn show_to_end(
         &self,
         admin: &Admin,
         reader: &mut TailReader,
-        left: &mut usize,
+        printed: &mut Printed,
         out: &mut Output,
     ) -> Result<()> {
-        let is_export = self.from == Some(ResetTo::Start);
-        let ends = admin.tail(&self.topic, ResetTo::End)?;
-        let last = last_unread(reader, &ends);
+        let last = last_unread(reader);
         let mut has_more = last.is_some();
         let mut read = 0;
-        while has_more && *left > 0 && !out.is_closed() {
+        let mut without_body = 0;
+        let mut gaps = Vec::new();
+        while has_more && printed.left > 0 && !out.is_closed() {
             let mut entries = reader.next(Duration::ZERO)?;
+            gaps.extend(self.take_gaps(reader));
 
             // New messages do not end the listing, because another partition can have IDs in the future.
             has_more = entries.last().is_some_and(|e| Some(e.id()) < last);
-            entries.retain(|e| Some(e.id()) <= ends.position(e.partition()));
+            entries.retain(|e| Some(e.id()) <= reader.initial_end(e.partition()));
             entries.retain(|e| self.selects(e.partition()));
             read += entries.len() as u64;
 
-            let without_payload = self.show(admin, entries, left, out)?;
-            if is_export {
-                read -= self.count_deleted(admin, &without_payload)?;
-            }
+            let without_payload = self.show(admin, entries, printed, out)?;
+            without_body += self.count_deleted(admin, &without_payload)?;
         }
 
-        if !is_export || *left == 0 || out.is_closed() {
+        gaps.retain(|gap| {
+            Some(gap.after) < reader.initial_end(gap.partition) && printed.covers(gap.after, out)
+        });
+        if gaps.is_empty() && without_body == 0 || out.is_closed() {
             return Ok(());
         }
 
-        // IDs cannot show whether a trim has deleted only messages that were already read.
-        let lengths = (0..).zip(initial_lengths(&ends));
-        let stored: u64 = lengths
-            .filter(|(p, _)| self.selects(*p))
-            .map(|(_, n)| n)
-            .sum();
-        if read < stored {
-            out.flush()?;
-            return Err(CliError::failed(format!(
-                "the output is incomplete: {} of {} messages were deleted before they were read; \
-                 write to a file or pause the publishers, and retry",
-                with_commas(stored - read),
-                with_commas(stored)
-            )));
-        }
-        Ok(())
+        let (min, max) = lost_range(&gaps);
+        let loss = if min == max && printed.left > 0 {
+            let (lost, total) = (with_commas(min + without_body), with_commas(min + read));
+            format!("{lost} of {total} messages were")
+        } else {
+            describe_range(min + without_body, max + without_body)
+        };
+        let verb = if min + without_body > 0 {
+            "is"
+        } else {
+            "may be"
+        };
+        out.flush()?;
+        Err(CliError::failed(format!(
+            "the output {verb} incomplete: {loss} deleted before they were read; \
+             write to a file or pause the publishers, and retry"
+        )))
     }
 
     /// Counts the entries that are no longer stored. Their payloads were trimmed with them, and have not just expired.
@@ -261,22 +345,22 @@ impl Tail {
         recent.truncate(wanted);
         recent.reverse();
 
-        let mut unlimited = usize::MAX;
-        self.show(admin, recent, &mut unlimited, out)?;
+        self.show(admin, recent, &mut Printed::up_to(None), out)?;
         Ok(())
     }
 
-    /// Prints up to `left` matching entries, fetching their payloads page by page. Returns those whose payload is missing.
+    /// Prints the matching entries up to the limit, fetching their payloads page by page. Returns those whose payload is missing.
     fn show(
         &self,
         admin: &Admin,
         mut entries: Vec<StoredEntry>,
-        left: &mut usize,
+        printed: &mut Printed,
         out: &mut Output,
     ) -> Result<Vec<StoredEntry>> {
         entries.retain(|e| self.matches(e));
-        entries.truncate(*left);
-        *left -= entries.len();
+        entries.truncate(printed.left);
+        printed.left -= entries.len();
+        printed.last = printed.last.max(entries.last().map(StoredEntry::id));
 
         let mut without_payload = Vec::new();
         while !entries.is_empty() && !out.is_closed() {
@@ -322,9 +406,59 @@ impl Tail {
     }
 }
 
-/// Returns the highest position of `ends` that `reader` has not reached.
-fn last_unread(reader: &TailReader, ends: &TailReader) -> Option<StreamId> {
-    let ranges = (0..u32::MAX).map_while(|p| reader.position(p).zip(ends.position(p)));
+/// Returns the lowest and the highest possible number of missing messages.
+fn lost_range(gaps: &[TailGap]) -> (u64, u64) {
+    gaps.iter().fold((0, 0), |(min, max), gap| {
+        (
+            gap.min_lost.saturating_add(min),
+            gap.max_lost.saturating_add(max),
+        )
+    })
+}
+
+/// Returns the start of a sentence that continues with "deleted".
+fn describe_range(min: u64, max: u64) -> String {
+    let most = with_commas(max);
+    match min {
+        0 => format!("up to {most} messages may have been"),
+        _ if min == max => format!("{most} messages were"),
+        _ => format!("{} to {most} messages were", with_commas(min)),
+    }
+}
+
+fn describe_loss(gaps: &[TailGap]) -> String {
+    let (min, max) = lost_range(gaps);
+    describe_range(min, max)
+}
+
+fn describe_trimmed_start(gaps: &[TailGap]) -> String {
+    // Of the partitions that are not empty, this one has the shortest history.
+    let shortest = gaps.iter().max_by_key(|gap| gap.oldest);
+    let detail = shortest.map_or(String::new(), |gap| match gap.oldest {
+        Some(id) => format!(
+            "; partition {} starts at {id} ({})",
+            gap.partition,
+            format_time(id.timestamp())
+        ),
+        None => format!("; partition {} is empty", gap.partition),
+    });
+    let is_trimmed = gaps
+        .iter()
+        .any(|gap| gap.oldest.is_none_or(|id| gap.after < id));
+    let problem = if is_trimmed {
+        "the start was trimmed"
+    } else {
+        "the history has gaps"
+    };
+    format!(
+        "{problem}: {} deleted after --from{detail}",
+        describe_loss(gaps)
+    )
+}
+
+/// Returns the highest initial end that `reader` has not reached.
+fn last_unread(reader: &TailReader) -> Option<StreamId> {
+    let ranges = (0..u32::MAX).map_while(|p| reader.position(p).zip(reader.initial_end(p)));
     ranges
         .filter_map(|(position, end)| (position < end).then_some(end))
         .max()
