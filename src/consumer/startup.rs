@@ -29,7 +29,7 @@ use crate::{
     net::{Connection, commands::Pipeline},
     services::{ConsumerEnv, Context, instance_name},
     topic::{
-        ClientRole, Pauses, Topic, count_streams, ensure_topic, has_more_streams,
+        ClientRole, CommitMode, Pauses, Topic, count_streams, ensure_topic, has_more_streams,
         has_stream_with_topic_name, inspect_topic, may_have_more_streams, register_consumer,
         retention,
     },
@@ -279,6 +279,10 @@ fn join_topic(env: &ConsumerEnv, c: &mut Connection, partitions: &Topic) -> Resu
     }
 
     start_checks::check_existing_streams(env, c, streams)?;
+    let keeps_history = matches!(commit_mode, CommitMode::Positions | CommitMode::Group);
+    if keeps_history && partitions.limits.current().rejects() {
+        retention::record_new_history(c, keys, name, &env.name, streams, env.timeout)?;
+    }
     register_consumer(c, keys, name, &env.name, streams, commit_mode, env.timeout)?;
     if env.cleanup.ack_delete == AckDelete::Immediate {
         partitions.note_streams(streams.len() as u32);

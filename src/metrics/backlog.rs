@@ -48,9 +48,11 @@ impl ServerMemory {
 
 /// The backlog of one partition of a topic that [rejects](crate::config::WhenFull::Reject) messages when it is full.
 ///
-/// The backlog starts at the oldest message that a consumer has not processed. Displays as one line with remedies.
+/// The backlog starts at the oldest message that a consumer has not processed, except for the
+/// [history](crate::guide::retention#the-backlog) that a new or reset consumer reads. Displays as one line with remedies.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct Backlog {
     /// The topic.
     pub topic: String,
@@ -73,6 +75,8 @@ pub struct Backlog {
     pub keeps_processed: bool,
     /// Whether the partition is full and has rejected a publish by this process.
     pub has_rejected: bool,
+    /// Whether a consumer has yet to process messages from before the backlog, so that they cannot be deleted.
+    pub(crate) has_unread_history: bool,
 }
 
 impl Backlog {
@@ -94,8 +98,8 @@ impl Backlog {
     /// server.
     #[doc(hidden)]
     pub fn is_negligible(&self) -> bool {
-        self.server_memory
-            .is_some_and(|memory| self.bytes < memory.used / 100)
+        let is_small = |memory: ServerMemory| self.bytes < memory.used / 100;
+        self.server_memory.is_some_and(is_small) && !self.has_unread_history
     }
 
     /// Returns `true` if health checks warn: from 80% of the backlog limit, or if the server

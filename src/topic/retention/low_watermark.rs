@@ -26,6 +26,17 @@ pub(crate) enum ReaderProgress {
     Untracked,
 }
 
+impl ReaderProgress {
+    /// Returns the ID up to which the reader needs no entry. A missing position or group counts as 0-0.
+    pub(super) fn position(self) -> Option<StreamId> {
+        match self {
+            Self::At(id, _) => Some(id),
+            Self::Missing => Some(StreamId::MIN),
+            Self::Untracked => None,
+        }
+    }
+}
+
 /// An ordered consumer or consumer group that reads a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct PartitionReader {
@@ -44,6 +55,7 @@ impl PartitionReader {
 pub(crate) struct ReadPartition<'a> {
     pub(super) location: PartitionStream<'a>,
     pub(super) readers: Vec<PartitionReader>,
+    pub(super) groups: Vec<GroupInfo>,
     pub(super) info: StreamInfo,
 }
 
@@ -133,7 +145,7 @@ pub(crate) fn read_partitions<'a>(
     let first_groups = lowest.groups_of_first_partition(c)?;
 
     let mut found = Vec::new();
-    for search in &searches {
+    for search in searches {
         let mut readers = search.readers_without_progress();
         readers.extend(search.position_readers(&mut positions)?);
         readers.extend(search.group_readers(&mut oldest_pending));
@@ -145,13 +157,13 @@ pub(crate) fn read_partitions<'a>(
                 readers.push(PartitionReader::new(name, ReaderProgress::Missing));
             }
         }
-        found.push(readers);
+        found.push((readers, search.groups));
     }
 
     // Query the streams last, so that a concurrent commit does not appear to be beyond their end.
     let infos = StreamInfo::all_without_bodies(c, &streams, timeout)?;
     let mut partitions = Vec::new();
-    for ((&location, mut readers), info) in locations.iter().zip(found).zip(infos) {
+    for ((&location, (mut readers, groups)), info) in locations.iter().zip(found).zip(infos) {
         let info = info.unwrap_or_default();
         for reader in &mut readers {
             if matches!(reader.progress, ReaderProgress::At(id, _) if !info.is_valid_position(id)) {
@@ -161,6 +173,7 @@ pub(crate) fn read_partitions<'a>(
         partitions.push(ReadPartition {
             location,
             readers,
+            groups,
             info,
         });
     }
@@ -375,11 +388,7 @@ pub(super) fn readers_of(
 /// Returns the lowest position and the readers at it. A missing position or group counts as 0-0.
 /// Returns `None` if no reader stores its progress.
 pub(crate) fn slowest(readers: &[PartitionReader]) -> Option<(StreamId, Vec<&str>)> {
-    let position = |reader: &PartitionReader| match reader.progress {
-        ReaderProgress::At(id, _) => Some(id),
-        ReaderProgress::Missing => Some(StreamId::MIN),
-        ReaderProgress::Untracked => None,
-    };
+    let position = |reader: &PartitionReader| reader.progress.position();
     let low = readers.iter().filter_map(position).min()?;
     let at_low = readers.iter().filter(|r| position(r) == Some(low));
     Some((low, at_low.map(|r| &*r.name).collect()))

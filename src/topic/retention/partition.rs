@@ -313,7 +313,8 @@ impl Partition {
     /// Returns whether the partition has used up its reserve, although its backlog alone would fit.
     fn is_full_of_processed(&self) -> bool {
         let memory = self.usage.memory;
-        self.lacks_memory() && memory.is_some_and(|m| self.backlog.bytes < m.reserve())
+        let fits = memory.is_some_and(|m| self.backlog.bytes < m.reserve());
+        self.lacks_memory() && fits && !self.backlog.has_unread_history
     }
 
     /// Applies one cut, and returns the number of deleted messages.

@@ -5,6 +5,7 @@
 
 use super::{
     baseline::Baseline,
+    history::skip_histories,
     low_watermark::{PartitionReader, ReadPartition, ReaderProgress, slowest},
     memory::Memory,
     sizes::{measure_range, measure_stream},
@@ -173,6 +174,7 @@ impl Usage {
                 .is_some_and(|m| self.stored.bytes >= m.reserve()),
             keeps_processed: limits.trim == Trim::None,
             has_rejected: false,
+            has_unread_history: false,
         }
     }
 }
@@ -224,7 +226,28 @@ struct UnprocessedPart<'a> {
     low: StreamId,
 }
 
-impl UnprocessedPart<'_> {
+impl<'a> UnprocessedPart<'a> {
+    fn new(partition: &ReadPartition<'a>, usage: &Usage, readers: &'a [PartitionReader]) -> Self {
+        Self {
+            stream: partition.location.key,
+            info: partition.info,
+            stored: usage.stored,
+            readers,
+            low: low_watermark(readers),
+        }
+    }
+
+    /// Returns the messages that a trim by length would delete if they were processed. They count even as history, or
+    /// each new start of a deleted consumer would let the partition grow by another backlog.
+    fn beyond_max_len(&self, limits: &RetentionLimits) -> Size {
+        if limits.trim == Trim::None {
+            return Size::default();
+        }
+        let unprocessed = self.count().unwrap_or(self.stored.messages);
+        let surplus = unprocessed.saturating_sub(limits.max_len);
+        self.extrapolate(Some(surplus), self.stored)
+    }
+
     /// Returns the number of messages according to the stored entry counts.
     fn count(&self) -> Option<u64> {
         let ordinal = self
@@ -375,15 +398,13 @@ pub(super) fn measure_backlogs(
     purpose: Purpose,
     by: impl Into<Deadline> + Copy,
 ) -> Result<Vec<Backlog>> {
+    let is_measured = |i: usize| purpose == Purpose::Report || !usages[i].is_small(limits);
+    let is_limited = |i| limits.rejects() && is_measured(i);
+    let counted = skip_histories(c, keys, partitions, is_limited, by)?;
+
     let mut backlogs = Vec::new();
-    for (p, usage) in partitions.iter().zip(usages) {
-        let part = UnprocessedPart {
-            stream: p.location.key,
-            info: p.info,
-            stored: usage.stored,
-            readers: &p.readers,
-            low: low_watermark(&p.readers),
-        };
+    for ((p, usage), readers) in partitions.iter().zip(usages).zip(&counted) {
+        let part = UnprocessedPart::new(p, usage, readers);
 
         let is_small = usage.is_small(limits);
         let count_from_baseline = |c: &mut Connection| {
@@ -400,7 +421,7 @@ pub(super) fn measure_backlogs(
             Ok(baseline.added_since())
         };
 
-        let size = match (usage.all_or_nothing(part.low), purpose) {
+        let mut size = match (usage.all_or_nothing(part.low), purpose) {
             (Some(size), _) => size,
             (None, Purpose::Credit) if is_small => usage.stored,
             (None, Purpose::Report) if is_small && part.count().is_some() => {
@@ -408,7 +429,23 @@ pub(super) fn measure_backlogs(
             }
             (None, _) => part.measure(c, by, count_from_baseline)?,
         };
-        backlogs.push(usage.describe(p.location.topic, size, &p.readers, limits));
+
+        let with_history = UnprocessedPart::new(p, usage, &p.readers);
+        let has_unread_history = with_history.low < part.low;
+        let mut slowest = readers;
+        if has_unread_history {
+            let surplus = with_history.beyond_max_len(limits);
+            if surplus.messages > size.messages {
+                slowest = &p.readers;
+                size.messages = surplus.messages;
+                size.bytes = size.bytes.max(surplus.bytes);
+            }
+        }
+
+        backlogs.push(Backlog {
+            has_unread_history,
+            ..usage.describe(p.location.topic, size, slowest, limits)
+        });
     }
     Ok(backlogs)
 }

@@ -2,7 +2,7 @@
 //!
 //! `background_trim`, `backlog` and `memory` test the limits on age, backlog and server memory.
 //! `memory_readings` tests how and where the server's memory is read.
-//! `history` tests which processed messages are kept.
+//! `history` tests which processed messages are kept. `new_consumers` tests that reading them is no backlog.
 //! `measuring` tests the requests that those limits cost. `uncounted` tests backlogs that have no entry count.
 //! `event_store`, `recreation` and `redis_events_defaults` test which rules a topic gets.
 
@@ -13,6 +13,7 @@ mod history;
 mod measuring;
 mod memory;
 mod memory_readings;
+mod new_consumers;
 mod recreation;
 mod redis_events_defaults;
 mod uncounted;

@@ -1,0 +1,223 @@
+//! Keeps the history that a new or rewound consumer reads out of the backlog.
+//!
+//! A consumer's *history* ends at the last message that any reader had processed when the consumer was created. A reset
+//! extends it to the consumer's previous position. The consumer's backlog starts after its history, so it does not stop
+//! the publishers of a long topic. Trimming ignores the history's end, and waits for the actual position.
+//!
+//! The end of the stream would be no safe bound: replacing a consumer could then hide messages that no reader has
+//! processed, any number of times.
+//!
+//! The end is stored in the consumer's position metadata, so it is copied and deleted with the consumer.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::low_watermark::{PartitionReader, ReadPartition, ReaderProgress, read_partitions};
+use crate::{
+    base::Deadline,
+    error::Result,
+    net::{
+        Connection,
+        commands::{self, Pipeline, StreamInfo, Work, if_available, run_each},
+        scripts::write_despite_oom,
+    },
+    topic::{CommitMode, Registry},
+    wire::{Keys, Ordinal, PartitionStream, StreamId},
+};
+
+/// The last message of a history. Stored as `<id> <ordinal>`, or as `<id>` if the ordinal is unknown.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct HistoryEnd {
+    id: StreamId,
+    ordinal: Option<u64>,
+}
+
+impl HistoryEnd {
+    fn field(partition: u32) -> String {
+        format!("{partition}:historyEnd")
+    }
+
+    fn parse(value: &[u8]) -> Option<Self> {
+        let (id, ordinal) = match Ordinal::parse(value) {
+            Some(Ordinal { id, entries }) => (id, Some(entries)),
+            None => (StreamId::parse(value)?, None),
+        };
+        Some(Self { id, ordinal })
+    }
+
+    fn encode(self) -> String {
+        match self.ordinal {
+            Some(ordinal) => format!("{} {ordinal}", self.id),
+            None => self.id.to_string(),
+        }
+    }
+
+    /// Returns `false` if the stream was recreated, or has lost its newest entries.
+    fn is_within(self, stream: &StreamInfo) -> bool {
+        self.id <= stream.last && self.ordinal <= Some(stream.added)
+    }
+}
+
+/// Returns the readers of each partition as the backlog counts them: a reader within its history is at the end of it.
+/// Takes one round trip, unless `is_needed` rejects the index of every partition.
+pub(super) fn skip_histories(
+    c: &mut Connection,
+    keys: &Keys,
+    partitions: &[ReadPartition<'_>],
+    is_needed: impl Fn(usize) -> bool,
+    by: impl Into<Deadline> + Copy,
+) -> Result<Vec<Vec<PartitionReader>>> {
+    let mut all: Vec<_> = partitions.iter().map(|p| p.readers.clone()).collect();
+    let mut behind = Vec::new();
+    for (i, (p, readers)) in partitions.iter().zip(&mut all).enumerate() {
+        if is_needed(i) && !keys.is_existing(p.location.key) {
+            let is_behind = |id| id < p.newest();
+            let readers = readers.iter_mut();
+            let readers = readers.filter(|r| r.progress.position().is_some_and(is_behind));
+            behind.extend(readers.map(|reader| (p, reader)));
+        }
+    }
+    if behind.is_empty() {
+        return Ok(all);
+    }
+
+    let requests = behind.iter().map(|(p, reader)| {
+        let meta = keys.positions_meta(p.location.topic, &reader.name);
+        commands::hget::<Vec<u8>>(meta, HistoryEnd::field(p.location.partition))
+    });
+    let values = run_each(c, requests, by)?;
+
+    for ((p, reader), value) in behind.into_iter().zip(values) {
+        let value = if_available(value)?.flatten();
+        if let Some(end) = value.as_deref().and_then(HistoryEnd::parse)
+            && end.is_within(&p.info)
+            && reader.progress.position() < Some(end.id)
+        {
+            // A queue can have processed later jobs while one job of its history is stuck.
+            let processed = match reader.progress {
+                ReaderProgress::At(_, Some(ordinal)) => ordinal,
+                _ => 0,
+            };
+            reader.progress = ReaderProgress::At(end.id, end.ordinal.map(|n| n.max(processed)));
+        }
+    }
+    Ok(all)
+}
+
+/// Stores the history of a consumer, unless it has started before. Call it before the consumer registers, which makes
+/// it count. Takes one round trip, unless the consumer is new and the topic has others.
+pub(crate) fn record_new_history(
+    c: &mut Connection,
+    keys: &Keys,
+    topic: &str,
+    consumer: &str,
+    streams: &[impl AsRef<[u8]>],
+    timeout: Duration,
+) -> Result<()> {
+    let Some(first) = streams.first().filter(|s| !keys.is_existing(s.as_ref())) else {
+        return Ok(());
+    };
+
+    let requests = (
+        commands::hgetall::<BTreeMap<String, String>>(keys.consumers(topic)),
+        commands::exists(keys.positions(topic, consumer)),
+        commands::xinfo_groups(first),
+    );
+    let Some((entries, has_positions, groups)) = if_available(requests.run(c, timeout))? else {
+        return Ok(());
+    };
+    let registry = Registry::parse(entries);
+
+    let is_tracked = |mode: &CommitMode| *mode != CommitMode::Untracked;
+    let has_started = has_positions
+        || registry.modes.get(consumer).is_some_and(is_tracked)
+        || groups.iter().any(|g| g.name == consumer.as_bytes());
+    let is_alone = groups.is_empty() && registry.modes.is_empty() && registry.found.is_empty();
+    // The registration fails in this case, and must leave no key behind.
+    let is_refused = (registry.modes.values()).any(|mode| *mode == CommitMode::DeletingGroup);
+    if has_started || is_alone || is_refused {
+        return Ok(());
+    }
+
+    let locations = (0..).zip(streams).map(|(partition, key)| PartitionStream {
+        topic,
+        partition,
+        key: key.as_ref(),
+    });
+    let locations: Vec<_> = locations.collect();
+    record(c, keys, consumer, &locations, &registry, |_| true, timeout)
+}
+
+/// Extends the history of a consumer to its current progress. Call it before a reset rewinds the consumer.
+#[cfg_attr(not(feature = "admin"), allow(dead_code))]
+pub(crate) fn record_rewound_history(
+    c: &mut Connection,
+    keys: &Keys,
+    consumer: &str,
+    locations: &[PartitionStream<'_>],
+    timeout: Duration,
+) -> Result<()> {
+    let Some(first) = locations.first().filter(|l| !keys.is_existing(l.key)) else {
+        return Ok(());
+    };
+
+    let mut registry = Registry::read(c, keys, first.topic, timeout)?;
+    registry.add_scanned(&[consumer.to_owned()].into());
+    let is_own = |name: &str| name == consumer;
+    record(c, keys, consumer, locations, &registry, is_own, timeout)
+}
+
+/// Stores the furthest progress of the selected readers as the end of the history of `consumer`. If Redis rejects a
+/// command permanently, the history counts as backlog.
+fn record(
+    c: &mut Connection,
+    keys: &Keys,
+    consumer: &str,
+    locations: &[PartitionStream<'_>],
+    registry: &Registry,
+    is_selected: impl Fn(&str) -> bool,
+    timeout: Duration,
+) -> Result<()> {
+    for chunk in locations.chunks(Work::SCRIPT.per_round_trip()) {
+        let partitions = read_partitions(c, keys, chunk, registry, timeout);
+        let partitions = if_available(partitions)?.unwrap_or_default();
+        let readers = skip_histories(c, keys, &partitions, |_| true, timeout)?;
+
+        let mut fields = Vec::new();
+        for (p, readers) in partitions.iter().zip(&readers) {
+            if let Some(end) = furthest(p, readers, &is_selected) {
+                fields.push((HistoryEnd::field(p.location.partition), end.encode()));
+            }
+        }
+
+        if !fields.is_empty() {
+            let meta = keys.positions_meta(chunk[0].topic, consumer);
+            let write = commands::hset(&meta, &fields).into_cmd();
+            if_available(write_despite_oom(c, meta.as_bytes(), &[write], timeout))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the last message that any of the selected readers has reached.
+fn furthest(
+    partition: &ReadPartition<'_>,
+    readers: &[PartitionReader],
+    is_selected: impl Fn(&str) -> bool,
+) -> Option<HistoryEnd> {
+    let selected = readers.iter().filter(|r| is_selected(&r.name));
+    let committed = selected.filter_map(|reader| match reader.progress {
+        ReaderProgress::At(id, ordinal) => Some((id, ordinal)),
+        _ => None,
+    });
+    // One stuck job holds back the progress of a group, although the later ones are processed.
+    let groups = partition.groups.iter();
+    let groups = groups.filter(|group| is_selected(&group.display_name()));
+    let delivered = groups.map(|group| (group.delivered, group.read));
+
+    let stream = &partition.info;
+    let (id, ordinal) = match committed.chain(delivered).max()? {
+        (id, _) if id >= stream.last => (stream.last, Some(stream.added)),
+        within => within,
+    };
+    (id > StreamId::MIN).then_some(HistoryEnd { id, ordinal })
+}
