@@ -44,6 +44,9 @@ pub enum ErrorKind {
     /// the partition or the delayed messages have used up their reserve. Nothing was sent. Publishing usually succeeds
     /// again once the slowest consumer has made progress; see [retention](crate::guide::retention#the-backlog).
     TopicFull,
+    /// A live reader has finished loading without some messages; see
+    /// [`Consumer::wait_until_loaded`](crate::Consumer::wait_until_loaded).
+    Incomplete,
     /// The handle, consumer or partition was stopped.
     Stopped,
     /// A handler call should end early; see [`Batch::check_cancelled`](crate::Batch::check_cancelled).
@@ -80,6 +83,7 @@ impl ErrorKind {
             Self::TooLarge => "TooLarge",
             Self::BufferFull => "BufferFull",
             Self::TopicFull => "TopicFull",
+            Self::Incomplete => "Incomplete",
             Self::Stopped => "Stopped",
             Self::Cancelled => "Cancelled",
             Self::Handler => "Handler",
@@ -284,6 +288,7 @@ impl Error {
             | ErrorKind::Cancelled
             | ErrorKind::PayloadMissing
             | ErrorKind::TooLarge
+            | ErrorKind::Incomplete
             | ErrorKind::Stopped
             | ErrorKind::OutOfOrder
             | ErrorKind::Handler => false,
@@ -642,6 +647,7 @@ impl Error {
             | ErrorKind::MalformedState
             | ErrorKind::BufferFull
             | ErrorKind::TopicFull
+            | ErrorKind::Incomplete
             | ErrorKind::Stopped
             | ErrorKind::NotDurable
             | ErrorKind::Conflict => true,

@@ -4,7 +4,7 @@
 //! of them to the error of a denied command.
 
 use super::{
-    consumer::{AckDelete, ConsumerSettings},
+    consumer::{AckDelete, ConsumerSettings, StartFrom},
     topic::TopicSettings,
 };
 use crate::{
@@ -68,6 +68,8 @@ roles! {
         "del discard exec get hdel mget mset multi pexpire set unwatch watch";
     StateReader, "`StateReader`": "get";
     Packed, "Publishing to a packed topic": "time xdel xsetid";
+    KeepLatest, "Publishers, consumers and the tool, for a topic with `keep_latest`": "get hdel hlen hscan unlink";
+    LatestReader, "A live reader with `StartFrom::LatestPerKey`": "hscan";
     Forwarder, "Forwarder": "del hdel set xdel";
     Trimming, "Every client of a topic with `retention`, and consumers with `dead_letters_max_age` and `ack_delete`":
         "eval evalsha exists hget hgetall hmget hsetnx info memory|usage scan time xdel \
@@ -97,7 +99,7 @@ const OPTIONAL: [&str; 10] = [
 ];
 
 /// Matches the kinds of keys that a publisher writes: the consumer registry, metadata, streams and payloads, delayed
-/// messages and payload indexes, and dedupe markers.
+/// messages, the indexes of payloads and latest messages, and dedupe markers.
 const PUBLISHER_KEYS: [&str; 3] = ["[cmsx]", "[dx][il]", "once"];
 
 impl AclRole {
@@ -162,6 +164,10 @@ impl AclRules {
         let is_queue = consumer.delivery.is_queue();
         self.with(AclRole::OrderedConsumer, !is_queue && !consumer.is_live)
             .with(AclRole::LiveReader, consumer.is_live)
+            .with(
+                AclRole::LatestReader,
+                consumer.start_from == Some(StartFrom::LatestPerKey),
+            )
             .with(AclRole::QueueConsumer, is_queue)
             .with(AclRole::RateLimit, consumer.rate_limit.is_some())
             .with(AclRole::Trimming, consumer.ack_delete != AckDelete::None)
@@ -202,7 +208,9 @@ impl AclRules {
             self.key_rules.push(format!("~{prefix}dedupe:{{{name}}}:*"));
         }
 
+        let is_writer = !self.has_any(&[AclRole::LiveReader]);
         self.with(AclRole::ExistingStreams, topic.has_existing_streams())
+            .with(AclRole::KeepLatest, topic.keep_latest && is_writer)
             .with(AclRole::WaitForFsync, topic.wait_for_fsync)
             .with(AclRole::Trimming, topic.retention.is_some())
     }

@@ -264,6 +264,8 @@ section! {
         pub(crate) is_live: bool,
         /// The ID after which a live reader starts, by partition.
         pub(crate) start_after: Option<Vec<StreamId>>,
+        /// Whether the process is not ready while a live reader is not loaded.
+        pub(crate) delays_readiness: bool,
         /// The key of the entry in a file.
         pub(super) table_name: Option<String>,
     }
@@ -511,7 +513,8 @@ choices! {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum StartFrom {
-    /// At the oldest retained message.
+    /// At the oldest retained message. A live reader reports the messages that were already trimmed as a
+    /// [gap](crate::consumer::Gap).
     Beginning,
     /// After the newest message that exists when this consumer name first starts.
     ///
@@ -522,6 +525,11 @@ pub enum StartFrom {
     ///
     /// Starting fails if it is more than a minute in the future by the server's clock.
     Timestamp(SystemTime),
+    /// With the latest message of every key, however old it is, and then with each later message.
+    ///
+    /// Only for a [live reader](crate::guide::live_readers#the-latest-message-per-key) of a topic with `keep_latest`, without
+    /// `filter` or `concurrency`. The reader keeps every key in memory.
+    LatestPerKey,
 }
 
 impl StartFrom {
@@ -530,6 +538,7 @@ impl StartFrom {
         read: |text| match text.trim() {
             "beginning" => Some(Self::Beginning),
             "now" => Some(Self::Now),
+            "latest_per_key" => Some(Self::LatestPerKey), // Only for a live reader, which has no entry in a file.
             time => clock::parse_timestamp(time).ok().map(Self::Timestamp),
         },
     };
@@ -540,6 +549,7 @@ impl fmt::Display for StartFrom {
         match self {
             Self::Beginning => f.write_str("beginning"),
             Self::Now => f.write_str("now"),
+            Self::LatestPerKey => f.write_str("latest_per_key"),
             Self::Timestamp(time) => IsoTimestamp(*time).fmt(f),
         }
     }

@@ -24,6 +24,11 @@ section! {
         /// bytes, and `commit = "batch"` reads an entry several times unless `batch_size` is about 1000.
         format: Option<EntryFormat> = None, Opt(EntryFormat::CODEC),
             set(format: EntryFormat) Some(format);
+        /// Whether the topic also keeps the latest message of each key, however it is trimmed. Every message then needs a
+        /// key, and is stored inline. `true` is recorded with the topic, also with an existing one, and applies to all
+        /// its publishers. Only `topics alter` turns it off. A packed topic does not support it.
+        keep_latest: bool = false, FLAG;
+
         /// What happens when consumers fall behind. `reject` keeps every unprocessed message, and fails publishes
         /// once the backlog is full. `drop_oldest` deletes messages beyond `max_len` even if they are unread.
         /// Unset: the topic's recorded choice. A new topic records `reject`, and a topic whose metadata
@@ -239,6 +244,9 @@ impl EntryFormat {
 
     /// Returns the format of a topic, or `None` if its version is missing or unknown.
     pub(crate) fn recorded(record: &TopicRecord) -> Option<Self> {
+        if record.keeps_latest() {
+            return Some(Self::Plain);
+        }
         let all = [Self::Plain, Self::Packed];
         all.into_iter()
             .find(|f| Some(f.version()) == record.version)

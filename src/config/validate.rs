@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use super::{
     codec::{FormattedDuration, StringList},
-    consumer::{Assignment, Commit, ConsumerSettings, Delivery, OnError, ResolvedSettings},
+    consumer::{
+        Assignment, Commit, ConsumerSettings, Delivery, OnError, ResolvedSettings, StartFrom,
+    },
     problem::{Problems, are_lookalikes, check_spelling, entry_path, printable},
     root::Settings,
     section::Section,
@@ -195,6 +197,14 @@ fn check_topic(settings: &Settings, name: &str, topic: &TopicSettings, problems:
         let text = "is not supported by a packed format; remove one of the two";
         validator.conflict(&["claim_check_above", "format"], text);
     }
+    if topic.keep_latest && topic.is_packed() {
+        let text = "is not supported by a packed format; remove one of the two";
+        validator.conflict(&["keep_latest", "format"], text);
+    }
+    if topic.keep_latest {
+        let text = "with keep_latest, which stores every body inline; remove one of the two";
+        validator.no_effect(&["claim_check_above"], "keep_latest", text);
+    }
 
     let keys = Keys::with_prefix(&settings.key_prefix).unwrap_or_default();
     if topic.has_existing_streams() {
@@ -256,6 +266,7 @@ fn check_existing_streams(
     let keys = [
         "partitions",
         "format",
+        "keep_latest",
         "co_locate_partitions",
         "partitioner_name",
         "state_metadata",
@@ -294,8 +305,22 @@ fn check_live(consumer: &ConsumerSettings, validator: &mut Validator<'_, Consume
         );
     }
 
+    let is_latest = consumer.start_from == Some(StartFrom::LatestPerKey);
     if !consumer.is_live {
+        if is_latest || consumer.delays_readiness {
+            let text = "StartFrom::LatestPerKey and delay_readiness are only for a live reader; use `Streams::reader`";
+            validator.conflict(&["start_from"], text);
+        }
         return;
+    }
+    if is_latest && !consumer.filter.is_empty() {
+        let text =
+            "would hide deletions and the latest message of a key; check the type in the handler";
+        validator.conflict(&["filter", "start_from"], text);
+    }
+    if is_latest && consumer.concurrency.is_some() {
+        let text = "is not supported with StartFrom::LatestPerKey; remove it";
+        validator.conflict(&["concurrency", "start_from"], text);
     }
 
     let needs_state = [

@@ -6,11 +6,13 @@ use super::{
     drain::{await_calls, await_drained},
     lane::LOCAL_PAUSE,
     lane::LaneId,
+    ordered::LoadStatus,
     state::ConsumerState,
     supervisor::Supervisor,
 };
 use crate::{
     base::{Deadline, fork, log},
+    config::StartFrom,
     error::{Error, ErrorKind, Result},
     health::PartitionStatus,
     metrics::LaneState,
@@ -185,7 +187,9 @@ impl Consumer {
     /// and `stop` returns its report.
     pub fn drain(&self, timeout: Duration) -> Result<()> {
         let deadline = Deadline::after(timeout);
-        let outcome = await_drained(&self.context, self.state(), deadline)
+        let outcome = self
+            .await_latest(timeout)
+            .and_then(|()| await_drained(&self.context, self.state(), deadline))
             .map_err(|e| e.with_operation(format!("drain {}/{}", self.topic(), self.name())));
         if outcome.is_ok() {
             // A stop with the drain's deadline would also make another thread's `stop` wait that long.
@@ -195,6 +199,52 @@ impl Consumer {
 
         let stopped = self.stop().into_result();
         outcome.and(stopped)
+    }
+
+    /// Waits for the latest messages of a reader that starts with them, because its position does not cover them.
+    fn await_latest(&self, timeout: Duration) -> Result<()> {
+        if self.state().env.settings.start_from != StartFrom::LatestPerKey {
+            return Ok(());
+        }
+        self.wait_until_loaded(timeout)
+    }
+
+    /// Blocks until a [live reader](crate::guide::live_readers#loading-state) has handled every message that the topic held
+    /// when the reader started, for at most `timeout`. Later messages do not delay it.
+    ///
+    /// With [`StartFrom::LatestPerKey`], it waits for the latest message of every key. It waits again while that reader
+    /// reloads them after a gap. Do not call it from the reader's handler, or from the thread that polls the reader.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::Incomplete`]: the handler has received all remaining messages, but some were trimmed, lost or skipped
+    ///   after a failure. After a start at a time or an ID, it suffices that trimmed messages may have followed it. The reader
+    ///   continues.
+    /// - [`ErrorKind::Timeout`]: the reader is still loading, and continues.
+    /// - [`ErrorKind::Stopped`]: the reader or a partition has stopped before it was loaded.
+    /// - [`ErrorKind::Argument`]: this is not a live reader. Use [`drain`](Self::drain).
+    pub fn wait_until_loaded(&self, timeout: Duration) -> Result<()> {
+        self.with_load_status(|status| status.wait(timeout))
+    }
+
+    /// Returns whether [`wait_until_loaded`](Self::wait_until_loaded) would succeed at once. Does not block or contact Redis.
+    ///
+    /// # Errors
+    ///
+    /// Fails like `wait_until_loaded`, except that it returns `false` instead of a timeout.
+    pub fn is_loaded(&self) -> Result<bool> {
+        self.with_load_status(LoadStatus::check)
+    }
+
+    fn with_load_status<T>(&self, f: impl FnOnce(&LoadStatus) -> Result<T>) -> Result<T> {
+        self.state().env.target.process().check()?;
+        let message = "only a live reader has a load, because partitions move between the instances of a consumer; \
+                       use `Streams::reader`, or `drain`";
+        let refusal = || Error::new(ErrorKind::Argument, "load", message);
+        let status = self.state().progress.load_status().ok_or_else(refusal);
+        status
+            .and_then(f)
+            .map_err(|e| e.with_operation(format!("load {}", self.topic())))
     }
 
     /// Pauses all partitions, including those assigned later.

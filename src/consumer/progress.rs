@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
 use super::{
-    ordered::Positions,
+    ordered::{LoadStatus, Positions},
     queue::{GroupContext, create_groups, create_groups_for_added, drop_lost_jobs},
 };
 use crate::{
@@ -67,6 +67,14 @@ impl Progress {
         match self {
             Self::Positions(positions) => positions.add_partitions(connection, env, added, timeout),
             Self::Group(group) => create_groups_for_added(group, connection, added),
+        }
+    }
+
+    /// Returns `None` unless this is a live reader.
+    pub(super) fn load_status(&self) -> Option<&LoadStatus> {
+        match self {
+            Self::Positions(positions) => positions.load_status(),
+            Self::Group(_) => None,
         }
     }
 

@@ -89,6 +89,6 @@ pub(super) fn warn_without_progress(
 fn start_time(env: &ConsumerEnv) -> Option<StreamId> {
     match env.settings.start_from {
         StartFrom::Timestamp(time) => Some(StreamId::starting_at(time).before()),
-        StartFrom::Beginning | StartFrom::Now => None,
+        StartFrom::Beginning | StartFrom::Now | StartFrom::LatestPerKey => None,
     }
 }

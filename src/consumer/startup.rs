@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     base::{Deadline, MIN_SILENCE, log},
-    config::{AckDelete, Assignment, Commit, ConsumerSettings, Delivery, Settings},
+    config::{AckDelete, Assignment, Commit, ConsumerSettings, Delivery, Settings, StartFrom},
     consumer::{
         leases::{InstanceSlot, Lease},
         position_table::PositionTable,
@@ -30,8 +30,8 @@ use crate::{
     services::{ConsumerEnv, Context, instance_name},
     topic::{
         ClientRole, CommitMode, Pauses, Topic, count_streams, ensure_topic, has_more_streams,
-        has_stream_with_topic_name, inspect_topic, may_have_more_streams, register_consumer,
-        retention,
+        has_stream_with_topic_name, inspect_topic, latest::not_kept_error, may_have_more_streams,
+        read_metadata, register_consumer, retention,
     },
     wire::LeaseHolder,
 };
@@ -294,6 +294,13 @@ fn join_topic(env: &ConsumerEnv, c: &mut Connection, partitions: &Topic) -> Resu
 /// [`join_topic`] for a live reader, which neither creates the topic nor registers.
 fn find_topic(env: &ConsumerEnv, c: &mut Connection, topic: &Topic) -> Result<JoinedTopic> {
     let (count, exists) = inspect_topic(c, topic.to_ref(), Deadline::after(env.timeout))?;
+    // With the setting, the first publisher or consumer turns it on. Services can start in any order.
+    if exists && env.settings.start_from == StartFrom::LatestPerKey && !topic.settings.keep_latest {
+        let record = read_metadata(&topic.keys, &topic.name).run(c, env.timeout)?;
+        if !record.keeps_latest() {
+            return Err(not_kept_error(&topic.keys, &topic.name));
+        }
+    }
     if !exists {
         log::warn!(
             "the topic does not exist yet, waiting for its first messages (event=topic_missing {env})"

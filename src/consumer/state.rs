@@ -16,7 +16,7 @@ use crate::{
     base::{Escaped, clock, log},
     consumer::{leases::Lease, position_table::PositionTable},
     error::{Error, ErrorKind},
-    health::{PartitionStatus, RetryAges, SampleTarget, Thresholds},
+    health::{PartitionStatus, Problem, RetryAges, SampleTarget, Status, Thresholds},
     metrics::{
         Cause, ConsumerSnapshot, Fault, LaneCounter, LaneEvents, LaneSnapshot, LaneState,
         StateSnapshot,
@@ -283,6 +283,23 @@ impl ConsumerStatus for ConsumerState {
         let e = self.env.counters.commit_error()?;
         let has_uncommitted = || (0..self.table.len()).any(|p| self.table.uncommitted(p).is_some());
         (e.kind() == ErrorKind::Timeout && self.is_started() && has_uncommitted()).then_some(e)
+    }
+
+    fn load_problem(&self) -> Option<Problem> {
+        if !self.env.settings.delays_readiness || !self.is_started() {
+            return None;
+        }
+
+        let subject = format!("{}/{}", self.env.topic, self.env.name);
+        let (status, reason) = match self.progress.load_status()?.check() {
+            Ok(true) => return None,
+            Ok(false) => (Status::Degraded, format!("{subject} is loading")),
+            Err(e) => (
+                Status::Unhealthy,
+                format!("{subject} is not loaded: {}", e.message()),
+            ),
+        };
+        Some(Problem::new(status, Cause::Starting, reason).with_subject(&subject))
     }
 
     fn ownership(&self) -> Ownership {

@@ -484,7 +484,7 @@ impl ForwardState {
         let context = &forwarder.shared.context;
         let mut appends = Vec::new();
         let mut payloads = Vec::new();
-        let mut args = 8;
+        let mut args = 9;
         for (number, (m, p)) in (1..).zip(messages.iter().zip(partitions)) {
             let entry = context.entry(m, &mut self.encode_buffers)?;
             let payload = encoder.claim_check().payload(entry.body, *p);
@@ -497,7 +497,8 @@ impl ForwardState {
 
         let out = &mut self.out;
         out.clear();
-        let keys = 4 + 2 * payloads.len() + messages.len();
+        let indexes = partitions.iter().filter_map(|p| encoder.latest_index(*p));
+        let keys = 4 + 2 * payloads.len() + messages.len() + indexes.clone().count();
         FORWARD.begin(out, mode, keys, args + 2 * payloads.len());
 
         // The keys of the script.
@@ -511,6 +512,9 @@ impl ForwardState {
         }
         for p in partitions {
             resp::arg(out, encoder.stream(*p));
+        }
+        for index in indexes {
+            resp::arg(out, index);
         }
 
         // Its other arguments.
@@ -526,6 +530,7 @@ impl ForwardState {
             resp::arg(out, body);
         }
         out.extend_from_slice(&appends);
+        resp::arg_number(out, messages.len() as u64);
         resp::arg(out, source.consumer_field.as_bytes());
         Ok(())
     }

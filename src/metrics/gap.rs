@@ -55,6 +55,11 @@ pub enum GapCause {
 }
 
 impl Gap {
+    /// Returns whether messages that were read may be gone too.
+    pub(crate) fn is_rollback(&self) -> bool {
+        !matches!(self.cause, GapCause::Removed | GapCause::Uncounted)
+    }
+
     /// Merges this gap with one that was detected later. A possible loss does not hide a certain one.
     pub(crate) fn merge(self, other: Self) -> Self {
         let sum = self.lost.zip(other.lost);

@@ -16,7 +16,8 @@ use crate::{
     net::{Connection, Dialer, Interrupt, Pool, Target},
     services::{Context, DurabilityCheck, SetupQueue, WriteKind},
     topic::{
-        ActiveTopics, ClientRole, StreamKeys, Topic, ensure_topic, retention::grant_first_credit,
+        ActiveTopics, ClientRole, StreamKeys, Topic, ensure_topic, latest::Upkeep,
+        retention::grant_first_credit,
     },
     trace::Tracing,
     wire::{Entry, Traceparent, client_name, slot_of, topic::read_only_error},
@@ -24,6 +25,9 @@ use crate::{
 
 /// Writing a larger message would delay other callers too long.
 const MAX_MULTIPLEXED_BYTES: usize = 64 * 1024;
+
+/// How long the set-up of a publisher works on the topic's latest messages.
+const FIRST_UPKEEP_TIME: Duration = Duration::from_millis(20);
 
 /// The topic, limits and shared services of a publisher.
 #[derive(Clone, Debug)]
@@ -257,6 +261,17 @@ impl PublishContext {
         self.check_servers(c, &streams, deadline)?;
         self.topic.tails.init(c, deadline.remaining())?;
         self.topic.update_and_notify(count);
+
+        if self.topic.limits.keeps_latest() {
+            // The process may exit before the topic watcher runs. That one also reports a rejection.
+            let time = FIRST_UPKEEP_TIME.min(deadline.remaining() / 2);
+            let mut upkeep = Upkeep::new(count);
+            match upkeep.run(c, self.topic.to_ref(), time, deadline.remaining()) {
+                Err(e) if !e.is_connection_reusable() && !e.is_node_failure() => return Err(e),
+                _ if upkeep.is_done() => {}
+                _ => self.topic.request_refresh(),
+            }
+        }
         Ok(streams)
     }
 

@@ -20,7 +20,7 @@ scripts! {
     // `admin/dead_letters/replay.rs` builds its own call, because a dead letter has arbitrary fields and no encoder.
     PUBLISH_DEDUPED = "publish_deduped", [
         clock, map, "../net/commands/prelude/packed", "prelude/packed_id", "prelude/entry_id", permission,
-        "prelude/payload"
+        "prelude/payload", work, "../topic/latest/prelude/head", "../topic/latest/prelude/index"
     ];
 }
 
@@ -62,11 +62,17 @@ pub(super) fn encode(
     partition: u32,
 ) -> ScriptCall {
     let payload = encoder.claim_check().payload(entry.body, partition);
-    let (keys, args) = if payload.is_some() { (4, 3) } else { (2, 1) };
+    let index = encoder.latest_index(partition);
+    let (keys, args) = match payload {
+        Some(_) => (4, 3),
+        None => (2 + u8::from(index.is_some()), 1),
+    };
     resp::arg(out, encoder.stream(partition));
     encoder.encode_marker_key(out, dedupe.id, partition);
     if let Some(payload) = &payload {
         payload.encode_keys(out);
+    } else if let Some(index) = index {
+        resp::arg(out, index);
     }
 
     resp::arg_number(out, clock::ceil_ms(dedupe.ttl));

@@ -12,7 +12,7 @@ use super::{
     claim_check::{ClaimCheck, ExternalPayload},
     context::PublishContext,
     record::Record,
-    routing::route,
+    routing::{missing_key_error, route},
 };
 use crate::{
     base::Deadline,
@@ -35,6 +35,10 @@ use crate::{
 scripts! {
     PUBLISH_EXTERNAL = "publish_external", [permission, "prelude/payload"];
     CHECK_EXTERNAL = "check_external", "allow-oom", [permission, "prelude/payload"];
+    PUBLISH_LATEST = "publish_latest", [
+        map, permission, work, "../topic/latest/prelude/head", "../topic/latest/prelude/index"
+    ];
+    CHECK_LATEST = "check_latest", "allow-oom", [map, permission, "../topic/latest/prelude/head"];
     PUBLISH_PACKED = "publish_packed", [
         clock, map, stream_id, work, "../net/commands/prelude/packed", "prelude/packed_id",
         "../net/commands/prelude/packed_trim"
@@ -58,13 +62,24 @@ impl ScriptCall {
     };
 }
 
+/// The command that appends a message whose body is stored inline.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum AppendKind {
+    Xadd,
+    Packed,
+    /// A script that also keeps the latest message of the key.
+    Latest,
+}
+
 /// Encodes messages as commands. Immutable; replaced when the topic gains partitions.
 #[derive(Debug)]
 pub(crate) struct Encoder {
     context: Arc<PublishContext>,
     streams: StreamKeys,
     is_spread: bool,
-    format: EntryFormat,
+    kind: AppendKind,
+    /// By partition, the index of its latest messages. Empty without `keep_latest`.
+    indexes: Vec<String>,
     limits: RetentionLimits,
     limits_generation: u32,
     /// By partition.
@@ -175,16 +190,18 @@ impl Encoder {
         let keys = &context.topic.keys;
         let marker = |key: &[u8]| keys.dedupe_marker_prefix(&hash_tag(context, key));
 
-        let format = context.topic.limits.format();
-        let settings = &context.topic.settings;
-
-        // A running publisher can find that its topic was recreated as packed.
-        let max_inline = if format.is_packed() {
-            usize::MAX
-        } else {
-            settings.max_inline()
+        let kind = match context.topic.limits.format() {
+            EntryFormat::Packed => AppendKind::Packed,
+            EntryFormat::Plain if context.topic.limits.keeps_latest() => AppendKind::Latest,
+            EntryFormat::Plain => AppendKind::Xadd,
         };
-
+        // The settings need not name the format or `keep_latest`, and both can change while a publisher runs.
+        let max_inline = match kind {
+            AppendKind::Xadd => context.topic.settings.max_inline(),
+            AppendKind::Packed | AppendKind::Latest => usize::MAX,
+        };
+        let topic = context.topic.to_ref();
+        let indexed = (0..streams.len() as u32).filter(|_| kind == AppendKind::Latest);
         let tails = context.topic.tails.for_streams(&streams, &context.target);
 
         let has_passed = |kind, key: &[u8]| context.durability.has_passed(kind, slot_of(key));
@@ -193,7 +210,8 @@ impl Encoder {
         Self {
             unchecked: context.write_kinds().filter(is_unchecked).collect(),
             is_spread: streams.iter().any(|key| context.target.is_cross_slot(key)),
-            format,
+            kind,
+            indexes: indexed.map(|p| topic.latest_index(p)).collect(),
             markers: streams.iter().map(|key| marker(key)).collect(),
             claim_check: ClaimCheck::new(&context.topic, &limits, max_inline, streams.len() as u32),
             heads: streams.iter().map(|key| head(key, &trim)).collect(),
@@ -224,13 +242,27 @@ impl Encoder {
     }
 
     #[inline]
+    pub(super) fn kind(&self) -> AppendKind {
+        self.kind
+    }
+
     pub(super) fn format(&self) -> EntryFormat {
-        self.format
+        match self.kind {
+            AppendKind::Packed => EntryFormat::Packed,
+            AppendKind::Xadd | AppendKind::Latest => EntryFormat::Plain,
+        }
+    }
+
+    /// Returns the index of a partition's latest messages, if the topic has `keep_latest`.
+    pub(crate) fn latest_index(&self, partition: u32) -> Option<&[u8]> {
+        self.indexes.get(partition as usize).map(String::as_bytes)
     }
 
     /// Fails if the topic is packed. `feature` names what needs one entry per message.
     pub(crate) fn require_plain(&self, feature: &str) -> Result<()> {
-        let checked = self.format.require_plain(&self.context.topic.name, feature);
+        let checked = self
+            .format()
+            .require_plain(&self.context.topic.name, feature);
         checked.map_err(|e| self.context.add_context(e))
     }
 
@@ -299,8 +331,20 @@ impl Encoder {
         if m.dedupe_marker().is_some() {
             self.require_plain("dedupe ids")?;
         }
+        if m.key.is_empty() {
+            self.allow_keyless()?;
+        }
         route(m, &self.context.topic.settings, self.partitions(), keyless)
             .map_err(|e| self.context.add_context(e))
+    }
+
+    /// Fails if every message of the topic needs a key.
+    #[inline]
+    pub(super) fn allow_keyless(&self) -> Result<()> {
+        if self.kind == AppendKind::Latest {
+            return Err(self.context.add_context(missing_key_error()));
+        }
+        Ok(())
     }
 
     pub(super) fn check_partition(&self, partition: u32) -> Result<u32> {
@@ -402,15 +446,49 @@ impl Encoder {
         mode: EvalMode,
     ) {
         let tokens = usize::from(token.is_some());
-        if self.format.is_packed() {
-            self.append_packed(out, entry, partition, tokens, mode);
-        } else {
+        if self.kind == AppendKind::Xadd {
             self.head(out, entry.pair_count() + tokens, partition);
             encode_fields(out, entry);
+        } else if self.kind == AppendKind::Packed {
+            self.append_packed(out, entry, partition, tokens, mode);
+        } else {
+            self.append_latest(out, entry, partition, tokens, mode);
         }
+
         if let Some(token) = token {
             resp::number_pair(out, *TOKEN, token);
         }
+    }
+
+    #[inline(never)]
+    fn append_latest(
+        &self,
+        out: &mut Vec<u8>,
+        entry: &Entry<'_>,
+        partition: u32,
+        tokens: usize,
+        mode: EvalMode,
+    ) {
+        let ScriptCall { script, keys, args } = self.latest_call(entry.pair_count() + tokens);
+        script.begin(out, mode, keys.into(), args.into());
+        self.latest_args(out, partition);
+        encode_fields(out, entry);
+    }
+
+    /// Returns the call that appends an entry of `pairs` fields to a topic with `keep_latest`.
+    pub(super) fn latest_call(&self, pairs: usize) -> ScriptCall {
+        ScriptCall {
+            script: &PUBLISH_LATEST,
+            keys: 2,
+            args: (self.trim_args + 2 * pairs) as u8,
+        }
+    }
+
+    /// Encodes the keys and arguments of [`Self::latest_call`] that precede the fields.
+    pub(super) fn latest_args(&self, out: &mut Vec<u8>, partition: u32) {
+        resp::arg(out, self.stream(partition));
+        resp::arg(out, self.indexes[partition as usize].as_bytes());
+        out.extend_from_slice(&self.trim);
     }
 
     /// Encodes a packed entry of one message.
@@ -471,10 +549,22 @@ impl Encoder {
         self.external_args(out, entry, partition);
     }
 
-    /// Encodes a command that fails if [`Self::append`] could not store a large body. Pass its error to
-    /// [`Self::explain_external_check`].
+    /// Returns whether [`Self::append`] encodes a script for a body of this length.
+    #[inline]
+    pub(crate) fn appends_with_script(&self, body_len: usize) -> bool {
+        self.kind == AppendKind::Latest || self.claim_check.is_external(body_len)
+    }
+
+    /// Encodes a command that fails if that script would. Pass its error to [`Self::explain_script_check`].
     #[cold]
-    pub(crate) fn encode_external_check(&self, out: &mut Vec<u8>, partition: u32) {
+    pub(crate) fn encode_script_check(&self, out: &mut Vec<u8>, partition: u32) {
+        if let Some(index) = self.latest_index(partition) {
+            CHECK_LATEST.begin(out, EvalMode::Eval, 2, 0);
+            resp::arg(out, self.stream(partition));
+            resp::arg(out, index);
+            return;
+        }
+
         let keys = self.context.topic.payload_keys(partition);
         CHECK_EXTERNAL.begin(out, EvalMode::Eval, 3, 0);
         for key in [keys.stream, keys.prefix, keys.index] {
@@ -485,7 +575,16 @@ impl Encoder {
     /// Adds the remedy to an error of the check. `WRONGTYPE` becomes a configuration error, because a transactional
     /// handler would take it for a conflict and be called again.
     #[cold]
-    pub(crate) fn explain_external_check(&self, e: Error, partition: u32) -> Error {
+    pub(crate) fn explain_script_check(&self, e: Error, partition: u32) -> Error {
+        if let Some(index) = self.indexes.get(partition as usize) {
+            if e.is_wrong_type() {
+                return Error::config(format!(
+                    "{index} must be a hash and its partition a stream (WRONGTYPE); rename the key of another type"
+                ));
+            }
+            return self.add_context(e, partition);
+        }
+
         let keys = self.context.topic.payload_keys(partition);
         if e.is_wrong_type() {
             return Error::config(format!(
@@ -589,8 +688,11 @@ impl Encoder {
 
     pub(crate) fn add_context(&self, e: Error, partition: u32) -> Error {
         let mut e = e.with_operation("publish").with_key(self.stream(partition));
-        if self.format.is_packed() {
-            e = self.context.target.advise_with(e, AclRole::Packed); // The settings need not name the format.
+        // The settings need not name the format or `keep_latest`.
+        match self.kind {
+            AppendKind::Xadd => {}
+            AppendKind::Packed => e = self.context.target.advise_with(e, AclRole::Packed),
+            AppendKind::Latest => e = self.context.target.advise_with(e, AclRole::KeepLatest),
         }
         self.target(partition).add_context(e)
     }

@@ -6,11 +6,11 @@
 --
 -- Caller: idempotency/forwarder.rs.
 -- KEYS: 1 high-water mark hash, 2 hash of first source IDs, 3 plain marker, 4 marker with the source
---   ID, each external payload and its index, each message's stream.
+--   ID, each external payload and its index, each message's stream, and with `keep_latest` each message's index.
 -- ARGV: 1 source, 2 position, 3 the source's field in the hash of first source IDs, 4 source ID,
 --   5 marker TTL in ms, 6 payload count, 7 payload TTL in ms (or 0), for each payload the number
 --   of its message and the body, then for each message an argument count and its XADD arguments after the key,
---   and last the consumer's field in the hash of first source IDs.
+--   the number of messages, and last the consumer's field in the hash of first source IDs.
 -- Reply: {'forwarded', entry IDs...}, {'already'} or {'behind', mark}.
 local source = ARGV[1]
 local position = ARGV[2]
@@ -39,13 +39,19 @@ end
 
 local payloads = tonumber(ARGV[6])
 local first_stream = 5 + 2 * payloads
+local messages = tonumber(ARGV[#ARGV - 1])
+local indexes = {}
 if not is_duplicate then
   -- Once the mark has moved, a retry replies `already`. So check the later commands first, including those of the undo.
   check_permission('SET', marker, '')
   check_permission('DEL', marker)
   if not mark then check_permission('HDEL', KEYS[1], source) end
-  if #KEYS > first_stream then check_permission('XDEL', KEYS[first_stream], '0-0') end
+  if messages > 1 then check_permission('XDEL', KEYS[first_stream], '0-0') end
   for k = 1, payloads do check_payload(KEYS[3 + 2 * k], KEYS[4 + 2 * k]) end
+  for k = first_stream + messages, #KEYS do
+    local stream = KEYS[k - messages]
+    indexes[stream] = indexes[stream] or open_index(stream, KEYS[k])
+  end
 end
 
 redis.call('HSET', KEYS[1], source, position)
@@ -54,9 +60,13 @@ if is_duplicate then return {'already'} end
 redis.call('SET', marker, '', 'PX', ARGV[5])
 local reply = {'forwarded'}
 local i = 8 + 2 * payloads
-for k = first_stream, #KEYS do
+local latest = {}
+for k = first_stream, first_stream + messages - 1 do
   local arg_count = tonumber(ARGV[i])
-  local id = redis.pcall('XADD', KEYS[k], unpack(ARGV, i + 1, i + arg_count))
+  local index = indexes[KEYS[k]]
+  local from, fields = i + 1, nil
+  if index then from, fields = xadd_args(index, ARGV, from) end
+  local id = redis.pcall('XADD', KEYS[k], unpack(ARGV, from, i + arg_count))
   if type(id) == 'table' then
     for j = 2, #reply do redis.call('XDEL', KEYS[first_stream + j - 2], reply[j]) end
     redis.call('DEL', marker)
@@ -68,6 +78,7 @@ for k = first_stream, #KEYS do
     return id
   end
   reply[#reply + 1] = id
+  if index and index.is_current then latest[#latest + 1] = {index, id, ARGV, fields, i + arg_count} end
   i = i + arg_count + 1
 end
 
@@ -75,4 +86,6 @@ for k = 1, payloads do
   -- Payload k has the keys 3 + 2k and 4 + 2k. ARGV[6 + 2k] is the number of its message, and ARGV[7 + 2k] its body.
   store_payload(KEYS[3 + 2 * k], KEYS[4 + 2 * k], reply[1 + ARGV[6 + 2 * k]], ARGV[7], ARGV[7 + 2 * k])
 end
+-- An index is written last, because that cannot be undone.
+for _, args in ipairs(latest) do store_latest(unpack(args)) end
 return reply

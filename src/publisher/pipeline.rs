@@ -12,7 +12,7 @@ use std::{ops::Range, ptr, time::Duration};
 
 use super::{
     dedupe::{self, PUBLISH_DEDUPED, PublishAck},
-    encoder::{Encoder, ScriptCall, encode_fields, protocol_error},
+    encoder::{AppendKind, Encoder, ScriptCall, encode_fields, protocol_error},
     marker::Dedupe,
     packer::{Packer, Slot},
     recovery::{Doubt, RoutedResult, SendResult},
@@ -37,6 +37,8 @@ use crate::{
 /// A batch is sent in chunks, each after the replies to the previous one, to bound memory on the client and server.
 pub(super) const CHUNK_BYTES: usize = 128 * 1024;
 const CHUNK_MESSAGES: usize = 512;
+/// With `keep_latest`, each message runs a script, and a chunk must not hold the server for longer.
+const LATEST_CHUNK_MESSAGES: usize = 48;
 
 /// After one cluster node has used up the timeout, the time for reading a reply of another node.
 /// It is short because it extends the caller's timeout.
@@ -52,6 +54,8 @@ pub(super) struct Pipeline {
     /// The number of messages and commands in the earlier chunks, which are stored but not confirmed.
     written_messages: usize,
     written_commands: usize,
+    /// The number of messages at which the current chunk is full.
+    max_messages: usize,
     /// The arguments of the current chunk's commands.
     args: Vec<u8>,
     packer: Packer,
@@ -195,6 +199,11 @@ impl Pipeline {
         self.commands.truncate(self.written_commands);
         self.args.clear();
         self.packer.begin(encoder);
+        self.max_messages = self.written_messages
+            + match encoder.kind() {
+                AppendKind::Latest => LATEST_CHUNK_MESSAGES,
+                AppendKind::Xadd | AppendKind::Packed => CHUNK_MESSAGES,
+            };
     }
 
     /// Returns whether a message of `size` bytes must start a new chunk. Large messages are sent
@@ -202,7 +211,7 @@ impl Pipeline {
     #[inline]
     pub(super) fn is_full(&self, size: usize) -> bool {
         let bytes = self.bytes();
-        self.messages.len() - self.written_messages == CHUNK_MESSAGES
+        self.messages.len() == self.max_messages
             || bytes >= CHUNK_BYTES
             || size >= CHUNK_BYTES && bytes > 0
     }
@@ -226,7 +235,7 @@ impl Pipeline {
         entry: &Entry<'_>,
         dedupe: Option<Dedupe<'_>>,
     ) {
-        if encoder.format().is_packed() {
+        if encoder.kind() == AppendKind::Packed {
             let slot = self.packer.push(partition, entry);
             self.push_packed(partition, slot);
             return;
@@ -240,8 +249,9 @@ impl Pipeline {
             encoder.external_args(args, entry, partition);
             CommandKind::Script(encoder.external_call(entry))
         } else {
+            let kind = begin_inline(encoder, args, partition, entry.pair_count());
             encode_fields(args, entry);
-            CommandKind::Xadd(entry.pair_count())
+            kind
         };
         self.push_message(partition, kind, start);
     }
@@ -255,14 +265,15 @@ impl Pipeline {
         pairs: usize,
         fields: &[u8],
     ) {
-        if encoder.format().is_packed() {
+        if encoder.kind() == AppendKind::Packed {
             let slot = self.packer.push_encoded(partition, pairs, fields);
             self.push_packed(partition, slot);
             return;
         }
         let start = self.args.len();
+        let kind = begin_inline(encoder, &mut self.args, partition, pairs);
         self.args.extend_from_slice(fields);
-        self.push_message(partition, CommandKind::Xadd(pairs), start);
+        self.push_message(partition, kind, start);
     }
 
     /// Adds a message that has `slot` among the entries of the current chunk.
@@ -666,6 +677,21 @@ impl Pipeline {
             .and_then(parse)
             .inspect_err(|e| connection.on_error(e))
     }
+}
+
+/// Returns the command for a plain entry of `pairs` fields, and encodes its arguments before them.
+#[inline(always)]
+fn begin_inline(
+    encoder: &Encoder,
+    args: &mut Vec<u8>,
+    partition: u32,
+    pairs: usize,
+) -> CommandKind {
+    if encoder.kind() == AppendKind::Latest {
+        encoder.latest_args(args, partition);
+        return CommandKind::Script(encoder.latest_call(pairs));
+    }
+    CommandKind::Xadd(pairs)
 }
 
 #[inline(always)]

@@ -176,6 +176,14 @@ impl<'a> Record<'a> {
         })
     }
 
+    /// Creates a message that deletes `key` from a topic with [`keep_latest`](crate::guide::live_readers#the-latest-message-per-key).
+    ///
+    /// It has the type `streamlane-deletion` and an empty body. Consumers receive it like any other message, and
+    /// recognize it with [`Message::is_deletion`](crate::Message::is_deletion).
+    pub fn deletion(key: impl IntoBytes<'a>) -> Self {
+        Self::new(wire::DELETION, "").key(key)
+    }
+
     /// Sets the partitioning key.
     ///
     /// Messages with the same key go to the same partition, in order. Messages with an empty key

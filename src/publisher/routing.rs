@@ -47,6 +47,13 @@ fn unknown_partitioner(name: &str) -> Error {
     Error::new(ErrorKind::Config, "publish", reason)
 }
 
+#[cold]
+pub(crate) fn missing_key_error() -> Error {
+    let reason =
+        "the topic keeps the latest message of each key (keep_latest), so a message needs a key";
+    Error::new(ErrorKind::Argument, "publish", reason)
+}
+
 pub(crate) fn check_partition(p: u32, partitions: u32) -> Result<()> {
     if p < partitions {
         return Ok(());

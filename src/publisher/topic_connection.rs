@@ -6,7 +6,7 @@ use super::{
     context::PublishContext,
     dedupe::PUBLISH_DEDUPED,
     durability::{DurableWait, WaitReply, WaitStep, encode_first_wait, needs_wait},
-    encoder::{Encoder, PUBLISH_EXTERNAL, PUBLISH_PACKED},
+    encoder::{Encoder, PUBLISH_EXTERNAL, PUBLISH_LATEST, PUBLISH_PACKED},
 };
 use crate::{
     base::{Deadline, clock},
@@ -28,16 +28,20 @@ use crate::{
 
 scripts! {
     // `idempotency/forwarder.rs` calls it. It is declared in this lower layer so that `warm_up` can cache it.
-    FORWARD = "forward", [stream_id, permission, "prelude/payload"];
+    FORWARD = "forward", [
+        stream_id, permission, "prelude/payload", map, work, "../topic/latest/prelude/head",
+        "../topic/latest/prelude/index"
+    ];
 }
 
 /// Larger send buffers are freed after use.
 const MAX_RETAINED_BYTES: usize = 1024 * 1024;
 
 /// The scripts that the first call of a handle can need.
-static PUBLISH_SCRIPTS: [&Script; 6] = [
+static PUBLISH_SCRIPTS: [&Script; 7] = [
     &PUBLISH_DEDUPED,
     &PUBLISH_EXTERNAL,
+    &PUBLISH_LATEST,
     &PUBLISH_PACKED,
     &SCHEDULE,
     &CANCEL_SCHEDULED,

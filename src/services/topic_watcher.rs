@@ -17,6 +17,7 @@ use super::{
 use crate::{
     background::{Round, RoundErrors, Service},
     base::{Deadline, LogThrottle, OutageLog, clock, lock::Mutex, log},
+    config::AclRole,
     error::{Error, ErrorKind, Result},
     net::{
         Connection, Pool, Target,
@@ -24,6 +25,7 @@ use crate::{
     },
     topic::{
         ServedTopic, Topic, TopicStates, count_streams, has_more_streams, inspect_topic,
+        latest::Upkeep,
         read_partition_count, restore_metadata,
         retention::{Check, Janitor, OwnedPartitions},
     },
@@ -41,6 +43,9 @@ const REGISTRY_CHECK_PERIOD: u64 = 12;
 /// A surplus connection of a handle is closed after this many refreshes without use, which is ten minutes by default.
 /// That outlasts the pauses between bursts. A stall grows every pool of a fleet, so they must shrink eventually.
 const SURPLUS_REFRESHES: u32 = 120;
+
+/// How long one round works on a topic's latest messages. The next follows after the same time.
+const UPKEEP_TIME: Duration = Duration::from_millis(100);
 
 /// Detects new partitions, changed limits, lost messages, replayed dead letters and deleted topics, and runs the janitor.
 pub(super) struct TopicWatcher {
@@ -66,6 +71,7 @@ pub(super) struct WatchState {
     /// Whether this round has checked every partition for lost messages.
     are_tails_checked: bool,
     unrecorded_throttle: LogThrottle,
+    upkeep: Upkeep,
 }
 
 type WatchedTopic<'a> = ServedTopic<'a, WatchState>;
@@ -74,9 +80,12 @@ impl Service for TopicWatcher {
     const IF_NOT_STARTED: &str = "new partitions will not be detected";
 
     fn idle_time(&self) -> Duration {
-        match self.janitor.next_step() {
-            Some(next_step) => clock::until(next_step.min(self.next_refresh)),
-            None => clock::until(self.next_refresh),
+        let next_step = self.janitor.next_step().unwrap_or(self.next_refresh);
+        let idle = clock::until(next_step.min(self.next_refresh));
+        if self.topics.states().all(|state| state.upkeep.is_done()) {
+            idle
+        } else {
+            idle.min(UPKEEP_TIME)
         }
     }
 
@@ -96,6 +105,7 @@ impl Service for TopicWatcher {
             is_requested |= topic.take_refresh_request();
         }
         if !is_requested && clock::now() < self.next_refresh {
+            self.update_latest(round);
             self.janitor.run_round(round, Check::Requested);
             return;
         }
@@ -114,6 +124,7 @@ impl Service for TopicWatcher {
         refresh_read_only(round, &mut read_only);
         self.notify_consumers(round);
         self.find_replays(round);
+        self.update_latest(round);
 
         let check = if checks_idle {
             Check::All
@@ -170,6 +181,11 @@ impl TopicWatcher {
                 self.consumers.fail_topic(&topic.name, &e);
             }
             state.are_tails_checked = topic.tails.check(round, &topic.name);
+            if !topic.limits.keeps_latest() {
+                state.upkeep = Upkeep::default();
+            } else if state.upkeep.is_done() {
+                state.upkeep = Upkeep::new(topic.readable());
+            }
         }
 
         // The metadata of a topic with another layout does not describe this client's streams.
@@ -185,6 +201,25 @@ impl TopicWatcher {
             }
             Ok(())
         });
+    }
+
+    /// Continues the upkeep of the latest messages. It precedes the janitor, which could trim entries that they lack.
+    fn update_latest(&mut self, round: &mut Round) {
+        let timeout = round.timeout();
+        let mut topics = self.topics.select(|state| !state.upkeep.is_done());
+        let failed =
+            round.for_each_server(&mut topics, ServedTopic::server, |c, topics, errors| {
+                for ServedTopic { topic, state } in topics {
+                    let result = state.upkeep.run(c, topic.to_ref(), UPKEEP_TIME, timeout);
+                    errors.check(
+                        result.map_err(|e| topic.target.advise_with(e, AclRole::KeepLatest)),
+                    )?;
+                }
+                Ok(())
+            });
+        for watched in failed {
+            watched.state.upkeep = Upkeep::default(); // The next refresh starts again.
+        }
     }
 
     fn owned_partitions(&self) -> OwnedPartitions {

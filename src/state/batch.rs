@@ -113,8 +113,8 @@ struct Output {
     topic: usize,
     partition: u32,
     bytes: usize,
-    /// Whether the body is stored externally.
-    is_external: bool,
+    /// Whether a script appends the message.
+    has_script: bool,
 }
 
 impl Effects {
@@ -447,7 +447,7 @@ impl BatchTransaction {
                 topic: index,
                 partition,
                 bytes: record.size(),
-                is_external: encoder.claim_check().is_external(record.body().len()),
+                has_script: encoder.appends_with_script(record.body().len()),
             }),
             ..Origin::default()
         });
@@ -635,10 +635,10 @@ impl BatchTransaction {
         let c = &mut self.connection;
         let effects = &self.completed;
         let outputs = effects.origins.iter().filter_map(|origin| origin.output);
-        let external = outputs
-            .filter(|output| output.is_external)
+        let appends = outputs
+            .filter(|output| output.has_script)
             .map(|output| (&*self.topics[output.topic], output.partition));
-        let checks = ScriptCheck::list(&effects.updates, external);
+        let checks = ScriptCheck::list(&effects.updates, appends);
 
         let begun = begin(c, &effects.reads, &checks, deadline)?;
         // The conditions can be large reads, so the next round trip has its own timeout.

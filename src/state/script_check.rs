@@ -13,24 +13,24 @@ use crate::{
 /// A command that fails if a script would fail. Its keys are not watched, because every publisher writes them.
 pub(super) enum ScriptCheck<'a> {
     Delays(&'a QueueUpdate),
-    /// For the externally stored bodies of a partition.
-    External(&'a Encoder, u32),
+    /// For the messages of a partition that a script appends.
+    Append(&'a Encoder, u32),
 }
 
 impl<'a> ScriptCheck<'a> {
-    /// Returns a check for each update, and for each distinct partition of `external`.
+    /// Returns a check for each update, and for each distinct partition of `appends`.
     pub(super) fn list(
         updates: &'a [QueueUpdate],
-        external: impl Iterator<Item = (&'a Encoder, u32)>,
+        appends: impl Iterator<Item = (&'a Encoder, u32)>,
     ) -> Vec<Self> {
         let mut checks: Vec<_> = updates.iter().map(Self::Delays).collect();
-        for (encoder, partition) in external {
+        for (encoder, partition) in appends {
             let is_same = |check: &Self| match *check {
                 Self::Delays(_) => false,
-                Self::External(other, p) => ptr::eq(other, encoder) && p == partition,
+                Self::Append(other, p) => ptr::eq(other, encoder) && p == partition,
             };
             if !checks.iter().any(is_same) {
-                checks.push(Self::External(encoder, partition));
+                checks.push(Self::Append(encoder, partition));
             }
         }
         checks
@@ -39,7 +39,7 @@ impl<'a> ScriptCheck<'a> {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match *self {
             Self::Delays(update) => update.encode_check(out),
-            Self::External(encoder, partition) => encoder.encode_external_check(out, partition),
+            Self::Append(encoder, partition) => encoder.encode_script_check(out, partition),
         }
     }
 
@@ -48,7 +48,7 @@ impl<'a> ScriptCheck<'a> {
     pub(super) fn explain(&self, e: Error) -> Error {
         match *self {
             Self::Delays(update) => update.explain(e),
-            Self::External(encoder, partition) => encoder.explain_external_check(e, partition),
+            Self::Append(encoder, partition) => encoder.explain_script_check(e, partition),
         }
     }
 }

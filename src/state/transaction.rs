@@ -161,13 +161,12 @@ impl TransactionRoutes<'_> {
     }
 
     fn script_checks(&self, messages: &[Record<'_>]) -> Vec<ScriptCheck<'_>> {
-        let claim_check = self.encoder.claim_check();
-        let external = messages
+        let appends = messages
             .iter()
             .zip(&self.partitions)
-            .filter(|(m, _)| claim_check.is_external(m.body().len()))
+            .filter(|(m, _)| self.encoder.appends_with_script(m.body().len()))
             .map(|(_, partition)| (self.encoder, *partition));
-        ScriptCheck::list(&self.updates, external)
+        ScriptCheck::list(&self.updates, appends)
     }
 }
 

@@ -58,6 +58,7 @@ impl Streams {
         // In a cluster, only nodes that store topics in use affect health.
         let mut targets: Vec<_> = statuses().flat_map(ConsumerStatus::servers).collect();
         let mut problems = not_running.problems;
+        problems.extend(statuses().filter_map(ConsumerStatus::load_problem));
         let refusals = self.context.setups.refusals();
         for (topic, counts) in &*self.context.counters.published.lock() {
             targets.push(self.context.topics.server(topic));

@@ -6,6 +6,7 @@
 use super::{
     existing::{check_streams, record_streams},
     extra_partitions::{count_streams, probe_streams},
+    latest,
     limits::RetentionRecord,
     metadata::{ClientRole, StreamKeys, TopicRef, read_metadata},
 };
@@ -25,7 +26,7 @@ use crate::{
     wire::{
         InstanceId, XXH3,
         topic::{
-            DEFAULT_PARTITIONS, TopicRecord, check_partitioner, check_version,
+            DEFAULT_PARTITIONS, LATEST_VERSION, TopicRecord, check_partitioner, check_version,
             excess_partitions_error, field, layout_error, parse_partition,
         },
     },
@@ -109,6 +110,9 @@ pub(crate) fn ensure_topic(
         );
         raise_partitions(connection, topic, to, deadline)?;
     }
+    if settings.keep_latest && !record.keeps_latest() && role != ClientRole::Operator {
+        latest::turn_on(connection, topic, to, deadline)?;
+    }
 
     Ok(streams)
 }
@@ -153,9 +157,11 @@ fn complete_metadata(
 
     let MetadataPlan { limits, open } = plan_metadata(topic, role, &record, inferred.is_some());
     let partitions = inferred.unwrap_or(wanted);
-    let format = infer_format(connection, topic, inferred.or(record.partitions), deadline)?;
+    let existing = inferred.or(record.partitions);
+    let format = infer_format(connection, topic, existing, deadline)?;
+    let version = infer_version(connection, topic, format, existing, deadline)?;
     record = create_metadata(
-        connection, topic, partitions, format, limits, open, deadline,
+        connection, topic, partitions, version, limits, open, deadline,
     )?;
 
     // `create_metadata` does not replace an invalid count.
@@ -281,7 +287,8 @@ pub(crate) fn restore_metadata(
             when_full: topic.settings.when_full.or(Some(WhenFull::Reject)),
             ..RetentionRecord::configured(topic.settings)
         });
-        create_metadata(connection, topic, n, topic.format, limits, open, deadline)?;
+        let version = infer_version(connection, topic, topic.format, Some(n), deadline)?;
+        create_metadata(connection, topic, n, version, limits, open, deadline)?;
         raise_partitions(connection, topic, n, deadline)?;
         n
     };
@@ -306,7 +313,7 @@ fn create_metadata(
     connection: &mut Connection,
     topic: TopicRef<'_>,
     partitions: u32,
-    format: EntryFormat,
+    version: i64,
     limits: RetentionRecord,
     open: Option<&str>,
     deadline: Deadline,
@@ -321,7 +328,7 @@ fn create_metadata(
             None => (field::PARTITIONER, settings.partitioner_name.clone()),
         },
         (field::CO_LOCATED, settings.co_locate_partitions.to_string()),
-        (field::VERSION, format.version().to_string()),
+        (field::VERSION, version.to_string()),
         (field::PARTITIONS, partitions.to_string()),
         (field::CREATED, IsoTimestamp(clock::wall()).to_string()),
     ];
@@ -360,8 +367,33 @@ fn infer_format(
     Ok(topic.format)
 }
 
-/// Fails if the configured format differs from the recorded one.
+/// Returns the version for metadata that has none. The `keep_latest` setting counts only without existing `partitions`,
+/// because their messages need [`latest::turn_on`].
+fn infer_version(
+    connection: &mut Connection,
+    topic: TopicRef<'_>,
+    format: EntryFormat,
+    partitions: Option<u32>,
+    deadline: Deadline,
+) -> Result<i64> {
+    let keeps_latest = match partitions {
+        _ if format.is_packed() => false,
+        _ if topic.known.keeps_latest => true,
+        Some(n) => latest::has_indexes(connection, topic, n, deadline)?,
+        None => topic.settings.keep_latest,
+    };
+    Ok(if keeps_latest {
+        LATEST_VERSION
+    } else {
+        format.version()
+    })
+}
+
+/// Fails if the recorded format differs from the configured one, or does not support `keep_latest`.
 fn check_format(topic: TopicRef<'_>, record: &TopicRecord) -> Result<()> {
+    if let Some(format) = EntryFormat::recorded(record).filter(|_| topic.settings.keep_latest) {
+        format.require_plain(topic.name, "keep_latest")?;
+    }
     match topic.settings.format.zip(EntryFormat::recorded(record)) {
         Some((configured, recorded)) if configured != recorded => Err(Error::config(format!(
             "topics.{}.format: the topic was created with the format {recorded}, not {configured}; remove the \

@@ -297,6 +297,7 @@ impl RetentionRecord {
                 partitions: topic.partitions,
                 source_id: source_id.and_then(decimal::parse),
                 format: EntryFormat::recorded(&topic),
+                keeps_latest: topic.keeps_latest(),
                 co_located: topic.co_located,
             }
         })
@@ -479,6 +480,7 @@ pub(crate) struct KnownMetadata {
     pub(super) limits: Option<RetentionRecord>,
     /// Whether this process has opened an event store on the topic.
     pub(super) has_events: bool,
+    pub(super) keeps_latest: bool,
 }
 
 /// The reply to [`LimitsCache::request`].
@@ -491,6 +493,7 @@ pub(crate) struct LimitsReply {
     pub(crate) partitions: Option<u32>,
     pub(crate) source_id: Option<u64>,
     format: Option<EntryFormat>,
+    keeps_latest: bool,
     co_located: Option<bool>,
 }
 
@@ -501,6 +504,8 @@ struct LimitsState {
     record: Option<RetentionRecord>,
     /// The last format that was recorded.
     format: Option<EntryFormat>,
+    /// Whether `keep_latest` was recorded with that format.
+    keeps_latest: bool,
     /// The last layout that was recorded.
     co_located: Option<bool>,
     /// The last partition count that was recorded.
@@ -589,6 +594,7 @@ impl LimitsCache {
             self.enforced.store(false, Relaxed);
             *state = LimitsState {
                 format: state.format,
+                keeps_latest: state.keeps_latest,
                 recorded_partitions: state.recorded_partitions,
                 ..LimitsState::default()
             };
@@ -601,6 +607,7 @@ impl LimitsCache {
             partitions: state.recorded_partitions,
             limits: state.record,
             has_events: state.has_events,
+            keeps_latest: state.keeps_latest,
         }
     }
 
@@ -683,6 +690,11 @@ impl LimitsCache {
         recorded
             .or(self.settings.format)
             .unwrap_or(EntryFormat::Plain)
+    }
+
+    /// Returns whether the topic had `keep_latest` at the last refresh. A change counts as one of the format.
+    pub(crate) fn keeps_latest(&self) -> bool {
+        self.state.lock().keeps_latest
     }
 
     /// Fails if a refresh has found that the topic was recreated with another `co_locate_partitions`.
@@ -874,6 +886,11 @@ impl LimitsCache {
         // A mismatch outlasts a loss of the metadata, which only clients with the topic's layout may restore.
         if reply.partitions.is_some() && state.co_located != reply.co_located {
             state.co_located = reply.co_located;
+            self.generation.fetch_add(1, Relaxed);
+        }
+
+        if reply.format.is_some() && state.keeps_latest != reply.keeps_latest {
+            state.keeps_latest = reply.keeps_latest;
             self.generation.fetch_add(1, Relaxed);
         }
 

@@ -55,7 +55,12 @@ impl<'a> TopicRef<'a> {
             .collect()
     }
 
-    pub(super) fn stream(&self, partition: u32) -> String {
+    pub(crate) fn latest_index(&self, partition: u32) -> String {
+        let co_located = self.settings.co_locate_partitions;
+        self.keys.latest_index(self.name, partition, co_located)
+    }
+
+    pub(crate) fn stream(&self, partition: u32) -> String {
         let co_located = self.settings.co_locate_partitions;
         self.keys.stream(self.name, partition, co_located)
     }

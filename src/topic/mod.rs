@@ -11,6 +11,7 @@
 //!   finds the unregistered ones.
 //! - `ownership` has the owners of a consumer's partitions, and `pauses` its pauses and skip requests.
 //! - `retention` deletes old messages and limits backlogs. `delay` publishes delayed messages.
+//! - `latest` keeps the newest message of each key.
 
 mod active;
 mod cleanup;
@@ -24,6 +25,7 @@ mod extra_partitions;
 mod future;
 #[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
+pub(crate) mod latest;
 mod limits;
 mod metadata;
 mod ownership;

@@ -126,6 +126,9 @@ key_table! {
     PayloadIndex: "xi:{T*}:p", "zset", Persistent, TopicOrPartition,
         "A partition's externally stored bodies, as `<entry ID> <ID> <bytes>`, scored by the entry's time. \
          The score of `bytes` is their negated total. Written with each body.";
+    LatestIndex: "xl:{T*}:p", "hash", Persistent, TopicOrPartition,
+        "With `keep_latest`, the newest entry of each message key in a partition: its ID and fields, as \
+         MessagePack strings. The field with the empty name has the last entry that was applied. Written with each entry.";
     DedupeMarker: "once:{T*}:ID", "string", Expires, TopicOrPartition,
         "A dedupe marker with the ID of the published or scheduled message. The \
          publisher sets the TTL. Other calls that schedule or cancel leave a marker for twice \

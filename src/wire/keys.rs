@@ -296,6 +296,14 @@ impl Keys {
         }
     }
 
+    /// The hash of the latest message of each key in a partition. `prelude/index.lua` derives the prefix of the payloads
+    /// from this name.
+    pub(crate) fn latest_index(&self, topic: &str, partition: u32, co_located: bool) -> String {
+        let stream = self.stream(topic, partition, co_located);
+        let tag = if co_located { topic } else { &stream };
+        format!("{}xl:{{{tag}}}:{partition}", self.prefix)
+    }
+
     /// Like [`payloads`](Self::payloads), in the key layout of the partition's `stream`. An existing stream has none.
     pub(crate) fn payloads_of(&self, location: &PartitionStream<'_>) -> Option<PayloadKeys> {
         if self.is_existing(location.key) {

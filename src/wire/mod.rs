@@ -5,7 +5,7 @@
 //! - Messages: `id`, `entry`, `headers` and `trace`. `packed` stores several messages in one entry,
 //!   `payload` references an external body, and `dead_letter` adds the details of a failure.
 //! - Topics: `topic` is the metadata, `partitioner` maps keys to partitions, and `existing` describes
-//!   the streams of another application.
+//!   the streams of another application. `latest` is the newest message of each key.
 //! - Consumers: `identity` names an instance, and `lease` is the value that marks its partitions.
 //!   `position` is a consumer's progress, and `position_value` its stored form.
 //!
@@ -30,6 +30,7 @@ mod id;
 mod identity;
 mod key_table;
 mod keys;
+mod latest;
 mod lease;
 pub(crate) mod packed;
 mod partitioner;
@@ -62,6 +63,7 @@ pub(crate) use self::{
         ConsumerKeys, DEFAULT_PREFIX, Keys, PartitionStream, check_consumer, check_scope,
         check_topic, escape_glob, hash_tag, position_owner, slot_of,
     },
+    latest::{DELETION, LatestEntry},
     lease::{LeaseHolder, PRESENCE, PROCESS, STAMP, SUMMARY},
     partitioner::{CustomPartitioner, RoundRobin, XXH3, hash_of, partition_of, partition_of_hash},
     payload::{

@@ -5,8 +5,11 @@ use std::num::IntErrorKind;
 use super::{decimal, partitioner::XXH3};
 use crate::error::Error;
 
-/// The highest version of the entry format. Each is an `EntryFormat`, and RedisEvents uses version 1.
-const MAX_VERSION: i64 = 2;
+/// The highest version of a topic's format. The first two are the `EntryFormat`s, and RedisEvents uses version 1.
+const MAX_VERSION: i64 = LATEST_VERSION;
+
+/// The version of a plain topic with `keep_latest`. A client that would not update the indexes refuses it.
+pub(crate) const LATEST_VERSION: i64 = 3;
 
 /// The version of a topic that consists of existing streams, whose entries have any format.
 const EXISTING_VERSION: i64 = 0;
@@ -79,6 +82,10 @@ impl TopicRecord {
         field::PARTITIONER,
         field::CO_LOCATED,
     ];
+
+    pub(crate) fn keeps_latest(&self) -> bool {
+        self.version == Some(LATEST_VERSION)
+    }
 
     pub(crate) fn parse(
         [partitions, version, partitioner, co_located]: [Option<&[u8]>; 4],

@@ -98,6 +98,17 @@ impl ConsumerBuilder {
         })
     }
 
+    /// Makes the process [not ready](crate::health::Health::is_ready) while this [live reader](crate::Streams::reader) is not
+    /// [loaded](crate::Consumer::is_loaded), including after an incomplete load. By default, readiness does not wait for it.
+    ///
+    /// Starting fails if this is not a live reader.
+    pub fn delay_readiness(self) -> Self {
+        self.with(|mut s| {
+            s.delays_readiness = true;
+            s
+        })
+    }
+
     setters! {
         /// Sets how messages are distributed to the consumer's instances. Default: [`Delivery::Ordered`].
         pub fn delivery(delivery: Delivery);

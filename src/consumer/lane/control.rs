@@ -104,6 +104,8 @@ pub(crate) struct Control {
     role: Cell<Role>,
     /// The first cause passed to [`interrupt`](Self::interrupt).
     cause: Cell<Option<Interruption>>,
+    /// See [`take_gap`](Self::take_gap).
+    gap: Cell<Option<Box<Gap>>>,
 }
 
 impl Control {
@@ -118,6 +120,7 @@ impl Control {
             failures: RefCell::default(),
             role: Cell::new(Role::Lane),
             cause: Cell::default(),
+            gap: Cell::default(),
         }
     }
 
@@ -580,8 +583,17 @@ impl Control {
         );
     }
 
-    /// Calls the `on_gap` hook, if there is one.
+    /// Returns one of the gaps that were reported since the last call. A rollback takes precedence.
+    pub(crate) fn take_gap(&self) -> Option<Box<Gap>> {
+        self.gap.take()
+    }
+
+    /// Calls the `on_gap` hook, if there is one, and keeps the gap for [`take_gap`](Self::take_gap).
     pub(crate) fn call_gap_hook(&self, gap: &Gap) {
+        let earlier = self.gap.take().filter(|earlier| earlier.is_rollback());
+        self.gap
+            .set(earlier.or_else(|| Some(Box::new(gap.clone()))));
+
         if let Some(hook) = &self.resources.hooks.on_gap
             && let Err(reason) = unwind::catch(|| hook(gap))
         {

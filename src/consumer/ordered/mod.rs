@@ -5,6 +5,7 @@
 //! - `store`: the Redis commands that read and write positions. `checkpoint` copies them to the stream's node.
 //! - `start`: the first position of a partition. `resets` passes an operator's reset to the lane.
 //! - `gap_detector`: checks the stream for lost entries. `stream_query` has its requests, and `gap_check` interprets them.
+//! - `live`: the load of a live reader, and the latest message per key.
 //! - `crash_counts`: the deliveries that ended in a crash.
 //! - `replays`: delivers replayed dead letters.
 //! - `transactions`: runs a transactional handler. `mark` stores its progress with its effects, and
@@ -26,6 +27,7 @@ pub(crate) mod fuzzing;
 mod gap_check;
 mod gap_detector;
 mod joined_letters;
+mod live;
 mod look_ahead;
 mod mark;
 #[cfg(feature = "admin")]
@@ -41,8 +43,8 @@ mod transactions;
 mod window;
 
 pub(crate) use self::{
-    flusher::Flusher, gap_check::ReadPosition, mark::read_mark, replays::has_replay,
-    start::Positions, store::KNOWN_PARTITIONS_FIELD, tracker::PositionTracker,
+    flusher::Flusher, gap_check::ReadPosition, live::LoadStatus, mark::read_mark,
+    replays::has_replay, start::Positions, store::KNOWN_PARTITIONS_FIELD, tracker::PositionTracker,
 };
 #[cfg(feature = "admin")]
 pub(crate) use self::{

@@ -25,7 +25,8 @@ impl GroupStart {
         match settings.start_from {
             StartFrom::Now => Self::Tail,
             StartFrom::Timestamp(date) => Self::After(StreamId::starting_at(date).before()),
-            StartFrom::Beginning => Self::After(StreamId::MIN),
+            // Validation refuses the latest messages for a queue.
+            StartFrom::Beginning | StartFrom::LatestPerKey => Self::After(StreamId::MIN),
         }
     }
 

@@ -48,6 +48,7 @@ pub(super) fn move_due_retries(
         .map(|t| t.as_bytes())
         .collect();
     let due = DelayQueue {
+        indexes: &[],
         queue: keys.retry_queue.as_bytes(),
         items: keys.retry_items.as_bytes(),
         dead_letters: Some((keys.dead_letters.as_bytes(), &letter)),

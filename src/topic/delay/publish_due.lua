@@ -5,10 +5,11 @@
 -- postponed by a second, because the topic may have grown. An item for a full target is skipped.
 --
 -- KEYS: 1 delay queue, 2 item hash, 3 dead-letter stream for corrupt items (KEYS[1] if there is
---   none), 4 topic metadata (KEYS[1] unless the targets are all partitions), 5.. target streams.
+--   none), 4 topic metadata (KEYS[1] unless the targets are all partitions), 5.. target streams,
+--   and with `keep_latest` the index of each.
 -- ARGV: 1 maximum number of items, 2 MAXLEN operator (empty for no trimming), 3 maximum length,
---   4 one character per target, `1` if it is full, 5 the item after which to start, 6.. the first
---   XADD arguments of a dead letter, after the key.
+--   4 one character per target, `1` if it is full, 5 the item after which to start, 6 the number of
+--   targets, 7.. the first XADD arguments of a dead letter, after the key.
 -- Reply: the number published, ms until the next item (or -1), their bytes, the last skipped item,
 --   then an ID and an error for each failed item.
 --   An empty ID marks an error that affects all items, such as READONLY, and ended the run.
@@ -16,7 +17,7 @@ local now = now_ms()
 local reply = {0, -1, 0, ''}
 local published = 0
 local bytes = 0
-local targets = #KEYS - 4
+local targets = tonumber(ARGV[6])
 
 -- Both checks must be atomic with the appends, or an item could reach its key's old partition after a growth.
 if KEYS[4] ~= KEYS[1] then
@@ -94,7 +95,7 @@ end
 local function dead_letter(id, item, reason)
   local err = 'no dead-letter stream'
   if KEYS[3] ~= KEYS[1] then
-    local args = {unpack(ARGV, 6)}
+    local args = {unpack(ARGV, 7)}
     for _, text in ipairs({'!since', now, '!until', now, '!error', reason, 'item', item}) do
       args[#args + 1] = text
     end
@@ -127,14 +128,19 @@ for i = 1, #first, 2 do
     local parts, target = decode(item)
     if not target then
       dead_letter(id, item, 'the item is corrupt')
-    elseif target < 1 or not KEYS[4 + target] then
+    elseif target < 1 or target > targets or not KEYS[4 + target] then
       postpone(id, 1000, 'unknown partition')
     elseif string.sub(ARGV[4], target, target) == '1' then
       skipped = skipped + 1
       reply[4] = id
     else
       local err = try(function()
-        if ARGV[2] == '' then
+        local index = KEYS[4 + targets + target]
+        if index then
+          local args = {'MAXLEN', ARGV[2], ARGV[3], '*', unpack(parts, 2)}
+          local result = append_latest(KEYS[4 + target], index, args, ARGV[2] == '' and 4 or 1)
+          if type(result) == 'table' then error(result) end
+        elseif ARGV[2] == '' then
           redis.call('XADD', KEYS[4 + target], '*', unpack(parts, 2))
         else
           redis.call('XADD', KEYS[4 + target], 'MAXLEN', ARGV[2], ARGV[3], '*', unpack(parts, 2))

@@ -22,7 +22,9 @@ scripts! {
     CHECK_DELAYS = "check_delays", "allow-oom", [permission];
     UPDATE_DELAYS = "update_delays", ["prelude/delay"];
 
-    PUBLISH_DUE = "publish_due", "allow-oom", [work, clock, permission];
+    PUBLISH_DUE = "publish_due", "allow-oom", [
+        work, clock, permission, map, "../latest/prelude/head", "../latest/prelude/index"
+    ];
 }
 
 /// TTL of the scheduler lock.
@@ -77,6 +79,8 @@ pub(crate) struct DelayQueue<'a, K> {
     pub(crate) meta: Option<&'a [u8]>,
     /// Stream keys, indexed by an item's destination.
     pub(crate) targets: &'a [K],
+    /// The index of each target's latest messages, or none without `keep_latest`.
+    pub(crate) indexes: &'a [String],
     /// The trim mode and length limit of the streams.
     pub(crate) limit: Option<(Trim, u64)>,
     pub(crate) skip: &'a Skip,
@@ -122,7 +126,14 @@ impl<K: AsRef<[u8]>> DelayQueue<'_, K> {
         let (dead_letters, dead_letter_args) = self.dead_letters.unwrap_or((self.queue, &[]));
         let targets: Vec<_> = self.targets.iter().map(AsRef::as_ref).collect();
         let meta = self.meta.unwrap_or(self.queue);
-        let keys = (self.queue, self.items, dead_letters, meta, targets);
+        let keys = (
+            self.queue,
+            self.items,
+            dead_letters,
+            meta,
+            targets,
+            self.indexes,
+        );
         let limit = match self.limit {
             Some((Trim::Approx, n)) => ("~", n),
             Some((Trim::Exact, n)) => ("=", n),
@@ -132,10 +143,13 @@ impl<K: AsRef<[u8]>> DelayQueue<'_, K> {
         let flag = |is_full: &bool| if *is_full { '1' } else { '0' };
         let full: String = self.skip.is_full.iter().map(flag).collect();
         let args = (
-            Work::SCRIPT_WRITE.per_round_trip(),
+            Work::SCRIPT_WRITE
+                .times(if self.indexes.is_empty() { 1 } else { 2 })
+                .per_round_trip(),
             limit,
             &full,
             &self.skip.last,
+            self.targets.len(),
             dead_letter_args,
         );
 

@@ -472,7 +472,10 @@ fn publish_due_items(
             let limits = topic.limits.current();
             queue.update_skip(c, topic, targets.clone(), deadline)?;
             let meta = topic.keys.topic_meta(&topic.name);
+            let indexed = targets.clone().filter(|_| topic.limits.keeps_latest());
+            let indexes: Vec<_> = indexed.map(|p| topic.to_ref().latest_index(p)).collect();
             let due = DelayQueue {
+                indexes: &indexes,
                 queue: queue.keys.queue.as_bytes(),
                 items: queue.keys.items.as_bytes(),
                 dead_letters: None,

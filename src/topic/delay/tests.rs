@@ -98,6 +98,7 @@ impl Fixture {
             b"malformed",
         ];
         let due = DelayQueue {
+            indexes: &[],
             queue: QUEUE.as_bytes(),
             items: ITEMS.as_bytes(),
             dead_letters: letters.map(|key| (key.as_bytes(), &letter[..])),
@@ -544,6 +545,7 @@ fn replacing_the_last_skipped_item_does_not_skip_others() {
     fixture.add("other", -1000, &item(1, b"x"));
     fixture.add("replaced", 60_000, &item(0, b"x"));
     let queue = DelayQueue {
+        indexes: &[],
         queue: QUEUE.as_bytes(),
         items: ITEMS.as_bytes(),
         dead_letters: None,

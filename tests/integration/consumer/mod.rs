@@ -1,15 +1,17 @@
 //! Tests of the `consumer` module.
 //!
-//! `ordered`, `queue` and `leases` test the modules with those names, and `live` tests live readers.
+//! `ordered`, `queue` and `leases` test the modules with those names, and `live`, `loading` and `latest` test live readers.
 //! The other files cover what consumers have in common, such as reading, polling and stopping.
 
 mod basics;
 mod faults;
 mod fleet;
+mod latest;
 mod leases;
 mod lifecycle;
 mod live;
 mod liveness;
+mod loading;
 mod memory;
 mod ordered;
 mod polling;

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     error::{Outcome, Result},
-    message::{Arena, ArenaPool, Index, IndexEntry},
+    message::{Arena, ArenaPool, Index, IndexEntry, Prefix},
     services::ConsumerEnv,
     wire::StreamId,
 };
@@ -96,6 +96,12 @@ impl FetchedBatch {
             let is_small = self.bytes().len() <= self.normal_bytes;
             self.small_in_a_row = if is_small { self.small_in_a_row + 1 } else { 0 };
         }
+        self.payloads.reset(&self.index, &self.arena);
+    }
+
+    /// Removes the entries after `prefix`. No payloads may have been fetched.
+    pub(crate) fn truncate(&mut self, prefix: Prefix) {
+        self.index.truncate(prefix, self.arena.received());
         self.payloads.reset(&self.index, &self.arena);
     }
 

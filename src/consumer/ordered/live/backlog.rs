@@ -1,0 +1,122 @@
+//! Finds out when a lane has read up to the end that its stream had, and whether it has read every message before that.
+
+use crate::{
+    consumer::{
+        lane::{Control, FetchedBatch, Fetcher, LaneIo},
+        ordered::gap_check::ReadPosition,
+    },
+    error::Result,
+    net::commands::StreamInfo,
+    wire::StreamId,
+};
+
+pub(super) fn end_of(stream: &StreamInfo) -> ReadPosition {
+    ReadPosition {
+        id: stream.last,
+        ordinal: Some(stream.added),
+    }
+}
+
+/// The messages that a lane must handle before it is loaded.
+pub(super) struct Backlog {
+    end: Option<ReadPosition>,
+    /// Once the lane has read up to the end: the position at which it has handled those messages.
+    last: Option<StreamId>,
+    /// Why the lane may not have read every message.
+    problem: Option<String>,
+}
+
+impl Backlog {
+    pub(super) fn new(end: Option<ReadPosition>) -> Self {
+        Self {
+            end,
+            last: None,
+            problem: None,
+        }
+    }
+
+    pub(super) fn lacks_end(&self) -> bool {
+        self.end.is_none() && self.problem.is_none()
+    }
+
+    pub(super) fn is_read(&self) -> bool {
+        self.last.is_some()
+    }
+
+    pub(super) fn is_handled(&self, position: StreamId) -> bool {
+        self.last.is_some_and(|last| position >= last)
+    }
+
+    pub(super) fn into_problem(self) -> Option<String> {
+        self.problem
+    }
+
+    /// Call when the lane will read messages again.
+    pub(super) fn rewind(&mut self) {
+        self.last = None;
+    }
+
+    /// Reads the end of the stream, unless it is known. If Redis refuses that, the backlog ends at an empty read.
+    pub(super) fn find_end(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
+        if !self.lacks_end() {
+            return Ok(());
+        }
+
+        let c = io.connection("load")?;
+        match StreamInfo::without_bodies(c, control.key(), control.settings().read_timeout) {
+            Ok(stream) => self.end = Some(end_of(&stream)),
+            Err(e) if e.is_permanent_rejection() && !e.is_wrong_type() => {
+                self.problem = Some(format!("missing messages cannot be detected: {e}"));
+            }
+            Err(e) => return Err(e),
+        }
+        Ok(())
+    }
+
+    /// Call after each read. `from` is the lane's cursor before it.
+    ///
+    /// Leaves the messages after the end to the next read, so that the load does not wait for their handler calls.
+    /// Returns `true` if that has shortened the batch.
+    pub(super) fn on_read(
+        &mut self,
+        fetcher: &mut Fetcher,
+        batch: &mut FetchedBatch,
+        from: ReadPosition,
+    ) -> bool {
+        let cursor = fetcher.cursor();
+        let is_empty = batch.index().last().is_none();
+        if self.is_read() || self.lacks_end() {
+            return false;
+        }
+        let Some(end) = self.end.filter(|end| is_empty || cursor >= end.id) else {
+            self.last = is_empty.then_some(cursor);
+            return false;
+        };
+
+        let read = batch.index().prefix(end.id);
+        let counted = from.ordinal.map(|base| base + u64::from(read.entries));
+        match end.ordinal.zip(counted) {
+            Some((all, counted)) if counted < all => {
+                let missing = all - counted;
+                self.problem = Some(format!(
+                    "{missing} messages were removed before they were read"
+                ));
+            }
+            None if cursor < end.id => {
+                self.problem = Some("its last messages were removed before they were read".into());
+            }
+            _ => {}
+        }
+
+        let Some(last) = read.last else {
+            self.last = Some(end.id.min(from.id));
+            return false;
+        };
+        self.last = Some(last);
+        if last < cursor {
+            batch.truncate(read);
+            fetcher.move_to(last);
+        }
+        last < cursor
+    }
+}

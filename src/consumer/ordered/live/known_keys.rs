@@ -1,0 +1,388 @@
+//! The message that the handler of a live reader has for each key. All lanes share this, because a key can be in several
+//! partitions.
+//!
+//! A message is delivered only if it is newer than that one. After a gap, the keys that an index no longer has are the
+//! ones whose deletion the reader has missed.
+
+use std::{collections::HashMap, time::Duration};
+
+use smallvec::SmallVec;
+
+use crate::{
+    base::lock::{Condvar, Mutex},
+    wire::StreamId,
+};
+
+/// Deleted keys are forgotten after at least this many deletions.
+const MIN_PRUNED: usize = 1024;
+
+/// Why a lane loads its index again.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Reload {
+    /// It may have missed messages. Only newer ones are delivered.
+    Changes,
+    /// Its messages may be lost or undelivered. Every key is delivered again, even with an older message.
+    All,
+}
+
+/// A message that a lane is about to deliver.
+#[derive(Clone, Copy)]
+pub(super) struct Candidate<'a> {
+    key: &'a [u8],
+    id: StreamId,
+    is_deletion: bool,
+    source: Source,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Stream,
+    /// Such a deletion is delivered only if the handler may have its key.
+    Index,
+    /// The deletion of a [missing](KnownKeys::missing) key.
+    Missing,
+}
+
+impl<'a> Candidate<'a> {
+    pub(super) fn read(key: &'a [u8], id: StreamId, is_deletion: bool) -> Self {
+        Self {
+            key,
+            id,
+            is_deletion,
+            source: Source::Stream,
+        }
+    }
+
+    pub(super) fn stored(key: &'a [u8], id: StreamId, is_deletion: bool) -> Self {
+        Self {
+            key,
+            id,
+            is_deletion,
+            source: Source::Index,
+        }
+    }
+
+    /// The last ID of the key may be from a lost history, so the deletion gets one that hides no other message.
+    pub(super) fn missing(key: &'a [u8]) -> Self {
+        Self {
+            key,
+            id: StreamId::MIN,
+            is_deletion: true,
+            source: Source::Missing,
+        }
+    }
+}
+
+/// The numbers of the batches in other partitions that have an older message for a key of this batch.
+pub(super) type EarlierBatches = SmallVec<[(u32, u64); 2]>;
+
+pub(super) struct KnownKeys {
+    table: Mutex<KeyTable>,
+    batch_ended: Condvar,
+}
+
+#[derive(Default)]
+struct KeyTable {
+    keys: HashMap<Box<[u8]>, KnownKey>,
+    lanes: Vec<LaneProgress>,
+    /// The number of the last batch, over all lanes.
+    batches: u64,
+    /// The deletions since deleted keys were last forgotten.
+    deletions: usize,
+    has_moved_keys: bool,
+}
+
+#[derive(Clone, Copy)]
+struct KnownKey {
+    id: StreamId,
+    partition: u32,
+    /// The last load of its lane in which the key was found.
+    load: u32,
+    batch: u64,
+    is_deleted: bool,
+    /// Whether the key was found in several partitions.
+    has_moved: bool,
+}
+
+impl KnownKey {
+    fn is_missing(&self, partition: u32, lane: LaneProgress) -> bool {
+        let is_known_deleted = self.is_deleted && self.load >= lane.valid_from;
+        self.partition == partition && self.load < lane.load && !is_known_deleted
+    }
+}
+
+#[derive(Clone, Copy, Default)]
+struct LaneProgress {
+    load: u32,
+    /// The last load with [`Reload::All`].
+    valid_from: u32,
+    in_flight: Option<u64>,
+    /// [`KeyTable::batches`] at the lane's last read.
+    at_last_read: u64,
+    /// The next value of `caught_up_at`.
+    covered_by_last_read: u64,
+    /// The lane has read all messages that its stream had when this batch was the last.
+    caught_up_at: u64,
+    /// Whether another lane has lost messages, which may have hidden values of this one.
+    must_reload: bool,
+}
+
+impl KnownKeys {
+    pub(super) fn new(partitions: usize) -> Self {
+        Self {
+            table: Mutex::new(KeyTable {
+                lanes: vec![LaneProgress::default(); partitions],
+                ..KeyTable::default()
+            }),
+            batch_ended: Condvar::default(),
+        }
+    }
+
+    /// Must precede the other calls for a partition.
+    pub(super) fn begin_load(&self, partition: u32, reload: Reload) {
+        let lanes = &mut self.table.lock().lanes;
+        lanes.resize(
+            lanes.len().max(partition as usize + 1),
+            LaneProgress::default(),
+        );
+
+        let lane = &mut lanes[partition as usize];
+        lane.load += 1;
+        if reload == Reload::All {
+            lane.valid_from = lane.load;
+        }
+    }
+
+    /// Returns whether a lane has begun a load of this partition.
+    pub(super) fn has_loaded(&self, partition: u32) -> bool {
+        let lanes = &self.table.lock().lanes;
+        lanes
+            .get(partition as usize)
+            .is_some_and(|lane| lane.load > 0)
+    }
+
+    /// Starts a batch. `select` receives the function that decides whether to deliver a message.
+    ///
+    /// Deliver the messages only after [`wait_for`](Self::wait_for), and then call [`end_batch`](Self::end_batch).
+    pub(super) fn start_batch(
+        &self,
+        partition: u32,
+        select: impl FnOnce(&mut dyn FnMut(Candidate<'_>) -> bool),
+    ) -> EarlierBatches {
+        let mut table = self.table.lock();
+        table.batches += 1;
+        table.lanes[partition as usize].in_flight = Some(table.batches);
+
+        let mut earlier = EarlierBatches::new();
+        select(&mut |message| table.admit(partition, message, &mut earlier));
+        if table.deletions >= MIN_PRUNED.max(table.keys.len() / 2) {
+            table.forget_deleted();
+        }
+        earlier
+    }
+
+    /// Blocks for at most `timeout`, and returns whether the batches have ended. A batch waits only for earlier ones, so
+    /// no lanes can wait for each other.
+    pub(super) fn wait_for(&self, earlier: &EarlierBatches, timeout: Duration) -> bool {
+        let have_ended = |table: &KeyTable| {
+            let is_running =
+                |&(p, batch): &(u32, u64)| table.lanes[p as usize].in_flight == Some(batch);
+            !earlier.iter().any(is_running)
+        };
+        let mut table = self.table.lock();
+        if !have_ended(&table) {
+            self.batch_ended.wait_for(&mut table, timeout);
+        }
+        have_ended(&table)
+    }
+
+    pub(super) fn end_batch(&self, partition: u32) {
+        let mut table = self.table.lock();
+        table.lanes[partition as usize].in_flight = None;
+        if table.has_moved_keys {
+            self.batch_ended.notify_all();
+        }
+    }
+
+    /// Records a read of the stream. Returns `true` if the lane must reload its changes.
+    pub(super) fn record_read(&self, partition: u32, is_caught_up: bool) -> bool {
+        let mut table = self.table.lock();
+        let batches = table.batches;
+        let lane = &mut table.lanes[partition as usize];
+        // The read was sent after the previous one, and its messages are known by the time of the next.
+        lane.caught_up_at = lane.caught_up_at.max(lane.covered_by_last_read);
+        lane.covered_by_last_read = if is_caught_up { lane.at_last_read } else { 0 };
+        lane.at_last_read = batches;
+        std::mem::take(&mut lane.must_reload)
+    }
+
+    /// Returns the keys that the handler may have and that the current load has not found, with their last IDs.
+    pub(super) fn missing(&self, partition: u32) -> Vec<(Box<[u8]>, StreamId)> {
+        let table = self.table.lock();
+        let lane = table.lanes[partition as usize];
+        if lane.load == 1 {
+            return Vec::new();
+        }
+
+        let missing = table
+            .keys
+            .iter()
+            .filter(|(_, known)| known.is_missing(partition, lane));
+        missing
+            .map(|(key, known)| (key.clone(), known.id))
+            .collect()
+    }
+
+    /// Call after all messages of a load were delivered.
+    pub(super) fn end_load(&self, partition: u32) {
+        let table = &mut *self.table.lock();
+        let LaneProgress {
+            load, valid_from, ..
+        } = table.lanes[partition as usize];
+        if table.has_moved_keys && load > 1 && load == valid_from {
+            for (other, lane) in (0..).zip(&mut table.lanes) {
+                lane.must_reload |= other != partition;
+            }
+        }
+    }
+}
+
+impl KeyTable {
+    /// Records the message and returns `true` if it must be delivered.
+    fn admit(
+        &mut self,
+        partition: u32,
+        message: Candidate<'_>,
+        earlier: &mut EarlierBatches,
+    ) -> bool {
+        let lane = self.lanes[partition as usize];
+        let mut new = KnownKey {
+            id: message.id,
+            partition,
+            load: lane.load,
+            batch: self.batches,
+            is_deleted: message.is_deletion,
+            has_moved: false,
+        };
+        let is_stored_deletion = message.is_deletion && message.source != Source::Stream;
+        self.deletions += usize::from(message.is_deletion);
+
+        let Some(known) = self.keys.get_mut(message.key) else {
+            self.keys.insert(message.key.into(), new);
+            return !is_stored_deletion;
+        };
+
+        if message.source == Source::Missing {
+            let is_missing = known.is_missing(partition, lane);
+            if is_missing {
+                *known = KnownKey {
+                    has_moved: known.has_moved,
+                    ..new
+                };
+            }
+            return is_missing;
+        }
+
+        let is_valid = known.partition != partition || known.load >= lane.valid_from;
+        if known.partition == partition {
+            known.load = lane.load;
+        } else {
+            known.has_moved = true;
+            self.has_moved_keys = true;
+        }
+        if is_valid && (message.id, partition) <= (known.id, known.partition) {
+            return false;
+        }
+
+        let batch = (known.partition, known.batch);
+        let is_in_flight = self.lanes[known.partition as usize].in_flight == Some(known.batch);
+        if known.partition != partition && is_in_flight && !earlier.contains(&batch) {
+            earlier.push(batch);
+        }
+        let is_repeated = is_stored_deletion && known.is_deleted && is_valid;
+        new.has_moved = known.has_moved;
+        *known = new;
+        !is_repeated
+    }
+
+    /// Removes the deleted keys for which no lane can still find an older message.
+    #[cold]
+    fn forget_deleted(&mut self) {
+        let read_by_all = self.lanes.iter().map(|lane| lane.caught_up_at).min();
+        let is_needed = |known: &KnownKey| known.has_moved || Some(known.batch) >= read_by_all;
+        self.keys
+            .retain(|_, known| !known.is_deleted || is_needed(known));
+        self.deletions = 0;
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+
+    fn message(key: &str, ms: u64, is_deletion: bool) -> Candidate<'_> {
+        Candidate::read(key.as_bytes(), StreamId::new(ms, 0), is_deletion)
+    }
+
+    fn loading(partitions: u32) -> KnownKeys {
+        let keys = KnownKeys::new(partitions as usize);
+        for partition in 0..partitions {
+            keys.begin_load(partition, Reload::All);
+        }
+        keys
+    }
+
+    /// Starts a batch of one message. Returns whether it is delivered, and the batches that it must follow.
+    fn offer(keys: &KnownKeys, partition: u32, message: Candidate<'_>) -> (bool, EarlierBatches) {
+        let mut is_delivered = false;
+        let earlier = keys.start_batch(partition, |admit| is_delivered = admit(message));
+        (is_delivered, earlier)
+    }
+
+    #[test]
+    fn newer_message_of_a_moved_key_waits_for_the_older_one() {
+        let keys = loading(2);
+        assert!(offer(&keys, 0, message("a", 1, false)).0);
+
+        let (is_delivered, earlier) = offer(&keys, 1, message("a", 3, false));
+        assert!(is_delivered && !keys.wait_for(&earlier, Duration::ZERO));
+        keys.end_batch(0);
+        assert!(keys.wait_for(&earlier, Duration::ZERO));
+        assert!(!offer(&keys, 0, message("a", 2, false)).0);
+    }
+
+    #[test]
+    fn deleted_keys_are_forgotten_only_after_every_lane_has_caught_up() {
+        let keys = loading(2);
+        let delete_many = |prefix: &str| {
+            for i in 0..4 * MIN_PRUNED {
+                offer(&keys, 1, message(&format!("{prefix}{i}"), 5, true));
+                keys.record_read(1, true);
+            }
+        };
+
+        delete_many("a");
+        assert!(!offer(&keys, 0, message("a0", 1, false)).0);
+
+        for _ in 0..3 {
+            keys.record_read(0, true);
+        }
+        delete_many("b");
+        assert!(keys.table.lock().keys.len() <= 4 * MIN_PRUNED + 2);
+        assert!(!offer(&keys, 0, message("a0", 1, false)).0, "it has moved");
+    }
+
+    #[test]
+    fn only_a_full_reload_delivers_an_older_message() {
+        for (reload, is_delivered) in [(Reload::Changes, false), (Reload::All, true)] {
+            let keys = loading(1);
+            offer(&keys, 0, message("kept", 5, false));
+            offer(&keys, 0, message("gone", 6, false));
+
+            keys.begin_load(0, reload);
+            assert_eq!(offer(&keys, 0, message("kept", 4, false)).0, is_delivered);
+            let gone = (b"gone"[..].into(), StreamId::new(6, 0));
+            assert_eq!(keys.missing(0), [gone]);
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! What a live reader adds to an ordered lane: it knows when it is loaded, and can start with the latest message per key.
+//!
+//! - `status`: whether each partition is loaded. The consumer's handle waits for it.
+//! - `backlog`: finds out when a lane has read the messages that its stream held, and whether it got them all.
+//! - `snapshot`: delivers the values of a partition's index. `page` turns them into a batch.
+//! - `known_keys`: the message that the handler has for each key, so that it never receives an older one.
+
+mod backlog;
+mod known_keys;
+mod page;
+mod snapshot;
+mod status;
+
+use std::{sync::Arc, time::Duration};
+
+pub(crate) use self::status::LoadStatus;
+use self::{
+    backlog::Backlog,
+    known_keys::{KnownKeys, Reload},
+    snapshot::Snapshot,
+};
+use super::{committer::Committer, gap_check::ReadPosition};
+use crate::{
+    config::StartFrom,
+    consumer::lane::{Control, FetchResult, FetchedBatch, Fetcher, LaneSpec},
+    error::Result,
+    metrics::LaneCounter,
+    net::{Connection, commands::StreamInfo},
+    services::{ConsumerEnv, MAX_BRIEF_BLOCK},
+};
+
+/// How long a read blocks while workers have the last messages of the backlog. The lane follows them between reads.
+const WORKERS_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The state that the lanes of a live reader share.
+pub(crate) struct LiveReader {
+    pub(crate) status: LoadStatus,
+    /// By partition, the end of its stream when the reader started, if that is known.
+    ends: Vec<Option<ReadPosition>>,
+    /// Set for [`StartFrom::LatestPerKey`].
+    keys: Option<Arc<KnownKeys>>,
+}
+
+impl LiveReader {
+    /// Reads the ends of the streams, if the reader starts before them.
+    pub(super) fn start(
+        connection: &mut Connection,
+        env: &ConsumerEnv,
+        streams: &[Box<[u8]>],
+    ) -> Result<Self> {
+        let has_backlog =
+            env.settings.start_after.is_some() || env.settings.start_from != StartFrom::Now;
+        let is_latest = env.settings.start_from == StartFrom::LatestPerKey;
+
+        let mut ends = Vec::new();
+        if has_backlog && !is_latest {
+            // After an error, the lane tries again and reports it.
+            let infos = StreamInfo::each_without_bodies(connection, streams, env.timeout)?;
+            ends.extend(
+                infos
+                    .iter()
+                    .map(|info| info.as_ref().ok().map(backlog::end_of)),
+            );
+        }
+        Ok(Self {
+            status: LoadStatus::new(if has_backlog { streams.len() } else { 0 }),
+            ends,
+            keys: is_latest.then(|| Arc::new(KnownKeys::new(streams.len()))),
+        })
+    }
+}
+
+/// What the lane does next.
+pub(super) enum LiveStep {
+    Read,
+    /// Like `Read`, but the cursor has moved, so earlier checks of the stream no longer apply.
+    ReadAfterSeek,
+    /// The batch has messages that are not from the stream, and must not move the position.
+    DeliverPage,
+}
+
+/// The part of one lane that only a live reader has.
+pub(super) struct LiveLane {
+    reader: Arc<LiveReader>,
+    partition: u32,
+    /// Set during a load.
+    backlog: Option<Backlog>,
+    /// The lane's count of skipped messages before the load.
+    earlier_skips: u64,
+    /// The messages of loads that were skipped, and not delivered again since.
+    skipped: u64,
+    snapshot: Option<Snapshot>,
+}
+
+impl LiveLane {
+    pub(super) fn new(reader: &Arc<LiveReader>, env: &ConsumerEnv, spec: &LaneSpec) -> Self {
+        let partition = spec.id.number();
+        let end = reader.ends.get(partition as usize).copied().flatten();
+        Self {
+            reader: Arc::clone(reader),
+            partition,
+            backlog: reader
+                .status
+                .is_loading(partition)
+                .then(|| Backlog::new(end)),
+            earlier_skips: 0,
+            skipped: 0,
+            snapshot: reader
+                .keys
+                .as_ref()
+                .map(|keys| Snapshot::new(keys, env, partition)),
+        }
+    }
+
+    /// Returns `true` if the lane must call [`step`](Self::step) before its next read, so it cannot read ahead.
+    pub(super) fn has_step(&self) -> bool {
+        match &self.snapshot {
+            Some(snapshot) => self.backlog.is_some() || snapshot.has_step(),
+            None => self.backlog.as_ref().is_some_and(Backlog::lacks_end),
+        }
+    }
+
+    /// Returns `true` while a loss of messages would make the load incomplete.
+    pub(super) fn is_reading_backlog(&self) -> bool {
+        self.backlog.as_ref().is_some_and(|b| !b.is_read())
+    }
+
+    /// Returns how often to follow the workers, if they have the last messages of the load.
+    pub(super) fn workers_poll_interval(&self) -> Option<Duration> {
+        let is_read = self.backlog.as_ref().is_some_and(Backlog::is_read);
+        (is_read && self.snapshot.is_none()).then_some(WORKERS_POLL_INTERVAL)
+    }
+
+    /// Limits `BLOCK` during a load, which must end without another message.
+    pub(super) fn max_block(&self) -> Duration {
+        match &self.snapshot {
+            _ if self.backlog.is_some() => self.workers_poll_interval().unwrap_or(Duration::ZERO),
+            Some(snapshot) if snapshot.is_requested() => Duration::ZERO,
+            // The handler's values are outdated until a check finds the gap.
+            Some(_) => MAX_BRIEF_BLOCK,
+            None => Duration::MAX,
+        }
+    }
+
+    /// Makes the requests that precede a read. No read may be outstanding.
+    #[cold]
+    pub(super) fn step(
+        &mut self,
+        fetcher: &mut Fetcher,
+        batch: &mut FetchedBatch,
+        control: &Control,
+        committer: &mut Committer,
+    ) -> Result<LiveStep> {
+        if let Some(snapshot) = &mut self.snapshot {
+            snapshot.check_index(&mut fetcher.io, control)?;
+            if let Some(reload) = snapshot.due_load() {
+                // The first load of a partition that was added later does not count.
+                if snapshot.has_loaded() {
+                    self.reader.status.restart(self.partition);
+                }
+                self.earlier_skips = control.stats().get(LaneCounter::Skipped);
+                if reload == Reload::All {
+                    self.skipped = 0;
+                }
+
+                // The index has usually passed an end that is read first, so the load waits for no later message.
+                let backlog = self.backlog.insert(Backlog::new(None));
+                backlog.find_end(&mut fetcher.io, control)?;
+                let start = snapshot.begin(&mut fetcher.io, control)?;
+                committer.set(start.id, start.ordinal);
+                committer.seek(fetcher, control);
+                committer.report_base(control);
+                return Ok(LiveStep::ReadAfterSeek);
+            }
+        }
+
+        let Some(backlog) = &mut self.backlog else {
+            return Ok(LiveStep::Read);
+        };
+        backlog.find_end(&mut fetcher.io, control)?;
+        if let Some(snapshot) = &mut self.snapshot
+            && snapshot.next_page(&mut fetcher.io, batch, control, backlog.is_read())?
+        {
+            return Ok(LiveStep::DeliverPage);
+        }
+        Ok(LiveStep::Read)
+    }
+
+    /// Call after each read of the stream, before its entries are counted. `from` is the cursor before that read. Can
+    /// shorten the batch, and returns the result to use.
+    pub(super) fn on_read(
+        &mut self,
+        mut fetched: FetchResult,
+        fetcher: &mut Fetcher,
+        batch: &mut FetchedBatch,
+        from: ReadPosition,
+    ) -> FetchResult {
+        if let Some(snapshot) = &mut self.snapshot {
+            // A truncated reply closes the connection.
+            let is_full = fetched == FetchResult::Entries { full: true };
+            snapshot.on_read(!is_full && fetcher.io.is_connected());
+        }
+        if let Some(backlog) = &mut self.backlog
+            && backlog.on_read(fetcher, batch, from)
+        {
+            fetched = FetchResult::Entries { full: false };
+        }
+        fetched
+    }
+
+    /// Removes the messages of a read that are not newer than what the handler has for their key.
+    pub(super) fn filter(&mut self, batch: &mut FetchedBatch, control: &Control) {
+        if let Some(snapshot) = &mut self.snapshot {
+            snapshot.filter(batch, control);
+        }
+    }
+
+    /// Call when no handler call of this lane can be running or follow, before the next read.
+    pub(super) fn end_batch(&mut self) {
+        if let Some(snapshot) = &mut self.snapshot {
+            snapshot.end_batch();
+        }
+    }
+
+    /// Acts on the gaps that the lane has reported, and ends the load if it is over.
+    pub(super) fn update(&mut self, control: &Control, committer: &Committer) {
+        let status = &self.reader.status;
+        match (control.take_gap(), &mut self.snapshot) {
+            (Some(gap), Some(snapshot)) => {
+                snapshot.request(if gap.is_rollback() {
+                    Reload::All
+                } else {
+                    Reload::Changes
+                });
+                status.restart(self.partition);
+            }
+            (Some(gap), None) => status.note_incomplete(self.partition, gap.to_string()),
+            (None, _) => {}
+        }
+
+        let is_over = |backlog: &mut Backlog| {
+            backlog.is_handled(committer.position().id)
+                && self.snapshot.as_ref().is_none_or(Snapshot::is_complete)
+        };
+        let Some(backlog) = self.backlog.take_if(is_over) else {
+            return;
+        };
+
+        self.skipped += control.stats().get(LaneCounter::Skipped) - self.earlier_skips;
+        let mut problem = backlog.into_problem();
+        if let Some(snapshot) = &mut self.snapshot {
+            // The index has what the stream has lost.
+            if problem.take().is_some() {
+                snapshot.request(Reload::Changes);
+            }
+            if snapshot.due_load().is_some() {
+                return;
+            }
+            problem = snapshot.problem(control);
+        }
+
+        let skipped = self.skipped;
+        let skips = || format!("{skipped} messages were skipped after a failure; fix the handler");
+        if let Some(problem) = problem.or_else(|| (skipped > 0).then(skips)) {
+            status.note_incomplete(self.partition, problem);
+        }
+        status.finish(self.partition);
+    }
+
+    /// Call when the lane abandons its messages. Unless it exits, it reads them again.
+    pub(super) fn close(&mut self, exits: bool) {
+        self.end_batch();
+        if exits {
+            self.reader.status.stop(self.partition);
+            return;
+        }
+
+        if let Some(backlog) = &mut self.backlog {
+            backlog.rewind();
+        }
+        if let Some(snapshot) = &mut self.snapshot {
+            snapshot.request(Reload::All);
+            self.reader.status.restart(self.partition);
+        }
+    }
+}

@@ -1,0 +1,360 @@
+//! Delivers the latest message of each key of a partition, and again when the lane may have missed a change.
+//!
+//! A load moves the cursor to the point that the index has reached, and scans the index. The lane reads the stream between
+//! the pages, so that a long scan cannot fall behind the retention. [`KnownKeys`] puts the two sources in order.
+
+use std::{mem, sync::Arc, time::Duration};
+
+use super::{
+    known_keys::{Candidate, EarlierBatches, KnownKeys, Reload},
+    page::{Page, parse_scan},
+};
+use crate::{
+    base::clock,
+    consumer::{
+        lane::{CHECK_INTERVAL, Control, FetchedBatch, Gap, GapCause, INTERRUPTS, LaneIo},
+        ordered::gap_check::ReadPosition,
+    },
+    error::{Error, ErrorKind, Result},
+    metrics::Loss,
+    services::ConsumerEnv,
+    topic::latest::{IndexHead, PageSize, describe_missed},
+    wire::{DELETION, LatestEntry, StreamId, resp},
+};
+
+const OPERATION: &str = "read the latest messages";
+
+/// The interval between checks for a restart of the index, which equals that of the checks for gaps.
+const CHECK_INTERVAL_MS: u64 = 2000;
+
+/// The minimum time from the start of one load to the next, so that a lasting cause does not occupy the server.
+const MIN_LOAD_INTERVAL_MS: u64 = 100;
+
+/// While the lane is behind, this many reads of the stream precede each page.
+const MAX_READS_PER_PAGE: u32 = 8;
+
+const DELETIONS_PER_PAGE: usize = 500;
+
+enum Stage {
+    /// Holds the cursor of `HSCAN`.
+    Scanning(Vec<u8>),
+    /// The lane has yet to read the entries that the index lacks.
+    Scanned,
+    /// Holds the keys that the handler has and the index does not.
+    Deleting(Vec<(Box<[u8]>, StreamId)>),
+    Complete,
+}
+
+/// Loads the index of one partition.
+pub(super) struct Snapshot {
+    keys: Arc<KnownKeys>,
+    partition: u32,
+    index: String,
+    stage: Stage,
+    requested: Option<Reload>,
+    /// As of the last load.
+    head: Option<IndexHead>,
+    /// The times of the next check and of the earliest next load, on the coarse clock.
+    check_ms: u64,
+    load_ms: u64,
+    reads_until_page: u32,
+    page_size: PageSize,
+    page: Page,
+    has_batch: bool,
+}
+
+impl Snapshot {
+    pub(super) fn new(keys: &Arc<KnownKeys>, env: &ConsumerEnv, partition: u32) -> Self {
+        let co_located = env.topic_settings.co_locate_partitions;
+        Self {
+            keys: Arc::clone(keys),
+            partition,
+            index: env
+                .key_names
+                .latest_index(&env.topic, partition, co_located),
+            stage: Stage::Complete,
+            requested: Some(Reload::All),
+            head: None,
+            check_ms: 0,
+            load_ms: 0,
+            reads_until_page: 0,
+            page_size: PageSize::default(),
+            page: Page::default(),
+            has_batch: false,
+        }
+    }
+
+    pub(super) fn request(&mut self, reload: Reload) {
+        self.requested = self.requested.max(Some(reload));
+    }
+
+    pub(super) fn is_requested(&self) -> bool {
+        self.requested.is_some()
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        matches!(self.stage, Stage::Complete)
+    }
+
+    pub(super) fn has_step(&self) -> bool {
+        self.requested.is_some() || clock::coarse_ms() >= self.check_ms
+    }
+
+    /// Returns the load that must begin now. A reload of the changes follows the current load, which could otherwise never
+    /// reach its last keys.
+    pub(super) fn due_load(&self) -> Option<Reload> {
+        self.requested
+            .filter(|reload| *reload == Reload::All || self.is_complete())
+    }
+
+    pub(super) fn has_loaded(&self) -> bool {
+        self.keys.has_loaded(self.partition)
+    }
+
+    /// Returns why the last load may lack a message.
+    pub(super) fn problem(&self, control: &Control) -> Option<String> {
+        let missed = self.head.map(|head| head.missed).filter(|n| *n > 0)?;
+        let env = control.env();
+        Some(describe_missed(&env.key_names, &env.topic, missed))
+    }
+
+    fn read_head(&mut self, io: &mut LaneIo, control: &Control) -> Result<IndexHead> {
+        let timeout = control.settings().read_timeout;
+        let head = IndexHead::read(
+            io.connection(OPERATION)?,
+            control.key(),
+            self.index.as_bytes(),
+            timeout,
+        );
+        self.check_ms = clock::coarse_ms() + CHECK_INTERVAL_MS;
+        head.map_err(|e| self.add_context(control, e))
+    }
+
+    fn add_context(&self, control: &Control, e: Error) -> Error {
+        control.error_at(self.index.as_bytes(), e.with_operation(OPERATION))
+    }
+
+    /// Requests a load if the index has restarted, or if an operator has accepted its missed entries.
+    pub(super) fn check_index(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
+        let is_due = self.is_complete() && clock::coarse_ms() >= self.check_ms;
+        let Some(loaded) = self.head.filter(|_| is_due) else {
+            return Ok(());
+        };
+
+        let head = self.read_head(io, control)?;
+        if head.epoch != loaded.epoch {
+            self.request(Reload::All);
+        } else if head.missed < loaded.missed {
+            self.request(Reload::Changes);
+        }
+        Ok(())
+    }
+
+    /// Begins the requested load. Returns the position after which the lane must read.
+    pub(super) fn begin(&mut self, io: &mut LaneIo, control: &Control) -> Result<ReadPosition> {
+        control.sleep(Duration::from_millis(
+            self.load_ms.saturating_sub(clock::coarse_ms()),
+        ));
+        self.load_ms = clock::coarse_ms() + MIN_LOAD_INTERVAL_MS;
+
+        let head = self.read_head(io, control)?;
+        let has_restarted = self.head.is_some_and(|last| last.epoch != head.epoch);
+        let requested = self.requested.take().filter(|_| !has_restarted);
+        self.keys
+            .begin_load(self.partition, requested.unwrap_or(Reload::All));
+
+        self.head = Some(head);
+        self.reads_until_page = 0;
+        self.stage = if head.has_values {
+            Stage::Scanning(b"0".to_vec())
+        } else {
+            Stage::Scanned
+        };
+        Ok(ReadPosition {
+            id: head.last,
+            ordinal: Some(head.ordinal),
+        })
+    }
+
+    /// Continues the load if it is its turn. Returns `true` if `batch` then has messages to deliver.
+    pub(super) fn next_page(
+        &mut self,
+        io: &mut LaneIo,
+        batch: &mut FetchedBatch,
+        control: &Control,
+        has_read_backlog: bool,
+    ) -> Result<bool> {
+        if self.reads_until_page > 0 && matches!(self.stage, Stage::Scanning(_)) {
+            return Ok(false);
+        }
+        self.reads_until_page = MAX_READS_PER_PAGE;
+
+        if matches!(self.stage, Stage::Scanned) && has_read_backlog {
+            self.finish_scan(io, control)?;
+        }
+        match &mut self.stage {
+            Stage::Scanning(_) => self.scan(io, control)?,
+            Stage::Deleting(missing) if missing.is_empty() => {
+                self.keys.end_load(self.partition);
+                self.stage = Stage::Complete;
+            }
+            Stage::Deleting(missing) => {
+                let rest = missing.len().saturating_sub(DELETIONS_PER_PAGE);
+                let (keys, page) = (missing.split_off(rest), &mut self.page);
+                // Another partition may have a message for the key by now.
+                let earlier = self.keys.start_batch(self.partition, |admit| {
+                    for (key, id) in keys {
+                        if admit(Candidate::missing(&key)) {
+                            page.push_deletion(&key, id);
+                        }
+                    }
+                });
+                self.wait_for(&earlier, control);
+            }
+            Stage::Scanned | Stage::Complete => {}
+        }
+
+        let has_messages = self.page.move_to(batch);
+        if !has_messages {
+            self.end_batch();
+        }
+        Ok(has_messages)
+    }
+
+    /// Reads one page of the index, and keeps its values that are new to the handler.
+    fn scan(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
+        let Stage::Scanning(cursor) = &self.stage else {
+            return Ok(());
+        };
+        let count = self.page_size.get().to_string();
+        let command = [
+            b"HSCAN",
+            self.index.as_bytes(),
+            cursor,
+            b"COUNT",
+            count.as_bytes(),
+        ];
+        let reply = io
+            .connection(OPERATION)?
+            .request(control.settings().read_timeout, |out| {
+                resp::encode_command(out, &command)
+            })
+            .map_err(|e| self.add_context(control, e))?;
+
+        let (cursor, values) = parse_scan(reply).map_err(|e| self.add_context(control, e))?;
+        let entries: Option<Vec<_>> = values.iter().map(|(_, v)| LatestEntry::parse(v)).collect();
+        let entries = entries.ok_or_else(|| self.add_context(control, corrupt_value_error()))?;
+
+        // The lane has not read this entry yet, but must notice if a failover loses it.
+        if let Some(newest) = entries.iter().map(|entry| entry.id).max() {
+            control.spec().history.record_if_newer(newest);
+        }
+        let page = &mut self.page;
+        let earlier = self.keys.start_batch(self.partition, |admit| {
+            for ((key, _), entry) in values.iter().zip(&entries) {
+                if admit(Candidate::stored(key, entry.id, entry.is_deletion())) {
+                    page.push(entry);
+                }
+            }
+        });
+
+        self.page_size.update(reply.bytes().len());
+        self.stage = match cursor {
+            b"0" => Stage::Scanned,
+            next => Stage::Scanning(next.to_vec()),
+        };
+        self.wait_for(&earlier, control);
+        Ok(())
+    }
+
+    /// Checks that the scan has seen the whole index, and finds the keys that it no longer has.
+    fn finish_scan(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
+        let head = self.read_head(io, control)?;
+        if self
+            .head
+            .replace(head)
+            .is_some_and(|first| first.epoch != head.epoch)
+        {
+            self.request(Reload::All);
+            return Ok(());
+        }
+        if head.missed == 0 {
+            self.stage = Stage::Deleting(self.keys.missing(self.partition));
+            return Ok(());
+        }
+
+        // A key that is missing now need not have been deleted.
+        self.stage = Stage::Deleting(Vec::new());
+        let spec = control.spec();
+        let gap = Gap {
+            topic: Arc::clone(&spec.topic),
+            consumer: Arc::clone(&spec.consumer),
+            partition: spec.id,
+            position: head.last,
+            first: None,
+            lost: Some(head.missed),
+            cause: GapCause::Removed,
+            resumes_after: head.last,
+        };
+        control.report_loss(Loss::Gap(&gap));
+        control.call_gap_hook(&gap);
+        control.take_gap(); // Another load would not find these messages.
+        Ok(())
+    }
+
+    pub(super) fn on_read(&mut self, is_caught_up: bool) {
+        self.reads_until_page = if is_caught_up {
+            0
+        } else {
+            self.reads_until_page.saturating_sub(1)
+        };
+
+        let has_all_keys = self.is_complete() && self.requested.is_none();
+        if self
+            .keys
+            .record_read(self.partition, is_caught_up && has_all_keys)
+        {
+            self.request(Reload::Changes);
+        }
+    }
+
+    /// Removes the messages of a read that are not new to the handler. A message without a key always is.
+    pub(super) fn filter(&mut self, batch: &mut FetchedBatch, control: &Control) {
+        let (bytes, records) = batch.records_mut();
+        let earlier = self.keys.start_batch(self.partition, |admit| {
+            records.retain(|record| {
+                let key = record.key.of(bytes);
+                let is_deletion = record.message_type.of(bytes) == DELETION.as_bytes();
+                key.is_empty() || admit(Candidate::read(key, record.id, is_deletion))
+            });
+        });
+        self.wait_for(&earlier, control);
+    }
+
+    /// Blocks until other lanes have delivered the older messages for the keys of the new batch.
+    fn wait_for(&mut self, earlier: &EarlierBatches, control: &Control) {
+        self.has_batch = true;
+        while !earlier.is_empty()
+            && !self.keys.wait_for(earlier, CHECK_INTERVAL)
+            && !control.has_signal(INTERRUPTS)
+        {}
+    }
+
+    pub(super) fn end_batch(&mut self) {
+        if mem::take(&mut self.has_batch) {
+            self.keys.end_batch(self.partition);
+        }
+    }
+}
+
+/// Other lanes must not wait for the batch of a lane that has panicked.
+impl Drop for Snapshot {
+    fn drop(&mut self) {
+        self.end_batch();
+    }
+}
+
+fn corrupt_value_error() -> Error {
+    let message = "the hash has a value that is not a message; delete that field";
+    Error::new(ErrorKind::Malformed, OPERATION, message)
+}

@@ -1,0 +1,190 @@
+//! Keeps the latest message of each key (`keep_latest`). `wire::latest` has the format of a partition's index.
+//!
+//! **An index is the result of applying all entries of its stream up to one ID, in order.** The script that appends an
+//! entry also applies it. Another client, or a publisher that has not seen the setting yet, appends without that. The
+//! next appends and `upkeep` then apply those entries first, and a reader gets them from the stream.
+//!
+//! The head of an index has these values:
+//!
+//! | Value | Meaning |
+//! |---|---|
+//! | `last`, `count` | The ID and the ordinal of the last entry that was applied |
+//! | `missed` | The number of entries that were removed before they were applied. Any value may then be outdated |
+//! | `starts_until` | Until this time, `keep_latest` was being turned on. A missed entry from then restarts the index |
+//! | `epoch` | The number of restarts, so that readers notice them |
+//! | `deletions`, `cursor` | The deletions since the last search for them began, and the progress of that search |
+//!
+//! A key can be in several indexes, for example after the topic has grown. The value with the highest ID wins. A deletion
+//! is therefore stored like any other value, and `upkeep` removes it unless it hides one in another partition.
+
+mod upkeep;
+
+use std::time::Duration;
+
+pub(crate) use self::upkeep::Upkeep;
+use super::metadata::TopicRef;
+use crate::{
+    base::{Deadline, clock, log},
+    error::{Error, Result},
+    net::{
+        Connection,
+        commands::{self, Work},
+        scripts::{EvalMode, NO_ARGS, scripts, write_despite_oom},
+    },
+    wire::{
+        Keys, StreamId,
+        topic::{LATEST_VERSION, field},
+    },
+};
+
+scripts! {
+    READ_HEAD = "read_head", "no-writes", [map, "prelude/head"];
+    CHANGE_HEAD = "change_head", "allow-oom", [clock, map, permission, work, "prelude/head", "prelude/index"];
+}
+
+/// How long publishers can take to follow the setting: three refreshes of their metadata.
+const START_TIME: Duration = Duration::from_secs(15);
+
+/// The most values in one page of an index, and their size. The server reads either in under 0.5 ms.
+const MAX_PAGE_VALUES: usize = 500;
+const PAGE_BYTES: usize = 128 * 1024;
+
+/// The number of values to request in a page of an index. It follows the size of the last page.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PageSize(usize);
+
+impl Default for PageSize {
+    fn default() -> Self {
+        Self(4)
+    }
+}
+
+impl PageSize {
+    pub(crate) fn get(self) -> usize {
+        self.0
+    }
+
+    pub(crate) fn update(&mut self, bytes: usize) {
+        let fitting = self.0 * PAGE_BYTES / bytes.max(1);
+        self.0 = fitting.clamp(1, MAX_PAGE_VALUES.min(4 * self.0));
+    }
+}
+
+/// The point of its stream that an index has reached.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct IndexHead {
+    pub(crate) epoch: u64,
+    pub(crate) last: StreamId,
+    pub(crate) ordinal: u64,
+    pub(crate) missed: u64,
+    /// If `false`, the index is about to restart. The head describes the result, and the values must be ignored.
+    pub(crate) has_values: bool,
+}
+
+impl IndexHead {
+    /// Blocks for one round trip.
+    pub(crate) fn read(
+        c: &mut Connection,
+        stream: &[u8],
+        index: &[u8],
+        timeout: Duration,
+    ) -> Result<Self> {
+        // The role of a live reader has no `EVALSHA`.
+        let script = READ_HEAD.command(EvalMode::Eval, (stream, index), NO_ARGS);
+        let (epoch, last, ordinal, missed, has_values): (_, String, _, _, _) =
+            c.query(&script, timeout)?;
+        Ok(Self {
+            epoch,
+            last: last.parse()?,
+            ordinal,
+            missed,
+            has_values,
+        })
+    }
+}
+
+/// A change to all indexes of a topic.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(not(feature = "admin"), allow(dead_code))]
+pub(crate) enum IndexChange {
+    /// Begins the time in which `keep_latest` is being turned on.
+    Start,
+    /// Sets the number of missed entries to zero.
+    AcceptMissed,
+    /// Removes all values. The entries that the stream still has are applied again.
+    Restart,
+}
+
+/// Makes a change in one round trip per partition. Returns the number of missed entries before it.
+pub(crate) fn change_indexes(
+    c: &mut Connection,
+    topic: TopicRef<'_>,
+    partitions: u32,
+    change: IndexChange,
+    deadline: Deadline,
+) -> Result<u64> {
+    let name = match change {
+        IndexChange::Start => "start",
+        IndexChange::AcceptMissed => "accept",
+        IndexChange::Restart => "restart",
+    };
+    let args = (name, clock::ceil_ms(START_TIME));
+    let keys = |p| (topic.stream(p), topic.latest_index(p));
+    let change = |p| CHANGE_HEAD.invoke::<u64>(c, keys(p), args, deadline);
+    (0..partitions).map(change).sum()
+}
+
+/// Records `keep_latest` for an existing plain topic. [`Upkeep`] then applies its retained entries.
+pub(crate) fn turn_on(
+    c: &mut Connection,
+    topic: TopicRef<'_>,
+    partitions: u32,
+    deadline: Deadline,
+) -> Result<()> {
+    change_indexes(c, topic, partitions, IndexChange::Start, deadline)?;
+
+    let meta = topic.keys.topic_meta(topic.name);
+    let write = commands::hset(&meta, (field::VERSION, LATEST_VERSION)).into_cmd();
+    write_despite_oom(c, meta.as_bytes(), &[write], deadline.remaining())?;
+    log::info!(
+        "the topic now keeps the latest message of each key, starting with its retained messages (topic={})",
+        topic.name
+    );
+    Ok(())
+}
+
+/// Returns whether any of the first `partitions` is known to have an index.
+pub(super) fn has_indexes(
+    c: &mut Connection,
+    topic: TopicRef<'_>,
+    partitions: u32,
+    deadline: Deadline,
+) -> Result<bool> {
+    let probes = (0..partitions).map(|p| commands::exists(topic.latest_index(p)));
+    let found = commands::run_each(c, probes, deadline)?;
+    Ok(found.iter().any(|exists| matches!(exists, Ok(true))))
+}
+
+/// Returns the error for reading the latest messages of a topic that does not keep them.
+pub(crate) fn not_kept_error(keys: &Keys, topic: &str) -> Error {
+    let command = keys
+        .commands
+        .build("topics alter {T} --keep-latest true", topic, "");
+    Error::config(format!(
+        "topic {topic:?} does not keep the latest message of each key; turn that on with `{command}`"
+    ))
+}
+
+/// Describes `missed` entries, and the remedy.
+pub(crate) fn describe_missed(keys: &Keys, topic: &str, missed: u64) -> String {
+    let command = keys
+        .commands
+        .build("topics alter {T} --keep-latest true", topic, "");
+    format!(
+        "{missed} messages were trimmed before they were recorded as the latest of their key, so keys can be \
+         missing or outdated; publish the current value of each key again, and then run `{command}`"
+    )
+}
+
+/// The work of applying one entry.
+const ENTRY_WORK: Work = Work::SCRIPT_WRITE;

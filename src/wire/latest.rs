@@ -1,0 +1,76 @@
+//! The stored form of a topic's latest messages (`keep_latest`).
+//!
+//! Each partition has an *index*: a hash from a message's key to that key's newest entry. A value is a sequence of
+//! `MessagePack` strings: the entry's ID, and then the names and values of its fields. A deletion is an entry of the type
+//! [`DELETION`]. The field with the empty name is the index's head, which only scripts read.
+
+use std::iter;
+
+use rmp::decode;
+
+use super::{entry::Entry, id::StreamId};
+
+/// The type of a message that deletes its key. The scripts in `topic/latest` have the same text.
+pub(crate) const DELETION: &str = "streamlane-deletion";
+
+/// A value of an index.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LatestEntry<'a> {
+    pub(crate) id: StreamId,
+    fields: &'a [u8],
+    pub(crate) pair_count: usize,
+}
+
+impl<'a> LatestEntry<'a> {
+    /// Returns `None` if the value is corrupt.
+    pub(crate) fn parse(mut value: &'a [u8]) -> Option<Self> {
+        let id = StreamId::parse(read_string(&mut value)?)?;
+        let fields = value;
+
+        let mut pair_count = 0;
+        while !value.is_empty() {
+            read_string(&mut value)?;
+            read_string(&mut value)?;
+            pair_count += 1;
+        }
+        Some(Self {
+            id,
+            fields,
+            pair_count,
+        })
+    }
+
+    /// Returns the names and values of the fields.
+    pub(crate) fn pairs(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
+        let mut rest = self.fields;
+        iter::from_fn(move || read_string(&mut rest).zip(read_string(&mut rest)))
+    }
+
+    pub(crate) fn is_deletion(&self) -> bool {
+        Entry::from_pairs(self.pairs()).is_ok_and(|e| e.message_type == DELETION.as_bytes())
+    }
+}
+
+fn read_string<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = decode::read_str_len(bytes).ok()?;
+    bytes.split_off(..len as usize)
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn value_is_parsed_only_if_it_is_complete() {
+        let value = b"\xa35-1\xa1b\xa2\x00\xff\xa1t\xa0";
+        let entry = LatestEntry::parse(value).unwrap();
+
+        assert_eq!((entry.id, entry.pair_count), (StreamId::new(5, 1), 2));
+        let pairs: [(&[u8], &[u8]); 2] = [(b"b", b"\x00\xff"), (b"t", b"")];
+        assert!(entry.pairs().eq(pairs));
+        assert!(!entry.is_deletion());
+        for len in [0, 3, 5, 6, 8, 11] {
+            assert!(LatestEntry::parse(&value[..len]).is_none(), "{len}");
+        }
+    }
+}
