@@ -30,7 +30,7 @@ const TOPIC: &str = "holds";
 const CONSUMER: &str = "reader";
 const KB: usize = 1000;
 /// Replaces the 5 s between two rounds of housekeeping. A shorter observation includes fewer unrelated pauses.
-const REFRESH: Duration = Duration::from_millis(100);
+pub(crate) const REFRESH: Duration = Duration::from_millis(100);
 
 /// Prepares an operation, runs it, and returns its hold.
 type Operation = fn(&Stage<'_>) -> BenchResult<Duration>;
@@ -57,8 +57,7 @@ const OPERATIONS: [(&str, Operation); 9] = [
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let cases = OPERATIONS.map(|(label, operation)| {
         Case::new(label, move || {
-            let server = bench.start_server()?;
-            let hold = operation(&Stage { bench, server })?;
+            let hold = operation(&Stage::start(bench)?)?;
             Ok(vec![hold.as_secs_f64() * 1e3])
         })
     });
@@ -190,7 +189,7 @@ fn register_consumer(streams: &Streams) -> BenchResult<()> {
     Ok(())
 }
 
-fn wait_until(condition: impl FnMut() -> bool) -> BenchResult<()> {
+pub(crate) fn wait_until(condition: impl FnMut() -> bool) -> BenchResult<()> {
     if !eventually(TIMEOUT, condition) {
         return Err("timed out waiting for the operation".into());
     }
@@ -198,12 +197,17 @@ fn wait_until(condition: impl FnMut() -> bool) -> BenchResult<()> {
 }
 
 /// An empty server for one operation.
-struct Stage<'a> {
+pub(crate) struct Stage<'a> {
     bench: &'a Bench,
-    server: PrivateServer,
+    pub(crate) server: PrivateServer,
 }
 
-impl Stage<'_> {
+impl<'a> Stage<'a> {
+    pub(crate) fn start(bench: &'a Bench) -> BenchResult<Self> {
+        let server = bench.start_server()?;
+        Ok(Self { bench, server })
+    }
+
     fn open(&self, topic: TopicSettings) -> BenchResult<Streams> {
         let settings = Settings::default().url(self.server.tcp_url());
         let streams = Streams::open(settings.with_topic(TOPIC, topic.clone()))?;
@@ -235,11 +239,14 @@ impl Stage<'_> {
     }
 
     /// Scales a count with `--entries`, which a smoke test lowers.
-    fn scaled(&self, count: u64) -> u64 {
+    pub(crate) fn scaled(&self, count: u64) -> u64 {
         (count * self.bench.options.entries / Options::default().entries).max(2)
     }
 
-    fn longest_hold(&self, operation: impl FnOnce() -> BenchResult<()>) -> BenchResult<Duration> {
+    pub(crate) fn longest_hold(
+        &self,
+        operation: impl FnOnce() -> BenchResult<()>,
+    ) -> BenchResult<Duration> {
         let mut connection = RawConnection::tcp(self.server.port())?;
         let ping = command(&[b"PING"]);
         let (report_start, started) = mpsc::channel();

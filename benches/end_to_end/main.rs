@@ -25,6 +25,7 @@ mod holds;
 mod lanes;
 mod large_messages;
 mod latency;
+mod latest;
 mod load;
 mod machine;
 mod meter;
@@ -95,6 +96,7 @@ const GROUPS: &[fn(&Bench) -> BenchResult<()>] = &[
     latency::measure,
     outage::measure,
     holds::measure,
+    latest::measure,
     persistence::measure,
     durable::measure,
     replicas::measure,
