@@ -130,6 +130,8 @@ macro_rules! pages {
 [guarantees#rare-cases]: crate::guide::guarantees#rare-cases
 [interoperability#importing-settings]: crate::guide::interoperability#importing-settings
 [interoperability#sharing-a-topic]: crate::guide::interoperability#sharing-a-topic
+[live readers#other-clients]: crate::guide::live_readers#other-clients
+[live readers#the-latest-message-per-key]: crate::guide::live_readers#the-latest-message-per-key
 [low latency#rules]: crate::guide::low_latency#rules
 [low latency#the-server]: crate::guide::low_latency#the-server
 [operations#alerts]: crate::guide::operations#alerts
@@ -141,6 +143,7 @@ macro_rules! pages {
 [performance#packed-topics]: crate::guide::performance#packed-topics
 [performance#persistence]: crate::guide::performance#persistence
 [performance#running-the-benchmarks]: crate::guide::performance#running-the-benchmarks
+[performance#the-latest-message-per-key]: crate::guide::performance#the-latest-message-per-key
 [performance#tuning]: crate::guide::performance#tuning
 [production#delay-every-start]: crate::guide::production#delay-every-start
 [production#start-and-check]: crate::guide::production#start-and-check
@@ -149,7 +152,6 @@ macro_rules! pages {
 [publishing#reliable-publishing]: crate::guide::publishing#reliable-publishing
 [publishing#sharing-a-handle]: crate::guide::publishing#sharing-a-handle
 [publishing#timeouts]: crate::guide::publishing#timeouts
-[recipes#the-latest-value-per-key]: crate::guide::recipes#the-latest-value-per-key
 [recipes#totals-per-time-window]: crate::guide::recipes#totals-per-time-window
 [retention#changing-the-limits]: crate::guide::retention#changing-the-limits
 [retention#server-memory]: crate::guide::retention#server-memory

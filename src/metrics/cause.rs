@@ -39,7 +39,7 @@ causes! {
     Migrating = "migrating",
     /// Redis rejects a read, a write or a new connection, or the consumer's set-up is faulty.
     Refused = "refused",
-    /// A consumer has not started to read yet.
+    /// A consumer has not started to read yet, or a live reader that delays readiness is not loaded.
     Starting = "starting",
     /// No live instance owns a partition.
     Unassigned = "unassigned",

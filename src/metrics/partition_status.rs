@@ -64,8 +64,8 @@ pub struct PartitionStatus {
     /// Whether the lane's last read was empty or, if it is not reading, a fresh sample shows no
     /// backlog. `false` while the lane waits for a worker or delivers a replay.
     ///
-    /// It can stay `false` while messages keep arriving. The [guide](crate::guide::live_readers#loading-a-backlog) shows how
-    /// to check that a backlog is loaded.
+    /// It can stay `false` while messages keep arriving. To check that a live reader has handled its backlog, use
+    /// [`Consumer::is_loaded`](crate::Consumer::is_loaded).
     pub caught_up: bool,
     /// The exact number of unprocessed messages (queue modes: undelivered messages). `None` if it
     /// cannot be determined, for example after `XDEL`.

@@ -1,7 +1,7 @@
 -- Reads the head of a partition's index. Requires `map`. See `topic::latest` for the meaning of its values.
 
 local function read_index(stream, key)
-  local head = redis.call('HMGET', key, '')[1] or cmsgpack.pack(0, '0-0', 0, 0, 0, 0, '0')
+  local head = redis.call('HGET', key, '') or cmsgpack.pack(0, '0-0', 0, 0, 0, 0, '0')
   local epoch, last, count, missed, starts_until, deletions, cursor = cmsgpack.unpack(head)
   return {stream = stream, key = key, epoch = epoch, last = last, count = count, missed = missed,
     starts_until = starts_until, deletions = deletions, cursor = cursor}
@@ -9,7 +9,7 @@ end
 
 -- Returns whether the stream has no entry that the index lacks.
 local function is_current(index)
-  return not redis.call('XREVRANGE', index.stream, '+', '(' .. index.last, 'COUNT', 1)[1]
+  return not redis.call('XREVRANGE', index.stream, '+', '(' .. index.last, 'COUNT', '1')[1]
 end
 
 -- Returns the number of entries ever added, the number removed, the last ID and the first.
