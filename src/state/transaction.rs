@@ -177,6 +177,8 @@ pub(super) struct TransactionConnection {
     connection: TopicConnection,
     /// The commands of the second round trip.
     out: Vec<u8>,
+    /// Whether the first round trip of the last attempt has succeeded.
+    has_begun: bool,
     encode_buffers: EncodeBuffers,
 }
 
@@ -195,6 +197,7 @@ impl TransactionConnection {
         Self {
             connection: TopicConnection::pooled(context, pool),
             out: Vec::new(),
+            has_begun: false,
             context: Arc::clone(context),
             encode_buffers: EncodeBuffers::default(),
         }
@@ -220,13 +223,26 @@ impl TransactionConnection {
         deadline: Deadline,
     ) -> Result<CommitResult> {
         let target = Arc::clone(&self.context.target);
-        let commit = retry_write(&target, deadline, || self.try_commit(parts, deadline));
+        let commit = retry_write(&target, deadline, || {
+            match self.try_commit(parts, deadline) {
+                // The connection has failed between the two round trips. The first has its own retry.
+                Err(e)
+                    if self.has_begun
+                        && e.kind() == ErrorKind::Io
+                        && e.outcome() == Outcome::NotApplied =>
+                {
+                    self.try_commit(parts, deadline)
+                }
+                commit => commit,
+            }
+        });
         self.connection.mark_idle();
         release_if_large(&mut self.out);
         commit
     }
 
     fn try_commit(&mut self, parts: &TransactionParts, deadline: Deadline) -> Result<CommitResult> {
+        self.has_begun = false;
         let encoder = self.connection.ensure_ready(deadline)?;
         self.context.check_transactions()?; // The server may have been unreachable at the start.
         encoder.check_server(0, deadline)?; // A commit without messages also writes state.
@@ -279,6 +295,7 @@ impl TransactionConnection {
         let taken = self.connection.take_connection();
         let begun = begun?;
         let mut c = taken?;
+        self.has_begun = true;
 
         if !matches!(begun.holds, Ok(true)) {
             if !begun.holds.as_ref().is_err_and(requires_reconnect) {
