@@ -320,7 +320,7 @@ fn imported_partition_count_can_grow_but_not_shrink() {
 fn unsupported_format_version_is_rejected() {
     let server = server();
     server
-        .command(&["HSET", "re:m:{future}", "partitions", "1", "v", "3"])
+        .command(&["HSET", "re:m:{future}", "partitions", "1", "v", "4"])
         .unwrap();
 
     let streams = Streams::connect(server.url()).unwrap();
@@ -329,7 +329,7 @@ fn unsupported_format_version_is_rejected() {
         streams.publisher("future").unwrap_err(),
     ] {
         assert!(
-            e.kind() == ErrorKind::Config && e.to_string().contains("version 3"),
+            e.kind() == ErrorKind::Config && e.to_string().contains("version 4"),
             "{e}"
         );
     }

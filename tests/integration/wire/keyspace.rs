@@ -144,6 +144,12 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
     publish_with_each_api(&streams, "used");
     let spread = open_with(server, "used:wide", external.co_locate_partitions(false));
     publish_with_each_api(&spread, "used:wide");
+    let latest = open_with(server, "latest", TopicSettings::default().keep_latest(true));
+    latest
+        .publisher("latest")
+        .unwrap()
+        .publish("k", "T", "")
+        .unwrap();
 
     // Ordered consumers: positions, leases and dead letters.
     let fails = |m: &Message<'_>| -> HandlerResult {
