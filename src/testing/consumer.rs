@@ -161,6 +161,9 @@ impl TestConsumer {
 
     /// Like [`new`](Self::new), for a [live reader](crate::Streams::reader).
     ///
+    /// For [`StartFrom::LatestPerKey`](crate::config::StartFrom::LatestPerKey), deliver
+    /// [`MemoryPublisher::latest_messages`] first.
+    ///
     /// # Errors
     ///
     /// Fails if the topic name or the options are invalid.

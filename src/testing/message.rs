@@ -58,6 +58,11 @@ impl TestMessage {
         Self::from_record(&Record::new(message_type, &body).key(&key))
     }
 
+    /// Creates a [deletion](Record::deletion) of `key`.
+    pub fn deletion(key: impl AsRef<[u8]>) -> Self {
+        Self::from_record(&Record::deletion(key.as_ref()))
+    }
+
     /// Creates a message from a record, such as a [typed value](Record::typed) or one with headers.
     ///
     /// # Panics

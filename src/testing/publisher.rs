@@ -20,7 +20,7 @@ use crate::{
         check_marker,
         delayed::{check_name, check_named_record},
         not_sent_error,
-        routing::{check_partition, check_routing, route},
+        routing::{check_partition, check_routing, missing_key_error, route},
     },
     wire::{
         RoundRobin, StreamId,
@@ -50,6 +50,8 @@ struct MemoryTopic {
     max_message_bytes: usize,
     round_robin: RoundRobin,
     stored: Vec<TestMessage>,
+    /// By key, if the topic has `keep_latest`.
+    latest: HashMap<Vec<u8>, TestMessage>,
     queued: Vec<TestMessage>,
     /// In the order in which Redis would publish them.
     scheduled: Vec<MemoryTimer>,
@@ -107,7 +109,7 @@ impl MemoryPublisher {
             .expect("the partition count should be valid")
     }
 
-    /// Creates a publisher that uses `max_message_bytes` and the topic's partition count and partitioner.
+    /// Creates a publisher that uses `max_message_bytes` and the topic's partition count, partitioner and `keep_latest`.
     ///
     /// # Errors
     ///
@@ -136,7 +138,26 @@ impl MemoryPublisher {
         self.0.lock().stored.clone()
     }
 
-    /// Removes and returns the stored messages. IDs continue, and dedupe IDs stay in effect.
+    /// Returns the latest stored message of each key that is not deleted, oldest first. A reader with
+    /// [`StartFrom::LatestPerKey`](crate::config::StartFrom::LatestPerKey) loads the same messages, in any order.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless the topic's [settings](Self::with_settings) have `keep_latest`.
+    pub fn latest_messages(&self) -> Vec<TestMessage> {
+        let topic = self.0.lock();
+        assert!(
+            topic.settings.keep_latest,
+            "the topic does not keep the latest message of each key; set keep_latest in MemoryPublisher::with_settings"
+        );
+
+        let mut messages: Vec<_> = topic.latest.values().cloned().collect();
+        messages.sort_by_key(|m| m.message().id());
+        messages
+    }
+
+    /// Removes and returns the stored messages. IDs continue, dedupe IDs stay in effect, and the
+    /// [latest messages](Self::latest_messages) remain.
     pub fn take_messages(&self) -> Vec<TestMessage> {
         mem::take(&mut self.0.lock().stored)
     }
@@ -230,7 +251,7 @@ impl MemoryPublisher {
     /// Stores a message with the timestamp `now_ms`, and returns a copy.
     pub(super) fn store_at(&self, message: TestMessage, now_ms: u64) -> TestMessage {
         let message = message.with_id(next_id(now_ms));
-        self.0.lock().stored.push(message.clone());
+        self.0.lock().append(message.clone());
         message
     }
 
@@ -285,6 +306,9 @@ impl MemoryTopic {
         if let Some(dedupe) = record.dedupe_marker() {
             check_marker("publish", dedupe.id, dedupe.ttl)?;
             self.require_plain("dedupe ids")?;
+        }
+        if self.settings.keep_latest && record.key.is_empty() {
+            return Err(missing_key_error());
         }
 
         let mut headers = Vec::new();
@@ -367,8 +391,20 @@ impl MemoryTopic {
     fn store(&mut self, message: TestMessage) -> StreamId {
         let message = message.with_next_id();
         let id = message.message().id();
-        self.stored.push(message);
+        self.append(message);
         id
+    }
+
+    fn append(&mut self, message: TestMessage) {
+        if self.settings.keep_latest {
+            let key = message.message().key().as_bytes().to_vec();
+            if message.message().is_deletion() {
+                self.latest.remove(&key);
+            } else {
+                self.latest.insert(key, message.clone());
+            }
+        }
+        self.stored.push(message);
     }
 
     /// Stores the prepared `message` of `record`, unless it is a duplicate or a failure was injected.

@@ -1,5 +1,6 @@
 //! Tests of the tools for unit tests: `TestConsumer` and `MemoryPublisher`.
 
 mod consumer;
+mod latest;
 mod publisher;
 mod shared_state;
