@@ -3,7 +3,10 @@
 //! Each file in `snapshots` holds the keys of a busy service as one release wrote them, and a ledger of its messages. With
 //! `STREAMLANE_WRITE=1`, the test adds the file of this version if it is missing. **Never replace the file of a published
 //! release:** if it fails, so would an upgrade.
+//!
+//! `latest` has its own snapshots, of a topic with `keep_latest`.
 
+mod latest;
 mod record;
 mod service;
 mod snapshot;
@@ -25,20 +28,17 @@ use crate::support::*;
 
 #[test]
 fn snapshots_have_every_kind_of_key_and_their_work_is_processed() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(file!());
-    let folder = folder.with_file_name("snapshots");
-    let current = folder.join(concat!(env!("CARGO_PKG_VERSION"), ".txt"));
+    let current = current_file("snapshots");
     if env::var_os("STREAMLANE_WRITE").is_some() && !current.exists() {
-        fs::create_dir_all(&folder).unwrap();
+        fs::create_dir_all(folder("snapshots")).unwrap();
         fs::write(&current, record::record().to_string()).unwrap();
     }
 
-    let files = folder.read_dir().unwrap();
-    let files: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
     let mut missing = documented_kinds();
-    for file in files {
-        eprintln!("loading {}", file.display());
-        let snapshot = Snapshot::parse(&fs::read_to_string(file).unwrap());
+    for snapshot in read_snapshots(latest::FOLDER) {
+        missing = &missing - &snapshot.kinds();
+    }
+    for snapshot in read_snapshots("snapshots") {
         missing = &missing - &snapshot.kinds();
         finish(&snapshot);
     }
@@ -49,6 +49,23 @@ fn snapshots_have_every_kind_of_key_and_their_work_is_processed() {
          test with STREAMLANE_WRITE=1 and all features on Redis 7.0",
         current.display()
     );
+}
+
+fn folder(name: &str) -> PathBuf {
+    let this_file = Path::new(env!("CARGO_MANIFEST_DIR")).join(file!());
+    this_file.with_file_name(name)
+}
+
+fn current_file(folder_name: &str) -> PathBuf {
+    folder(folder_name).join(concat!(env!("CARGO_PKG_VERSION"), ".txt"))
+}
+
+fn read_snapshots(folder_name: &str) -> impl Iterator<Item = Snapshot> {
+    folder(folder_name).read_dir().unwrap().map(|file| {
+        let file = file.unwrap().path();
+        eprintln!("loading {}", file.display());
+        Snapshot::parse(&fs::read_to_string(file).unwrap())
+    })
 }
 
 /// Returns the first column of the table in keys.md.
