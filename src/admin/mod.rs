@@ -12,6 +12,7 @@
 // - `context`: settings and connections. `cache`: results that calls share.
 // - `operation`: the options that all builders have, and `run`.
 // - `client`: queries about one topic.
+// - `latest`: measures, updates and removes the indexes of a topic with `keep_latest`.
 // - `members`, `unprocessed`: find running instances and messages that a deletion would discard.
 // - `consumer_state`: loads the stored progress and leases of a consumer.
 // - `session` runs arbitrary commands, and `status` and `write_rejection` sample many topics. Only the tool uses them.
@@ -27,6 +28,7 @@ pub mod entries;
 #[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
 pub mod groups;
+mod latest;
 mod members;
 mod operation;
 mod paging;

@@ -36,7 +36,7 @@ pub(crate) mod view;
 #[cfg(feature = "msgpack")]
 pub use self::msgpack::MessagePack;
 #[cfg(feature = "admin")]
-pub(crate) use self::scratch::is_too_deep;
+pub(crate) use self::scratch::{decode_entry, is_too_deep};
 #[cfg(feature = "event-sourcing")]
 pub(crate) use self::variant::VariantSeed;
 pub(crate) use self::{

@@ -18,7 +18,10 @@ use super::{
     encode::{Encode, JsonEncoder, MAX_DEPTH, append_body},
     tape::{TapeValue, correct_floats},
 };
-use crate::error::Result;
+use crate::{
+    error::{Error, ErrorKind, Result},
+    wire::StreamId,
+};
 
 /// The JSON [`Codec`](crate::handler::Codec), for any type that implements [`Deserialize`].
 ///
@@ -314,6 +317,14 @@ fn fall_back<'t, S: DeserializeSeed<'t>>(
 /// Decodes a small document without buffers. An error does not contain the document.
 pub(crate) fn decode_owned<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<T> {
     serde_json::from_slice(json).map_err(|e| describe(&e, type_name::<T>()))
+}
+
+/// Decodes the JSON body of the entry `id`, outside a handler.
+pub(crate) fn decode_entry<T: DeserializeOwned>(id: StreamId, body: &[u8]) -> Result<T> {
+    Scratch::default().decode(body).map_err(|e| {
+        let description = format!("entry {id}: cannot decode JSON of {} bytes", body.len());
+        Error::new(ErrorKind::Malformed, "decode", description).with_source(e)
+    })
 }
 
 /// Adds the target type to an error and removes the contents of the document.

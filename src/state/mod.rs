@@ -6,13 +6,15 @@
 //!   [`Condition`]s hold. See [outbox and idempotency](crate::guide::outbox).
 //! - An [`EventStore`] appends events to one stream per entity, with optimistic concurrency, and
 //!   publishes them.
+//! - A [`LatestReader`] reads the latest message of a key from a topic with `keep_latest`.
 
 // `outbox` collects `command`s, `condition`s and messages, and `event_store` builds on it.
 // `transaction` sends them, interprets the replies with `exec_reply`, and returns a `commit_result`.
 // `batch` commits the `handler_transaction`s of several consumed messages with the same two round trips.
 // Both run a `script_check` for their timers and large bodies in the first round trip.
 // `state_cache` holds their `keyed_state`, which is loaded according to a `load_plan`.
-// `prefix_client` runs single commands outside a transaction. `commit_probe` tests a server for the tool.
+// `prefix_client` runs single commands outside a transaction, also for the `latest_reader`.
+// `commit_probe` tests a server for the tool.
 
 mod batch;
 mod command;
@@ -26,6 +28,7 @@ mod exec_reply;
 pub(crate) mod fuzzing;
 mod handler_transaction;
 mod keyed_state;
+mod latest_reader;
 mod load_plan;
 mod outbox;
 mod prefix_client;
@@ -50,6 +53,7 @@ pub use self::{
     event_store::{AppendResult, EventStore, StoredEvent},
     handler_transaction::HandlerTransaction,
     keyed_state::{KeyedState, StateReader},
+    latest_reader::LatestReader,
     outbox::{Outbox, Transaction, Update},
 };
 #[cfg(feature = "admin")]

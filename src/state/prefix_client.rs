@@ -65,6 +65,18 @@ impl PrefixClient {
         scripts: Vec<&'static Script>,
     ) -> Arc<Self> {
         let acl = AclRules::of(role).keys(&prefix);
+        Self::with_acl(context, kind, name, acl, prefix, scripts)
+    }
+
+    /// Like [`new`](Self::new), for a client that also uses other keys.
+    pub(super) fn with_acl(
+        context: &Context,
+        kind: &str,
+        name: &str,
+        acl: AclRules,
+        prefix: String,
+        scripts: Vec<&'static Script>,
+    ) -> Arc<Self> {
         let target = context.target.for_key(prefix.as_bytes()).with_acl(acl);
         let client_name = client_name(&[kind, name, &context.pod]);
         let client = Arc::new(Self {
@@ -107,7 +119,7 @@ impl PrefixClient {
         })
     }
 
-    fn request<T>(
+    pub(super) fn request<T>(
         &self,
         repeat: Repeat,
         deadline: Deadline,

@@ -29,7 +29,7 @@ use crate::{
         PublisherConnections,
     },
     services::{AddressTest, Context},
-    state::{EventStore, KeyedState, Outbox, StateReader},
+    state::{EventStore, KeyedState, LatestReader, Outbox, StateReader},
     wire::{check_scope, client_name},
 };
 
@@ -246,6 +246,16 @@ impl Streams {
     /// Blocks like [`publisher`](Self::publisher).
     pub fn state_reader<T: DeserializeOwned>(&self, state: KeyedState<T>) -> StateReader<T> {
         StateReader::new(&self.context, state)
+    }
+
+    /// Creates a reader for the latest message of single keys in a topic with `keep_latest`. It does not create the topic.
+    /// Blocks like [`publisher`](Self::publisher).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the topic name is invalid.
+    pub fn latest_reader(&self, topic: impl AsRef<str>) -> Result<LatestReader> {
+        LatestReader::new(&self.context, topic.as_ref())
     }
 
     /// Creates an [`Idempotency`] store, which detects IDs that were already processed.

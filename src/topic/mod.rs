@@ -47,7 +47,7 @@ pub(crate) use self::{
     existing::{date_position, has_stream_with_topic_name, read_existing},
     extra_partitions::{count_streams, has_more_streams, may_have_more_streams},
     future::reject_future,
-    metadata::{ClientRole, StreamKeys, read_metadata, read_positions},
+    metadata::{ClientRole, StreamKeys, TopicRef, read_metadata, read_positions},
     ownership::{OwnerEntries, Ranges},
     pauses::{MessageRef, Pauses},
     state::{RetentionEnv, Topic, read_partition_count},
@@ -59,7 +59,6 @@ pub(crate) use self::{
     create::infer_partition_count,
     existing::{require_time_ids, verify_existing},
     limits::{RetentionRecord, UNLIMITED},
-    metadata::TopicRef,
     stream_users::leave_streams,
 };
 #[cfg_attr(not(feature = "admin"), allow(unreachable_pub))]

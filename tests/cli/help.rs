@@ -99,7 +99,7 @@ fn cli_reference_matches_help_output() {
 #[test]
 fn table_lists_every_command_that_writes_with_its_guards() {
     const READ_ONLY: &str = "completions, consumers list, dead-letters list, dead-letters show, delayed list, \
-        delayed show, doctor, pending, retries list, retries show, state export, state get, state list, status, tail, \
+        delayed show, doctor, latest, pending, retries list, retries show, state export, state get, state list, status, tail, \
         topics describe, topics list, ui";
     const GUARDS: &str =
         "--allow-missing-payload --create --dead-letters --discard --force --pending --repeat";

@@ -16,6 +16,7 @@ mod errors;
 mod existing_streams;
 mod help;
 mod incidents;
+mod latest;
 mod partial_work;
 mod production;
 mod prompts;

@@ -54,6 +54,7 @@ fn public_types_implement_expected_traits() {
     owned::<Outbox>();
     owned::<EventStore>();
     owned::<state::KeyedState<std::rc::Rc<u8>>>();
+    owned::<state::LatestReader>();
     owned::<state::StateReader<std::rc::Rc<u8>>>();
     owned::<AppendResult>();
     owned::<StoredEvent>();

@@ -155,7 +155,7 @@ impl DeadLetters {
     /// Every consumer receives it, including those that already processed the original. If one of them is
     /// transactional or forwards, the replay needs [`repeat`](Self::repeat). It fails on an
     /// [existing stream](crate::guide::existing_streams) whose IDs are not times, because the new ID could collide with
-    /// the owner's next one.
+    /// the owner's next one. It also fails on a topic with `keep_latest`, where the old message would become the latest.
     pub fn to_all_consumers(mut self) -> Self {
         self.replay_to = ReplayTo::AllConsumers;
         self
@@ -202,7 +202,20 @@ impl DeadLetters {
     }
 
     pub(super) fn check_repeats(&self, client: &mut TopicClient<'_>) -> Result<()> {
-        if !matches!(self.replay_to, ReplayTo::AllConsumers) || self.operation.repeat {
+        if self.replay_to != ReplayTo::AllConsumers {
+            return Ok(());
+        }
+
+        let layout = client.layout()?;
+        if layout.keeps_latest {
+            let message = format!(
+                "nothing was changed ({}), because a replay to all consumers would make each old message the latest \
+                 of its key (keep_latest); replay only to the consumer that failed",
+                self.operation
+            );
+            return Err(Error::new(ErrorKind::Argument, "safety check", message));
+        }
+        if self.operation.repeat {
             return Ok(());
         }
 
@@ -214,7 +227,7 @@ impl DeadLetters {
         }
 
         let keys = client.keys;
-        let partitions: Vec<_> = (0..client.layout()?.partitions).collect();
+        let partitions: Vec<_> = (0..layout.partitions).collect();
         let mut repeated = Vec::new();
         for name in others.keys() {
             let has_mark = |p: &u32| commands::exists(keys.mark(&self.operation.topic, name, *p));

@@ -21,12 +21,14 @@ pub(super) use self::{payloads::fetch_page, stored::parse_entry};
 use super::{
     Admin, Page,
     client::{StoredLayout, TopicClient},
+    latest::with_topic,
     operation::Operation,
     paging::{INITIAL_COUNT, MAX_PAGE_BYTES, fields_size, next_count},
 };
 use crate::{
     error::Result,
     net::commands,
+    topic::latest::{LOOKUP, find_latest, not_kept_error},
     wire::{PartitionStream, StreamId},
 };
 
@@ -57,6 +59,43 @@ impl Admin {
                 entry.as_mut_slice(),
                 self.context.timeout,
             )?;
+            Ok(entry)
+        })
+    }
+
+    /// Returns the latest message with `key` of a topic with `keep_latest`, or `None` if the key is unknown or was deleted.
+    ///
+    /// Blocks for a few round trips, at most the [timeout](Admin::with_timeout). In a service, use a
+    /// [`LatestReader`](crate::state::LatestReader), which keeps its connections.
+    ///
+    /// # Errors
+    ///
+    /// As for [`LatestReader::get`](crate::state::LatestReader::get), but an entry that is not a valid message is returned.
+    pub fn latest(
+        &self,
+        topic: impl AsRef<str>,
+        key: impl AsRef<[u8]>,
+    ) -> Result<Option<StoredEntry>> {
+        Operation::new(self, topic.as_ref()).run(LOOKUP, |client| {
+            let layout = client.require_layout()?;
+            if !layout.keeps_latest {
+                return Err(not_kept_error(client.keys, client.topic));
+            }
+
+            let found = with_topic(client, &layout, |c, topic, by| {
+                find_latest(c, topic, layout.partitions, key.as_ref(), by)
+            })?;
+            let mut entry = found.map(|(partition, raw)| {
+                let source = PartitionStream {
+                    topic: client.topic,
+                    partition,
+                    key: layout.streams[partition as usize].as_bytes(),
+                };
+                parse_entry(client.keys, source, None, raw)
+            });
+
+            let timeout = client.timeout();
+            fetch_page(client.connection, entry.as_mut_slice(), timeout)?;
             Ok(entry)
         })
     }

@@ -8,8 +8,8 @@ use super::{PayloadState, payload_fetch::PayloadFetch};
 use crate::{
     admin::paging::fields_size,
     base::{Escaped, clock::DisplayTime},
-    error::{Error, ErrorKind, Result},
-    message::{Scratch, Text},
+    error::Result,
+    message::{Text, decode_entry},
     net::commands::StreamEntry,
     wire::{
         DecodeError, Entry, FieldMap, Headers, Keys, PartitionStream, PayloadRef, REFERENCE,
@@ -130,14 +130,9 @@ impl StoredEntry {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Malformed`] if the body is not valid JSON for `T`.
+    /// Returns [`ErrorKind::Malformed`](crate::ErrorKind::Malformed) if the body is not valid JSON for `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
-        Scratch::default().decode(self.body()).map_err(|e| {
-            let id = self.id;
-            let bytes = self.body().len();
-            let description = format!("entry {id}: cannot decode JSON of {bytes} bytes");
-            Error::new(ErrorKind::Malformed, "decode", description).with_source(e)
-        })
+        decode_entry(self.id, self.body())
     }
 
     /// Returns the retry limit set by the publisher.

@@ -9,6 +9,7 @@ use crate::{
     admin::{
         Admin,
         client::{StoredLayout, TopicClient},
+        latest,
         members::{Leases, MAX_LISTED_MEMBERS, active_foreign_members},
         operation::{Effects, Operation, write_warnings},
         unprocessed,
@@ -89,7 +90,8 @@ pub struct DeleteTopicPreview {
     pub alive: Vec<String>,
     /// Describes the unprocessed messages that would be deleted. Any of them requires
     /// [`discard`](DeleteTopic::discard).
-    /// In a topic without consumers, every message is unprocessed.
+    /// In a topic without consumers, every message is unprocessed. The latest messages of a topic with
+    /// `keep_latest` always are.
     pub unprocessed: Vec<String>,
     /// Describes the messages of existing streams, which are kept and run again if an ordered consumer restarts. Any of
     /// them requires [`repeat`](DeleteTopic::repeat).
@@ -366,6 +368,12 @@ impl DeleteTopic {
             }
         }
 
+        if layout.keeps_latest {
+            discarded.extend(latest::describe_discarded(latest::count_keys(
+                client, layout,
+            )?));
+        }
+
         let delayed = unprocessed::delayed(client, layout)?;
         preview.delayed = delayed;
         if delayed > 0 {
@@ -436,6 +444,7 @@ fn purpose(kind: KeyKind) -> &'static str {
         }
         KeyKind::Retries | KeyKind::RetryQueue | KeyKind::RetryItems => "retries",
         KeyKind::DeadLetters | KeyKind::DeadLettersMeta => "dead letters",
+        KeyKind::LatestIndex => "the latest message of each key",
         KeyKind::Payload => "externally stored bodies",
         KeyKind::DedupeMarker | KeyKind::ForwardMarker => "dedupe IDs",
         KeyKind::ForwardMarks | KeyKind::ForwardSources => "forwarder marks",

@@ -14,11 +14,13 @@ pub use self::{
     delete::{DeleteTopic, DeleteTopicPreview},
     grow::{GrowTopic, GrowTopicPreview},
 };
+pub use super::latest::{LatestChange, LatestDescription};
 use super::{
     Admin, Page,
     client::{StoredLayout, TopicClient},
     consumers::ConsumerList,
     context::MemoryCache,
+    latest,
     operation::Operation,
     unprocessed,
 };
@@ -58,6 +60,8 @@ pub struct TopicDescription {
     pub co_located: bool,
     /// How messages are stored. In a packed topic, all lengths count messages instead of stream entries.
     pub format: EntryFormat,
+    /// The latest messages, if the topic has `keep_latest`.
+    pub latest: Option<LatestDescription>,
     /// The creation time, by the creating client's clock.
     pub created: Option<SystemTime>,
     /// The partitioner name. `None` if no streamlane publisher has recorded one, which implies
@@ -219,6 +223,9 @@ impl Admin {
                 let new = TopicRef::new(client.keys, topic, &settings);
                 let deadline = client.deadline();
                 ensure_topic(client.connection, new, ClientRole::Operator, deadline)?;
+                if settings.keep_latest && layout.partitions > 0 && !client.layout()?.keeps_latest {
+                    latest::turn_on(client)?; // The streams already have messages.
+                }
             }
 
             client.run_on_registry(&register_topic(client.keys, topic))?;
@@ -386,6 +393,7 @@ pub(super) fn describe(
         has_existing_streams: layout.has_existing_streams(),
         co_located: layout.co_located,
         format: layout.format,
+        latest: latest::describe(client, layout)?,
         created: layout.created,
         partitioner: layout.partitioner.clone(),
         max_len: layout.max_len,

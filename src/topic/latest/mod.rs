@@ -17,11 +17,15 @@
 //! A key can be in several indexes, for example after the topic has grown. The value with the highest ID wins. A deletion
 //! is therefore stored like any other value, and `upkeep` removes it unless it hides one in another partition.
 
+mod lookup;
 mod upkeep;
 
 use std::time::Duration;
 
-pub(crate) use self::upkeep::Upkeep;
+pub(crate) use self::{
+    lookup::{LOOKUP, find_latest},
+    upkeep::Upkeep,
+};
 use super::metadata::TopicRef;
 use crate::{
     base::{Deadline, clock, log},
@@ -91,8 +95,11 @@ impl IndexHead {
     ) -> Result<Self> {
         // The role of a live reader has no `EVALSHA`.
         let script = READ_HEAD.command(EvalMode::Eval, (stream, index), NO_ARGS);
-        let (epoch, last, ordinal, missed, has_values): (_, String, _, _, _) =
-            c.query(&script, timeout)?;
+        Self::parse(c.query(&script, timeout)?)
+    }
+
+    fn parse(reply: (u64, String, u64, u64, bool)) -> Result<Self> {
+        let (epoch, last, ordinal, missed, has_values) = reply;
         Ok(Self {
             epoch,
             last: last.parse()?,
@@ -101,6 +108,20 @@ impl IndexHead {
             has_values,
         })
     }
+}
+
+/// Like [`IndexHead::read`] for all partitions, in pipelines.
+#[cfg(feature = "admin")]
+pub(crate) fn read_heads(
+    c: &mut Connection,
+    topic: TopicRef<'_>,
+    partitions: u32,
+    deadline: Deadline,
+) -> Result<Vec<IndexHead>> {
+    let keys = |p| (topic.stream(p), topic.latest_index(p));
+    let read = |p| commands::script_with_mode(&READ_HEAD, EvalMode::Eval, keys(p), NO_ARGS);
+    let replies = commands::run_all(c, (0..partitions).map(read), deadline)?;
+    replies.into_iter().map(IndexHead::parse).collect()
 }
 
 /// A change to all indexes of a topic.

@@ -5,6 +5,7 @@ mod consumers;
 mod dead_letters;
 mod demo;
 mod doctor;
+mod latest;
 mod pause;
 mod pending;
 mod publish;
@@ -54,6 +55,7 @@ enum Command {
     Topics(topics::Topics),
     Publish(publish::Publish),
     Tail(tail::Tail),
+    Latest(latest::Latest),
     #[command(subcommand)]
     Consumers(consumers::Consumers),
     Pause(pause::Pause),
@@ -88,6 +90,7 @@ impl Cli {
             Command::Ui(ui) => ui.run(global, out),
             Command::Topics(topics) => topics.run(global, out),
             Command::Tail(tail) => tail.run(global, out),
+            Command::Latest(latest) => latest.run(global, out),
             Command::Pending(pending) => pending.run(global, out),
             Command::Trim(trim) => trim.run(global, out),
             Command::Consumers(consumers) => consumers.run(global, out),

@@ -37,6 +37,7 @@ const INPUT_BUFFER_BYTES: usize = 1 << 20;
 ///   streamlane publish orders --type OrderPlaced < order.json
 ///   streamlane publish ticks --type Tick --keyed < ticks.tsv
 ///   streamlane publish orders --type Reminder --delay 10m '{"id":1}'
+///   streamlane publish prices --key sku-7 --delete
 ///   streamlane tail a --from start --json | streamlane publish b --from-json
 ///
 /// A copy is incomplete if `tail` fails, so run that pipe with `set -o pipefail`.
@@ -58,13 +59,17 @@ pub(crate) struct Publish {
     #[arg(
         long = "type",
         value_name = "TYPE",
-        required_unless_present = "from_json"
+        required_unless_present_any = ["from_json", "delete"]
     )]
     message_type: Option<String>,
 
     /// Message key; messages with the same key are handled in order
-    #[arg(long)]
+    #[arg(long, allow_negative_numbers = true)]
     key: Option<String>,
+
+    /// Publish a deletion of --key, for a topic with `keep_latest`
+    #[arg(long, requires = "key", conflicts_with_all = ["body", "message_type", "lines", "keyed", "from_json"])]
+    delete: bool,
 
     /// Add a header (repeatable)
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]
@@ -147,7 +152,7 @@ impl Publish {
         let mut body = Vec::new();
         if let Some(text) = self.body.as_deref().filter(|text| *text != "-") {
             body.extend_from_slice(text.as_bytes());
-        } else {
+        } else if !self.delete {
             io::stdin().lock().read_to_end(&mut body)?;
         }
 
@@ -164,7 +169,12 @@ impl Publish {
     }
 
     fn message<'a>(&'a self, body: &'a [u8], key: &'a [u8]) -> Record<'a> {
-        let mut message = Record::new(self.message_type.as_deref().unwrap_or_default(), body)
+        let message = if self.delete {
+            Record::deletion(key)
+        } else {
+            Record::new(self.message_type.as_deref().unwrap_or_default(), body)
+        };
+        let mut message = message
             .flag(!key.is_empty(), |m| m.key(key))
             .option(self.correlation_id.as_ref(), Record::correlation_id)
             .option(self.partition, Record::partition);

@@ -24,6 +24,9 @@ use crate::{
 /// Scans the keyspace for consumers, shows a preview and prompts for
 /// confirmation. Unread messages are kept unless --discard is passed.
 ///
+/// A topic with keep_latest keeps the latest message of each key. To purge those
+/// too, pass --max-len 0 --discard --delete-latest.
+///
 /// JSON output: one line per partition with "partition", "length" (before
 /// trimming), "trimmed", "exact", "committed" (the slowest consumer's position),
 /// "held_by", "applied".
@@ -54,6 +57,10 @@ pub(crate) struct Trim {
     #[arg(long)]
     discard: bool,
 
+    /// Also delete the latest message of each key
+    #[arg(long, requires = "discard", conflicts_with_all = ["partition", "older_than"])]
+    delete_latest: bool,
+
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
@@ -69,11 +76,23 @@ impl Trim {
             .attach(&global.admin()?)
             .trim(&self.topic, to)
             .option(self.partition, TrimTopic::partition)
-            .flag(self.discard, TrimTopic::discard);
+            .flag(self.discard, TrimTopic::discard)
+            .flag(self.delete_latest, TrimTopic::delete_latest);
         let preview = progress::with_spinner("counting", || trim.preview())?;
         let trim = trim.limit_to(&preview);
         for p in &preview.partitions {
             out.line(p)?;
+        }
+        if let Some(keys) = preview.latest_keys {
+            let verb = if self.delete_latest {
+                "deletes"
+            } else {
+                "keeps"
+            };
+            out.line(format_args!(
+                "{verb} the latest messages of {} keys",
+                with_commas(keys)
+            ))?;
         }
 
         let is_untracked = |p: &PartitionTrim| p.trimmed > 0 && p.committed.is_none();
@@ -91,7 +110,9 @@ impl Trim {
             "at least "
         };
 
-        let suffix = if self.discard {
+        let suffix = if self.delete_latest {
+            ", including unread messages, and the latest message of each key"
+        } else if self.discard {
             ", including unread messages"
         } else if needs_discard {
             ", and needs --discard because no consumer stores progress"

@@ -4,7 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use indicatif::{HumanBytes, HumanCount};
 use jiff::Timestamp;
-use streamlane::{__private::Escaped, StreamId, admin::topics::TopicDescription};
+use streamlane::{
+    __private::Escaped,
+    StreamId,
+    admin::topics::{LatestDescription, TopicDescription},
+};
 
 /// Formats a number with thousands separators.
 pub(crate) fn with_commas(n: u64) -> String {
@@ -22,6 +26,15 @@ pub(crate) fn format_limits(topic: &TopicDescription) -> String {
         return "none (existing streams)".into();
     }
     topic.limits.to_string()
+}
+
+/// Formats the size of a topic's latest messages.
+pub(crate) fn format_latest(latest: &LatestDescription) -> String {
+    format!(
+        "{} keys, {} of memory",
+        with_commas(latest.keys),
+        format_bytes(latest.memory)
+    )
 }
 
 /// Formats a size that may be unknown, as in `1.50 MiB`.

@@ -1,6 +1,7 @@
 //! The latest message per key. `publishing` tests the ways to write it, `reading` a reader, and `ledger` both under
-//! faults.
+//! faults. `admin` tests the read of one key, and the admin calls.
 
+mod admin;
 mod ledger;
 mod publishing;
 mod reading;

@@ -8,15 +8,21 @@ use super::scope::{DoctorScope, try_call};
 use crate::exit::Result;
 
 /// The roles to check, with their names.
-pub(super) const ROLES: [(AclRole, &str); 7] = [
+pub(super) const ROLES: [(AclRole, &str); 9] = [
     (AclRole::Publisher, "publishing"),
     (AclRole::OrderedConsumer, "ordered consumers"),
     (AclRole::QueueConsumer, "queues"),
     (AclRole::LiveReader, "live readers"),
     (AclRole::Admin, "the command-line tool"),
     (AclRole::Packed, "packed topics"),
+    (AclRole::KeepLatest, "topics with keep_latest"),
+    (AclRole::LatestReader, "live readers of the latest messages"),
     (AclRole::KillConnections, "killing failed connections"),
 ];
+
+/// The roles that are checked only if a topic has their feature.
+pub(super) const FEATURE_ROLES: [AclRole; 3] =
+    [AclRole::Packed, AclRole::KeepLatest, AclRole::LatestReader];
 
 /// The permissions of the user on one topic.
 #[derive(Debug)]
@@ -128,7 +134,12 @@ fn check_first_topic(
     let mut permissions = Vec::new();
     let mut known = BTreeMap::new();
     for (role, _) in ROLES {
-        if role == AclRole::Packed && !scope.has_packed_topic {
+        let is_needed = match role {
+            AclRole::Packed => scope.has_packed_topic,
+            AclRole::KeepLatest | AclRole::LatestReader => scope.has_latest_topic,
+            _ => true,
+        };
+        if !is_needed {
             continue;
         }
 

@@ -6,7 +6,7 @@ use serde_json::json;
 use streamlane::{
     admin::{
         Admin,
-        topics::{AlterTopic, RetentionLimits},
+        topics::{AlterTopic, LatestChange, RetentionLimits},
     },
     config::{Trim, WhenFull},
 };
@@ -22,6 +22,7 @@ use crate::{
 ///   streamlane topics alter orders --max-len 50000
 ///   streamlane topics alter orders --retention 7d --trim none --dry-run
 ///   streamlane topics alter ticks --when-full drop_oldest
+///   streamlane topics alter prices --keep-latest true
 ///
 /// Shows what the new limits would delete and prompts for confirmation. Without
 /// options, shows the current limits. Running services apply the change within
@@ -33,7 +34,8 @@ use crate::{
 /// JSON output: one object with "topic", "before" and "after" (each with
 /// "max_len", "trim", "retention_seconds", "clamp_release_threshold",
 /// "when_full", "max_backlog", "max_backlog_bytes", "max_history_bytes"),
-/// "deleted", "unprocessed", "exact", "applied".
+/// "deleted", "unprocessed", "exact", "applied", and "latest" (null, or for
+/// --keep-latest an object with "already_trimmed", "missed" or "deleted_keys").
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Alter {
@@ -53,9 +55,12 @@ pub(crate) struct Alter {
     /// Fraction of --max-len at which the age limit also deletes unprocessed messages
     #[arg(long, value_name = "FRACTION", value_parser = parse_fraction)]
     clamp_release_threshold: Option<f64>,
+    /// Keep the latest message of each key; repeating `true` accepts the loss of messages that were not recorded
+    #[arg(long, value_name = "BOOL")]
+    keep_latest: Option<bool>,
     #[command(flatten)]
     confirm: ConfirmArgs,
-    /// Allow deleting messages that a consumer has not processed
+    /// Allow deleting messages that a consumer has not processed, or the latest messages
     #[arg(long)]
     discard: bool,
 }
@@ -105,20 +110,27 @@ impl Alter {
             || self.backlog.max_backlog.is_some()
             || self.backlog.max_backlog_bytes.is_some()
             || self.retention.is_some()
+            || self.keep_latest.is_some()
             || self.clamp_release_threshold.is_some();
         if has_changes && !self.confirm.dry_run {
             alter.check(&preview)?;
         }
 
         let least = if preview.exact { "" } else { "at least " };
+        let latest = match preview.latest {
+            Some(LatestChange::TurnOff(keys @ 1..)) => {
+                format!(", and the latest messages of {} keys", with_commas(keys))
+            }
+            _ => String::new(),
+        };
         let action = format!(
-            "This changes the retention of topic {} and deletes {least}{} messages.",
+            "This changes the retention of topic {} and deletes {least}{} messages{latest}.",
             self.topic,
             with_commas(preview.deleted)
         );
         let applied = has_changes && out.confirm(global, &self.confirm, &action)?;
         if applied {
-            progress::with_spinner("trimming", || alter.apply())?;
+            progress::with_spinner("altering", || alter.apply())?;
             out.line("altered")?;
         } else if !has_changes {
             out.line("nothing was changed")?;
@@ -131,6 +143,7 @@ impl Alter {
             "deleted": preview.deleted,
             "unprocessed": preview.unprocessed,
             "exact": preview.exact,
+            "latest": preview.latest.map(latest_json),
             "applied": applied,
         }))?;
         Ok(Exit::Success)
@@ -150,7 +163,17 @@ impl Alter {
             .option(self.trim, AlterTopic::trim)
             .option(self.retention.map(|age| age.0), AlterTopic::retention)
             .option(threshold, AlterTopic::clamp_release_threshold)
+            .option(self.keep_latest, AlterTopic::keep_latest)
             .flag(self.discard, AlterTopic::discard)
+    }
+}
+
+fn latest_json(change: LatestChange) -> serde_json::Value {
+    match change {
+        LatestChange::TurnOn(n) => json!({ "already_trimmed": n }),
+        LatestChange::AcceptMissed(n) => json!({ "missed": n }),
+        LatestChange::TurnOff(n) => json!({ "deleted_keys": n }),
+        _ => json!({}),
     }
 }
 

@@ -21,8 +21,8 @@ use super::{
 };
 use crate::{
     output::format::{
-        escape, format_bytes, format_count, format_duration, format_id, format_limits, format_time,
-        with_commas,
+        escape, format_bytes, format_count, format_duration, format_id, format_latest,
+        format_limits, format_time, with_commas,
     },
     overview::{self, Overview, Problem, TopicStatus, mode, rates::format_rate},
 };
@@ -168,7 +168,12 @@ fn content(
             }
             h1 { (escape(consumer.unwrap_or(name))) }
             @if let Some(c) = progress { small { "Mode: " (mode(c)) } }
-            @else if let Some(d) = description { small { "Format: " (d.format) " · Limits: " code { (format_limits(d)) } } }
+            @else if let Some(d) = description {
+                small {
+                    "Format: " (d.format) " · Limits: " code { (format_limits(d)) }
+                    @if let Some(latest) = &d.latest { " · Latest messages: " (format_latest(latest)) }
+                }
+            }
         }
         nav.tabs {
             a href=(scope.url(None)) aria-current=[list.is_none().then_some("page")] { "Summary" }

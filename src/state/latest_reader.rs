@@ -1,0 +1,177 @@
+//! Reads the latest message of single keys from a topic with `keep_latest`.
+
+use std::{fmt, sync::Arc};
+
+use super::prefix_client::PrefixClient;
+use crate::{
+    base::Deadline,
+    config::{AclRole, AclRules, TopicSettings},
+    error::{Error, ErrorKind, Result},
+    message::OwnedMessage,
+    net::{Connection, Repeat, commands},
+    services::Context,
+    topic::{
+        TopicRef, inspect_topic,
+        latest::{LOOKUP, find_latest, not_kept_error},
+        read_metadata,
+    },
+    wire::{Entry, FieldMap, Headers, Keys, PayloadRef, REFERENCE, topic::check_version},
+};
+
+/// The bytes of an external payload to request per round trip.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Reads the latest message of a key from a topic with `keep_latest`, without a consumer.
+///
+/// Created by [`Streams::latest_reader`](crate::Streams::latest_reader). It writes nothing to Redis.
+/// Cloning is cheap. Clones run [up to 64 calls](crate::guide::publishing#sharing-a-handle) at the same time.
+///
+/// ```no_run
+/// # fn main() -> Result<(), streamlane::Error> {
+/// # let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
+/// let prices = streams.latest_reader("prices")?;
+/// if let Some(message) = prices.get("sku-7")? {
+///     println!("{} cents", message.json::<u64>()?);
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+pub struct LatestReader {
+    topic: Arc<str>,
+    settings: Arc<TopicSettings>,
+    keys: Keys,
+    client: Arc<PrefixClient>,
+}
+
+impl LatestReader {
+    pub(crate) fn new(context: &Context, topic: &str) -> Result<Self> {
+        context.settings.check_topic(topic)?;
+        let settings = context.settings.topic(topic);
+        let keys = context.keys.clone();
+        let acl = AclRules::of(AclRole::LiveReader).topic(keys.prefix(), topic, &settings);
+        let meta = keys.topic_meta(topic);
+
+        Ok(Self {
+            client: PrefixClient::with_acl(context, "streams-latest", topic, acl, meta, Vec::new()),
+            topic: topic.into(),
+            settings: Arc::new(settings),
+            keys,
+        })
+    }
+
+    /// Returns the latest message with `key`, or `None` if the key is unknown or was deleted.
+    ///
+    /// Blocks for one round trip and another for every 16 partitions, at most `publish_timeout` (default 5 s). Messages
+    /// that another client has just added take more.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::NotFound`] if the topic does not exist, and [`ErrorKind::Config`] if it lacks `keep_latest`.
+    /// - [`ErrorKind::Incomplete`] if messages were trimmed before they were recorded as the latest of their key.
+    /// - [`ErrorKind::Malformed`] if the latest entry is not a valid message, or its external payload is missing.
+    ///
+    /// Also fails if `key` is empty or a Redis request fails. Safe to retry.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<OwnedMessage>> {
+        use ErrorKind::{Argument, Incomplete, Malformed, NotFound};
+
+        let read = |c: &mut Connection, by| match self.read(c, key.as_ref(), by) {
+            // These errors must not close the connections.
+            Err(e) if matches!(e.kind(), Argument | Incomplete | Malformed | NotFound) => {
+                Ok(Err(e))
+            }
+            result => result.map(Ok),
+        };
+        let result = self
+            .client
+            .request(Repeat::Always, self.client.deadline(), read);
+        result
+            .and_then(|found| found)
+            .map_err(|e| e.with_operation(LOOKUP))
+    }
+
+    fn read(&self, c: &mut Connection, key: &[u8], by: Deadline) -> Result<Option<OwnedMessage>> {
+        let name = &*self.topic;
+        let record = read_metadata(&self.keys, name).run(c, by)?;
+        check_version(name, &record)?;
+        let Some(partitions) = record.partitions else {
+            let message = format!("topic {name:?} does not exist");
+            return Err(Error::new(ErrorKind::NotFound, LOOKUP, message));
+        };
+        if !record.keeps_latest() {
+            return Err(not_kept_error(&self.keys, name));
+        }
+
+        let topic = TopicRef::new(&self.keys, name, &self.settings);
+        if record.co_located != Some(self.settings.co_locate_partitions) {
+            inspect_topic(c, topic, by)?; // Fails if the topic has the other layout.
+        }
+
+        let Some((partition, (id, fields))) = find_latest(c, topic, partitions, key, by)? else {
+            return Ok(None);
+        };
+        let malformed = |reason: &dyn fmt::Display| {
+            let message = format!(
+                "{reason} (topic={name} partition={partition} id={id}); publish the key's current value again"
+            );
+            Error::new(ErrorKind::Malformed, LOOKUP, message)
+        };
+        let pairs = fields.iter().map(|(name, value)| (&name[..], &value[..]));
+        let entry = Entry::from_pairs(pairs).map_err(|e| malformed(&e))?;
+
+        // Only a publisher that has not seen the setting stores a body externally.
+        let body = match FieldMap::find(None, &fields, REFERENCE).filter(|_| entry.body.is_empty())
+        {
+            Some(reference) => read_payload(c, topic, partition, reference, by)?
+                .ok_or_else(|| malformed(&"the externally stored body is missing"))?,
+            None => entry.body.to_vec(),
+        };
+
+        let headers = Headers::new(entry.headers).iter().map_while(Result::ok);
+        Ok(Some(OwnedMessage {
+            id,
+            partition,
+            key: entry.key.into(),
+            message_type: entry.message_type.into(),
+            body: body.into(),
+            correlation_id: entry.correlation_id.into(),
+            traceparent: entry.traceparent.map(Into::into),
+            headers: headers.map(|(n, v)| (n.into(), v.into())).collect(),
+        }))
+    }
+}
+
+/// Returns `None` if the reference is invalid or the payload is missing.
+fn read_payload(
+    c: &mut Connection,
+    topic: TopicRef<'_>,
+    partition: u32,
+    reference: &[u8],
+    by: Deadline,
+) -> Result<Option<Vec<u8>>> {
+    let Some(reference) = PayloadRef::parse(reference) else {
+        return Ok(None);
+    };
+    let prefix = if topic.settings.co_locate_partitions {
+        topic.keys.payload(topic.name)
+    } else {
+        topic.keys.payload(&topic.stream(partition))
+    };
+    let key = [prefix.as_bytes(), reference.id()].concat();
+
+    let mut body = Vec::new();
+    while body.len() < reference.len() {
+        let chunk =
+            commands::getrange(&key, body.len(), body.len() + CHUNK_BYTES - 1).run(c, by)?;
+        if chunk.is_empty() {
+            break;
+        }
+        body.extend(chunk);
+    }
+    Ok((body.len() == reference.len()).then_some(body))
+}
+
+impl fmt::Debug for LatestReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("LatestReader").field(&self.client).finish()
+    }
+}

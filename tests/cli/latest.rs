@@ -1,0 +1,114 @@
+//! The commands for a topic with `keep_latest`.
+
+use streamlane::{Settings, Streams, testing::PrivateServer};
+
+use crate::support::*;
+
+fn tool(server: &PrivateServer, line: &str) -> CliOutput {
+    run(server, &line.split(' ').collect::<Vec<_>>())
+}
+
+#[track_caller]
+fn assert_needs_discard(output: &CliOutput) {
+    let is_refused = output.status == 2 && output.err.contains("keys (needs --discard)");
+    assert!(is_refused, "{output:?}");
+}
+
+#[test]
+fn keys_are_read_deleted_copied_and_purged() {
+    let server = server();
+    let tool = |line: &str| tool(&server, line);
+    for topic in ["a", "b"] {
+        tool(&format!("topics create {topic} --keep-latest")).stdout(0);
+    }
+    for (key, body) in [("-1007", "old"), ("-1007", "new"), ("gone", "1")] {
+        tool(&format!("publish a --type T --key {key} {body}")).stdout(0);
+    }
+    tool("publish a --key gone --delete").stdout(0);
+    tool("publish a --delete").stderr(64);
+    assert!(
+        tool("publish a --type T keyless")
+            .stderr(2)
+            .contains("needs a key")
+    );
+
+    let copy = tool("tail a --from start --json").stdout(0);
+    run_with(&server, &["publish", "b", "--from-json"], copy.as_bytes()).stdout(0);
+    for topic in ["a", "b"] {
+        assert!(
+            tool(&format!("latest {topic} -1007"))
+                .stdout(0)
+                .ends_with(" T -1007 new\n")
+        );
+        assert!(
+            tool(&format!("latest {topic} gone"))
+                .stderr(1)
+                .contains("was deleted")
+        );
+    }
+    tool("latest none k").stderr(1);
+
+    let trimmed = tool("trim a --max-len 0 --discard --yes").stdout(0);
+    assert!(trimmed.contains("keeps the latest messages"), "{trimmed}");
+    assert_eq!(tool("latest a -1007 --json").object(0)["body"], "new");
+    assert_needs_discard(&tool("topics delete a --yes"));
+    tool("trim a --max-len 0 --discard --delete-latest --yes").stdout(0);
+    tool("latest a -1007").stderr(1);
+    tool("topics delete a --yes").stdout(0);
+}
+
+#[test]
+fn missed_messages_are_reported_until_they_are_accepted() {
+    let server = server();
+    let tool = |line: &str| tool(&server, line);
+    tool("topics create t --partitions 1 --keep-latest").stdout(0);
+    for key in ["a", "b"] {
+        query(
+            &server,
+            &format!("XADD re:s:{{t}}:0 MAXLEN 1 * b 1 t T k {key}"),
+        );
+    }
+
+    let remedy = "topics alter t --keep-latest true";
+    assert!(tool("topics describe t").stdout(0).contains(remedy));
+    assert!(tool("status").stdout(0).contains(remedy));
+    assert!(tool("latest t b").stderr(2).contains(remedy));
+    assert_eq!(
+        tool(&format!("{remedy} --yes --json")).object(0)["latest"]["missed"],
+        1
+    );
+
+    let described = tool("topics describe t --json").object(0);
+    let latest = &described["latest"];
+    assert!(described["keep_latest"] == true && latest["memory"].as_u64() > Some(0));
+    assert!(latest["keys"] == 1 && latest["missed"] == 0, "{latest}");
+    assert_needs_discard(&tool("topics alter t --keep-latest false --yes"));
+
+    let doctor =
+        String::from_utf8(program_for(&server, &["doctor"]).output().unwrap().stdout).unwrap();
+    assert!(
+        doctor.contains("topics with keep_latest") && !doctor.contains("packed"),
+        "{doctor}"
+    );
+}
+
+#[test]
+fn dead_letters_are_replayed_only_to_their_consumer() {
+    let server = with_dead_letters(2);
+    let settings = Settings::default()
+        .url(server.url())
+        .topic_refresh(std::time::Duration::from_millis(10));
+    let admin = Streams::open(settings).unwrap().admin();
+    admin.alter("lost").keep_latest(true).apply().unwrap();
+
+    let replay = |more| {
+        tool(
+            &server,
+            &format!("dead-letters replay lost billing --all --yes{more}"),
+        )
+    };
+    for more in [" --to everyone", " --to everyone --repeat"] {
+        assert!(replay(more).stderr(2).contains("keep_latest"));
+    }
+    replay("").stdout(0);
+}
