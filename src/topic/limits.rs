@@ -1014,6 +1014,7 @@ mod tests {
                 known,
                 partitions: None,
                 format: None,
+                keeps_latest: false,
                 co_located: None,
             };
             assert_eq!(
