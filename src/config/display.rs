@@ -157,7 +157,7 @@ mod tests {
             .summary();
         for part in [
             "url=h:1,password=*** password=***",
-            "; topics.t: co_locate_partitions=true",
+            "; topics.t: keep_latest=false co_locate_partitions=true",
             "; consumers.c: topic=a\\nb name=c delivery=ordered filter=x,y",
             "on_error=dead_letter retries=0 retry_backoff=100ms",
             "; buffered_publishers.p: batch_size=500",

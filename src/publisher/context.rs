@@ -5,7 +5,7 @@ use std::{iter, sync::Arc, time::Duration};
 use super::{
     marker::{Dedupe, check_marker},
     record::Record,
-    routing::{check_partition, check_routing},
+    routing::{check_partition, check_routing, missing_key_error},
 };
 use crate::{
     background::ServiceHandle,
@@ -195,6 +195,9 @@ impl PublishContext {
             .to_entry(&mut encode_buffers.headers, current, self.max_message_bytes)
             .map_err(|e| self.add_context(e))?;
 
+        if record.key.is_empty() && self.topic.limits.needs_keys() {
+            return Err(self.add_context(missing_key_error()));
+        }
         match record.partition {
             // While the count is unknown, routing makes this check.
             Some(p) if self.topic.count() > 0 => self.check_partition(p, self.topic.count())?,

@@ -12,7 +12,7 @@ use super::{
     claim_check::{ClaimCheck, ExternalPayload},
     context::PublishContext,
     record::Record,
-    routing::{missing_key_error, route},
+    routing::route,
 };
 use crate::{
     base::Deadline,
@@ -331,20 +331,8 @@ impl Encoder {
         if m.dedupe_marker().is_some() {
             self.require_plain("dedupe ids")?;
         }
-        if m.key.is_empty() {
-            self.allow_keyless()?;
-        }
         route(m, &self.context.topic.settings, self.partitions(), keyless)
             .map_err(|e| self.context.add_context(e))
-    }
-
-    /// Fails if every message of the topic needs a key.
-    #[inline]
-    pub(super) fn allow_keyless(&self) -> Result<()> {
-        if self.kind == AppendKind::Latest {
-            return Err(self.context.add_context(missing_key_error()));
-        }
-        Ok(())
     }
 
     pub(super) fn check_partition(&self, partition: u32) -> Result<u32> {
@@ -485,6 +473,7 @@ impl Encoder {
     }
 
     /// Encodes the keys and arguments of [`Self::latest_call`] that precede the fields.
+    #[inline(never)]
     pub(super) fn latest_args(&self, out: &mut Vec<u8>, partition: u32) {
         resp::arg(out, self.stream(partition));
         resp::arg(out, self.indexes[partition as usize].as_bytes());

@@ -469,6 +469,8 @@ pub(crate) struct LimitsCache {
     generation: AtomicU32,
     /// Whether this process trims the topic. Other processes need not check stream lengths.
     enforced: AtomicBool,
+    /// See [`needs_keys`](Self::needs_keys).
+    needs_keys: AtomicBool,
     /// Never held across a round trip or a log call.
     state: Mutex<LimitsState>,
 }
@@ -579,6 +581,7 @@ impl LimitsCache {
             is_imported,
             generation: AtomicU32::new(0),
             enforced: AtomicBool::new(false),
+            needs_keys: AtomicBool::new(settings.keep_latest),
             state: Mutex::default(),
         }
     }
@@ -695,6 +698,12 @@ impl LimitsCache {
     /// Returns whether the topic had `keep_latest` at the last refresh. A change counts as one of the format.
     pub(crate) fn keeps_latest(&self) -> bool {
         self.state.lock().keeps_latest
+    }
+
+    /// Like [`keeps_latest`](Self::keeps_latest), but takes no lock, and follows the setting until the first refresh.
+    #[inline]
+    pub(crate) fn needs_keys(&self) -> bool {
+        self.needs_keys.load(Relaxed)
     }
 
     /// Fails if a refresh has found that the topic was recreated with another `co_locate_partitions`.
@@ -891,6 +900,7 @@ impl LimitsCache {
 
         if reply.format.is_some() && state.keeps_latest != reply.keeps_latest {
             state.keeps_latest = reply.keeps_latest;
+            self.needs_keys.store(reply.keeps_latest, Relaxed);
             self.generation.fetch_add(1, Relaxed);
         }
 

@@ -10,7 +10,6 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use crate::{
     base::clock,
     error::Result,
-    publisher::encoder::AppendKind,
     publisher::{
         context::{EncodeBuffers, PublishContext},
         encoder::{Encoder, encode_fields},
@@ -105,19 +104,11 @@ impl QueuedMessage {
             return Ok(doubt.stamp.partition);
         }
         match self.route {
-            Route::Partition(p) => self.check_key(encoder).and(encoder.check_partition(p)),
+            Route::Partition(p) => encoder.check_partition(p),
             Route::Key(hash) => Ok(partition_of_hash(hash, encoder.partitions())),
             Route::Custom => self.custom_partition(encoder),
-            Route::RoundRobin => encoder.allow_keyless().map(|()| encoder.next_partition()),
+            Route::RoundRobin => Ok(encoder.next_partition()),
         }
-    }
-
-    /// Fails if the message has no key, and the topic needs one.
-    pub(super) fn check_key(&self, encoder: &Encoder) -> Result<()> {
-        if encoder.kind() == AppendKind::Latest && self.entry().key.is_empty() {
-            return encoder.allow_keyless();
-        }
-        Ok(())
     }
 
     #[cold]

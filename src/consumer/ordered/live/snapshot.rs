@@ -237,7 +237,7 @@ impl Snapshot {
         let reply = io
             .connection(OPERATION)?
             .request(control.settings().read_timeout, |out| {
-                resp::encode_command(out, &command)
+                resp::encode_command(out, &command);
             })
             .map_err(|e| self.add_context(control, e))?;
 

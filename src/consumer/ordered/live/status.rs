@@ -64,7 +64,7 @@ impl LoadStatus {
     /// Does nothing unless the partition is loading.
     pub(super) fn note_incomplete(&self, partition: u32, problem: String) {
         self.change(partition, |p| {
-            p.problem = p.problem.take().or(Some(problem))
+            p.problem = p.problem.take().or(Some(problem));
         });
     }
 

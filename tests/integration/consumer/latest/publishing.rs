@@ -64,6 +64,12 @@ fn every_way_to_publish_updates_the_latest_message_and_needs_a_key() {
             }
         }
 
+        streams
+            .buffered("t")
+            .unwrap()
+            .enqueue(&Record::new("T", "x"))
+            .unwrap_err();
+
         let publisher = streams.publisher("t").unwrap();
         let soon = DeliveryTime::After(SOON);
         publisher

@@ -46,7 +46,7 @@ fn latest_message_has_all_its_parts_for_a_batch_handler_and_a_poll() {
     let server = server();
     let streams = open_latest(&server.url(), short_topic(1, 1));
     let publisher = streams.publisher("t").unwrap();
-    let body = [0xff; 300_000];
+    let body = vec![0xff; 300_000];
     let record = Record::new("Price", &body)
         .key(b"\xfe\0")
         .header("h", "1")
