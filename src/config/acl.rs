@@ -69,7 +69,7 @@ roles! {
     StateReader, "`StateReader`": "get";
     Packed, "Publishing to a packed topic": "time xdel xsetid";
     KeepLatest, "Publishers, consumers and the tool, for a topic with `keep_latest`": "get hdel hlen hscan unlink";
-    LatestReader, "A live reader with `StartFrom::LatestPerKey`": "hget hscan";
+    LatestReader, "A live reader with `StartFrom::LatestPerKey`, and a `LatestReader`, in addition to a live reader's": "hget hscan";
     Forwarder, "Forwarder": "del hdel set xdel";
     Trimming, "Every client of a topic with `retention`, and consumers with `dead_letters_max_age` and `ack_delete`":
         "eval evalsha exists hget hgetall hmget hsetnx info memory|usage scan time xdel \

@@ -70,6 +70,7 @@ pub(crate) use self::{
     context::{EncodeBuffers, PublishContext},
     delay_changes::{DelayChange, QueueUpdate},
     durability::{DurableWait, exchange_write, not_durable, replicas_of_node},
+    encoder::PUBLISH_LATEST,
     encoder::{Encoder, protocol_error},
     marker::{check_marker, check_ttl},
     record::Record,

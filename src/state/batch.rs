@@ -18,6 +18,7 @@ use crate::{
     config::{AclRole, AclRules},
     error::{Error, ErrorKind, Result},
     net::{Connection, Target, add_encoded_context, commands},
+    publisher::PUBLISH_LATEST,
     publisher::{
         DelayChange, DeliveryTime, DurableWait, EncodeBuffers, Encoder, MIN_SERVER_LIMIT,
         PublishContext, QueueUpdate, Record, release_if_large, requires_reconnect,
@@ -662,7 +663,11 @@ impl BatchTransaction {
             for command in before {
                 command.encode(out);
             }
-            out.extend_from_slice(&effects.encoded);
+            if checks.is_empty() {
+                out.extend_from_slice(&effects.encoded);
+            } else {
+                PUBLISH_LATEST.copy_with_one_source(&effects.encoded, out);
+            }
             for command in after {
                 command.encode(out);
             }

@@ -48,7 +48,9 @@ impl LatestReader {
         context.settings.check_topic(topic)?;
         let settings = context.settings.topic(topic);
         let keys = context.keys.clone();
-        let acl = AclRules::of(AclRole::LiveReader).topic(keys.prefix(), topic, &settings);
+        let acl = AclRules::of(AclRole::LiveReader)
+            .with(AclRole::LatestReader, true)
+            .topic(keys.prefix(), topic, &settings);
         let meta = keys.topic_meta(topic);
 
         Ok(Self {

@@ -18,6 +18,7 @@ use crate::{
     base::Deadline,
     error::{Error, ErrorKind, Outcome, Result},
     net::{Connection, Pool, Repeat, commands, follow_redirects, retry_write},
+    publisher::PUBLISH_LATEST,
     publisher::{
         CallSlot, DelayChange, DeliveryTime, EncodeBuffers, Encoder, FirstWait, PublishContext,
         QueueUpdate, Record, ScheduledMessage, TopicConnection, exchange_write, not_durable,
@@ -392,9 +393,14 @@ impl TransactionConnection {
             command.encode(out);
         }
 
+        let start = out.len();
         for (m, partition) in parts.messages.iter().zip(&routes.partitions) {
             let entry = self.context.entry(m, &mut self.encode_buffers)?;
             routes.encoder.append(out, &entry, *partition);
+        }
+        if routes.encoder.latest_index(0).is_some() {
+            let appends = out.split_off(start);
+            PUBLISH_LATEST.copy_with_one_source(&appends, out);
         }
 
         out.extend_from_slice(&routes.encoded_updates);

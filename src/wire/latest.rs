@@ -8,7 +8,7 @@ use std::iter;
 
 use rmp::decode;
 
-use super::{entry::Entry, id::StreamId};
+use super::{entry::Field, id::StreamId};
 
 /// The type of a message that deletes its key. The scripts in `topic/latest` have the same text.
 pub(crate) const DELETION: &str = "streamlane-deletion";
@@ -19,6 +19,7 @@ pub(crate) struct LatestEntry<'a> {
     pub(crate) id: StreamId,
     fields: &'a [u8],
     pub(crate) pair_count: usize,
+    message_type: &'a [u8],
 }
 
 impl<'a> LatestEntry<'a> {
@@ -28,15 +29,19 @@ impl<'a> LatestEntry<'a> {
         let fields = value;
 
         let mut pair_count = 0;
+        let mut message_type = &b""[..];
         while !value.is_empty() {
-            read_string(&mut value)?;
-            read_string(&mut value)?;
+            let (name, text) = read_string(&mut value).zip(read_string(&mut value))?;
+            if Field::of(name) == Field::Type {
+                message_type = text;
+            }
             pair_count += 1;
         }
         Some(Self {
             id,
             fields,
             pair_count,
+            message_type,
         })
     }
 
@@ -47,7 +52,7 @@ impl<'a> LatestEntry<'a> {
     }
 
     pub(crate) fn is_deletion(&self) -> bool {
-        Entry::from_pairs(self.pairs()).is_ok_and(|e| e.message_type == DELETION.as_bytes())
+        self.message_type == DELETION.as_bytes()
     }
 }
 

@@ -68,8 +68,9 @@ impl PageSize {
         self.0
     }
 
-    pub(crate) fn update(&mut self, bytes: usize) {
-        let fitting = self.0 * PAGE_BYTES / bytes.max(1);
+    /// Records the size of a page for which `count` values were requested.
+    pub(crate) fn update(&mut self, count: usize, bytes: usize) {
+        let fitting = count * PAGE_BYTES / bytes.max(1);
         self.0 = fitting.clamp(1, MAX_PAGE_VALUES.min(4 * self.0));
     }
 }

@@ -18,6 +18,9 @@ scripts! {
     REMOVE_VALUES = "remove_values", "allow-oom", [];
 }
 
+/// A script takes several times as long for a value as `HSCAN` alone.
+const MAX_SEARCHED_VALUES: usize = 150;
+
 /// A key and its value in an index.
 type Value = (Vec<u8>, Vec<u8>);
 
@@ -64,7 +67,10 @@ impl Upkeep {
         {
             let index = topic.latest_index(partition);
             let keys = (topic.stream(partition), &index);
-            let args = (ENTRY_WORK.per_round_trip(), page.get());
+            let args = (
+                ENTRY_WORK.per_round_trip(),
+                page.get().min(MAX_SEARCHED_VALUES),
+            );
             let (has_more, is_starting, bytes, found): (bool, bool, usize, Vec<Vec<Vec<u8>>>) =
                 UPDATE_INDEX
                     .invoke(c, keys, args, timeout)
@@ -84,7 +90,7 @@ impl Upkeep {
             }
 
             if bytes > 0 {
-                page.update(bytes);
+                page.update(args.1, bytes);
             }
             if has_more {
                 self.pending.push_back((partition, page));

@@ -33,6 +33,9 @@ const MIN_LOAD_INTERVAL_MS: u64 = 100;
 /// While the lane is behind, this many reads of the stream precede each page.
 const MAX_READS_PER_PAGE: u32 = 8;
 
+/// While the lane keeps up, this many pages follow each read.
+const PAGES_PER_READ: u32 = 4;
+
 const DELETIONS_PER_PAGE: usize = 500;
 
 enum Stage {
@@ -58,6 +61,7 @@ pub(super) struct Snapshot {
     check_ms: u64,
     load_ms: u64,
     reads_until_page: u32,
+    pages_until_read: u32,
     page_size: PageSize,
     page: Page,
     has_batch: bool,
@@ -78,6 +82,7 @@ impl Snapshot {
             check_ms: 0,
             load_ms: 0,
             reads_until_page: 0,
+            pages_until_read: 0,
             page_size: PageSize::default(),
             page: Page::default(),
             has_batch: false,
@@ -187,7 +192,10 @@ impl Snapshot {
         if self.reads_until_page > 0 && matches!(self.stage, Stage::Scanning(_)) {
             return Ok(false);
         }
-        self.reads_until_page = MAX_READS_PER_PAGE;
+        self.pages_until_read = self.pages_until_read.saturating_sub(1);
+        if self.pages_until_read == 0 {
+            self.reads_until_page = MAX_READS_PER_PAGE;
+        }
 
         if matches!(self.stage, Stage::Scanned) && has_read_backlog {
             self.finish_scan(io, control)?;
@@ -258,7 +266,8 @@ impl Snapshot {
             }
         });
 
-        self.page_size.update(reply.bytes().len());
+        self.page_size
+            .update(self.page_size.get(), reply.bytes().len());
         self.stage = match cursor {
             b"0" => Stage::Scanned,
             next => Stage::Scanning(next.to_vec()),
@@ -308,6 +317,8 @@ impl Snapshot {
         } else {
             self.reads_until_page.saturating_sub(1)
         };
+
+        self.pages_until_read = if is_caught_up { PAGES_PER_READ } else { 1 };
 
         let has_all_keys = self.is_complete() && self.requested.is_none();
         if self

@@ -141,7 +141,10 @@ fn read_finds_entries_that_the_index_lacks_with_only_read_permissions() {
     let rules = "ACL SETUSER viewer on nopass ~re:*{t}* ~re:s:t:0"
         .split(' ')
         .map(String::from);
-    let commands = AclRole::LiveReader.commands().map(|c| format!("+{c}"));
+    let commands = AclRole::LiveReader
+        .commands()
+        .chain(AclRole::LatestReader.commands())
+        .map(|c| format!("+{c}"));
     server
         .command(&rules.chain(commands).collect::<Vec<_>>())
         .unwrap();

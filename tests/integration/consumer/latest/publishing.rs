@@ -108,11 +108,15 @@ fn outputs_of_one_request_are_all_kept_although_it_trims_them() {
         &records("forwarded"),
     )
     .unwrap();
+    // A transaction must not depend on the server's cache of scripts.
+    let outbox = streams.outbox("t").unwrap();
+    run_command(&server, &["SCRIPT", "FLUSH"]);
     let commit = records("outbox")
         .iter()
-        .fold(streams.outbox("t").unwrap().transaction(), |t, r| t.send(r));
+        .fold(outbox.transaction(), |t, r| t.send(r));
     assert!(commit.commit().unwrap().committed().is_some());
 
+    run_command(&server, &["SCRIPT", "FLUSH"]);
     let outputs = records("output");
     streams
         .publisher("source")
