@@ -493,6 +493,22 @@ fn age_limit_needs_a_chosen_length_limit_or_no_trimming() {
         }
     }
 
+    // With `--trim none`, `drop_oldest` would disable the age limit.
+    for (create, alter, status) in [
+        ("--trim none --retention 24h", "", 2),
+        ("--max-len 5 --retention 24h", "--trim none", 2),
+        ("--trim none --retention 24h", "--retention none", 0),
+        ("--trim none --retention 24h", "--max-len 5", 0),
+        ("--trim none", "", 0),
+    ] {
+        let topic = format!("{create}{alter}").replace(' ', "");
+        cli(&format!("topics create a{topic} {create}")).stdout(0);
+        let line = format!("topics alter a{topic} --when-full drop_oldest {alter} --yes");
+        let output = cli(&line);
+        assert_eq!(output.status, status, "{line}: {output:?}");
+        assert_eq!(output.err.contains("(--trim)"), status == 2, "{line}");
+    }
+
     // An earlier release has accepted the combination.
     query(&server, "HSET re:m:{t} retentionSeconds 86400");
     cli("topics alter t --retention 24h --yes").stderr(2);
