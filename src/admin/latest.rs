@@ -177,14 +177,21 @@ fn run_upkeep(
 }
 
 /// Changes all indexes, and returns the number of missed entries before that.
-pub(super) fn change(
-    client: &mut TopicClient<'_>,
-    layout: &StoredLayout,
-    change: IndexChange,
-) -> Result<u64> {
+fn change(client: &mut TopicClient<'_>, layout: &StoredLayout, change: IndexChange) -> Result<u64> {
     with_topic(client, layout, |c, topic, by| {
         latest::change_indexes(c, topic, layout.partitions, change, by)
     })
+}
+
+/// Deletes the values of all indexes. Without `keep_latest`, deletes the indexes that an interrupted [`turn_off`] has
+/// left, because their values would return with the setting.
+pub(super) fn clear(client: &mut TopicClient<'_>, layout: &StoredLayout) -> Result<()> {
+    if layout.keeps_latest {
+        change(client, layout, IndexChange::Restart)?;
+    } else {
+        client.run_all(&index_keys(client, layout), commands::unlink)?;
+    }
+    Ok(())
 }
 
 /// Returns the effect of setting `keep_latest`. Fails if the topic does not support it.

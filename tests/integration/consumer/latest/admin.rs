@@ -254,6 +254,27 @@ fn setting_is_turned_on_and_off() {
 }
 
 #[test]
+fn purge_deletes_the_indexes_that_an_interrupted_change_has_left() {
+    for (deletes_latest, expected) in [(true, None), (false, Some("1"))] {
+        let server = server();
+        let streams = created(&server, TopicSettings::default().partitions(1));
+        let admin = streams.admin();
+        let turn_on = admin.alter("t").keep_latest(true);
+        append(&server, 0, "*", ["T", "a", "1"]);
+        turn_on.apply().unwrap();
+        run_command(&server, &["HSET", "re:m:{t}", "v", "1"]);
+
+        let mut trim = admin.trim("t", TrimTo::Length(0)).discard();
+        if deletes_latest {
+            trim = trim.delete_latest();
+        }
+        trim.apply().unwrap();
+        turn_on.apply().unwrap();
+        assert_eq!(get(&streams, "a").as_deref(), expected);
+    }
+}
+
+#[test]
 fn setting_is_refused_for_other_kinds_of_topic() {
     let server = server();
     let admin = connect_admin(&server);
