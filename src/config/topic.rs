@@ -24,7 +24,7 @@ section! {
         /// bytes, and `commit = "batch"` reads an entry several times unless `batch_size` is about 1000.
         format: Option<EntryFormat> = None, Opt(EntryFormat::CODEC),
             set(format: EntryFormat) Some(format);
-        /// Whether the topic also keeps the latest message of each key, however it is trimmed. Every message then needs a
+        /// Whether the topic also keeps the latest message of each key, even after it is trimmed. Every message then needs a
         /// key, and is stored inline. `true` is recorded with the topic, also with an existing one, and applies to all
         /// its publishers. Only `topics alter` turns it off. A packed topic does not support it.
         keep_latest: bool = false, FLAG;

@@ -239,7 +239,7 @@ fn check_topic(settings: &Settings, name: &str, topic: &TopicSettings, problems:
         validator.conflict(
             &["retention", "max_len"],
             "needs max_len, which is not configured; its default of 10000 could trim messages \
-             early, so set max_len to the number of messages expected in the retention period",
+             early, so set max_len to the number of messages expected in the retention period, or set trim = \"none\"",
         );
     }
 

@@ -213,7 +213,7 @@ impl Consumer {
     /// when the reader started, for at most `timeout`. Later messages do not delay it.
     ///
     /// With [`StartFrom::LatestPerKey`], it waits for the latest message of every key. It waits again while that reader
-    /// reloads them after a gap. Do not call it from the reader's handler, or from the thread that polls the reader.
+    /// reloads them after a rollback. Do not call it from the reader's handler, or from the thread that polls the reader.
     ///
     /// # Errors
     ///

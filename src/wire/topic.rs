@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn other_versions_are_rejected_and_unparsable_ones_ignored() {
-        for version in ["3", "-1", " 7 "] {
+        for version in ["4", "-1", " 7 "] {
             let e = check_version("orders", &record(Some("2"), Some(version))).unwrap_err();
             assert_eq!(e.kind(), ErrorKind::Config);
             let named = format!("version {} ", version.trim());

@@ -69,7 +69,7 @@ fn missed_messages_are_reported_until_they_are_accepted() {
         );
     }
 
-    let remedy = "topics alter t --keep-latest true";
+    let remedy = "topics alter t --keep-latest true --discard";
     assert!(tool("topics describe t").stdout(0).contains(remedy));
     assert!(tool("status").stdout(0).contains(remedy));
     assert!(tool("latest t b").stderr(2).contains(remedy));

@@ -153,7 +153,8 @@ pub(crate) mod checks {
 
     /// Lua resolves names at run time, so loading a script does not detect a missing prelude.
     pub(crate) fn assert_called_functions_are_defined(scripts: &[(&str, &Script)]) {
-        let built_in = "function ipairs next pairs pcall select tonumber tostring type unpack";
+        let built_in =
+            "error function ipairs next pairs pcall select tonumber tostring type unpack";
         let callbacks = ["f", "on_added"];
         let is_name = |c: char| c.is_alphanumeric() || c == '_' || c == '.';
         for (file, script) in scripts {

@@ -11,7 +11,7 @@
 //! | `last`, `count` | The ID and the ordinal of the last entry that was applied |
 //! | `missed` | The number of entries that were removed before they were applied. Any value may then be outdated |
 //! | `starts_until` | Until this time, `keep_latest` was being turned on. A missed entry from then restarts the index |
-//! | `epoch` | The number of restarts, so that readers notice them |
+//! | `epoch` | A multiple of 1,024 that the first entry's time selects, plus the number of restarts. 0 before that entry |
 //! | `deletions`, `cursor` | The deletions since the last search for them began, and the progress of that search |
 //!
 //! A key can be in several indexes, for example after the topic has grown. The value with the highest ID wins. A deletion
@@ -87,6 +87,12 @@ pub(crate) struct IndexHead {
 }
 
 impl IndexHead {
+    /// Returns whether the index was emptied or replaced since the `earlier` head was read.
+    pub(crate) fn has_restarted_since(self, earlier: Self) -> bool {
+        let is_first_epoch = earlier.epoch == 0 && self.epoch.is_multiple_of(1024);
+        self.epoch != earlier.epoch && !is_first_epoch
+    }
+
     /// Blocks for one round trip.
     pub(crate) fn read(
         c: &mut Connection,
@@ -201,7 +207,7 @@ pub(crate) fn not_kept_error(keys: &Keys, topic: &str) -> Error {
 pub(crate) fn describe_missed(keys: &Keys, topic: &str, missed: u64) -> String {
     let command = keys
         .commands
-        .build("topics alter {T} --keep-latest true", topic, "");
+        .build("topics alter {T} --keep-latest true --discard", topic, "");
     format!(
         "{missed} messages were trimmed before they were recorded as the latest of their key, so keys can be \
          missing or outdated; publish the current value of each key again, and then run `{command}`"

@@ -8,13 +8,14 @@ use super::{ENTRY_WORK, PageSize};
 use crate::{
     base::Deadline,
     error::Result,
-    net::{Connection, commands, scripts::scripts},
+    net::{Connection, scripts::scripts},
     topic::metadata::TopicRef,
     wire::LatestEntry,
 };
 
 scripts! {
     UPDATE_INDEX = "update_index", "allow-oom", [clock, map, permission, work, "prelude/head", "prelude/index"];
+    READ_VALUES = "read_values", "no-writes", [map, "prelude/head"];
     REMOVE_VALUES = "remove_values", "allow-oom", [];
 }
 
@@ -83,7 +84,7 @@ impl Upkeep {
             deletions
                 .retain(|(_, value)| LatestEntry::parse(value).is_some_and(|e| e.is_deletion()));
             for other in (0..self.partitions).filter(|other| *other != partition) {
-                omit_needed(c, &topic.latest_index(other), &mut deletions, timeout)?;
+                omit_needed(c, topic, other, &mut deletions, timeout)?;
             }
             for part in deletions.chunks(2 * ENTRY_WORK.per_round_trip()) {
                 REMOVE_VALUES.invoke::<()>(c, &index, part, timeout)?;
@@ -105,10 +106,11 @@ impl Upkeep {
     }
 }
 
-/// Takes out of `deletions` those that hide a value in the index `other`.
+/// Takes out of `deletions` those that can hide a value in the partition `other`. A later search finds them again.
 fn omit_needed(
     c: &mut Connection,
-    other: &str,
+    topic: TopicRef<'_>,
+    other: u32,
     deletions: &mut Vec<Value>,
     timeout: Duration,
 ) -> Result<()> {
@@ -116,8 +118,14 @@ fn omit_needed(
         return Ok(());
     }
 
-    let keys = deletions.iter().map(|(key, _)| key);
-    let mut values = commands::hmget(other, keys).run(c, timeout)?.into_iter();
+    let keys = (topic.stream(other), topic.latest_index(other));
+    let deleted: Vec<_> = deletions.iter().map(|(key, _)| key).collect();
+    let values: Option<Vec<Option<Vec<u8>>>> = READ_VALUES.invoke(c, keys, deleted, timeout)?;
+    let Some(mut values) = values.map(Vec::into_iter) else {
+        deletions.clear();
+        return Ok(());
+    };
+
     deletions.retain(|(_, deletion)| {
         let value = values.next().flatten().unwrap_or_default();
         let both = LatestEntry::parse(&value).zip(LatestEntry::parse(deletion));

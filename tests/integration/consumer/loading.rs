@@ -228,3 +228,31 @@ fn polled_and_filtered_readers_and_those_of_a_missing_topic_are_loaded() {
         assert_eq!(load(builder), (Ok(()), vec![], vec![]));
     }
 }
+
+#[test]
+fn trim_of_later_messages_does_not_fail_a_load_that_a_worker_delays() {
+    let (server, streams, _) = topic_with_messages("t", 1);
+    let (gate, gaps) = (HandlerGate::default(), Seen::default());
+    let (old, reported) = (gate.clone(), gaps.clone());
+    let builder = from_beginning(&streams)
+        .concurrency(2)
+        .on_gap(move |_| reported.push(()));
+    let reader = builder.handler(move |m| {
+        if m.body() == b"0" {
+            old.enter(m)
+        } else {
+            Ok(())
+        }
+    });
+    let reader = reader.start().unwrap();
+    gate.wait_for(0);
+
+    let add = "redis.call('XADD', KEYS[1], 'MAXLEN', 1, '*', 'b', 'later', 't', 'T', 'k', 'other')";
+    run_command(
+        &server,
+        &["EVAL", &format!("{add} {add}"), "1", &stream_key("t", 0)],
+    );
+    gaps.wait_for(1);
+    gate.open();
+    reader.wait_until_loaded(WAIT_TIMEOUT).unwrap();
+}

@@ -11,7 +11,7 @@ use crate::{
 ///   streamlane latest prices sku-7
 ///
 /// The topic needs keep_latest; see `topics alter`. Exits with status 1 if the key
-/// is unknown or was deleted. To delete a key, run `publish --key KEY --delete`.
+/// is unknown or was deleted. To delete a key, run `publish TOPIC --key KEY --delete`.
 ///
 /// JSON output: one object, as for `tail`.
 #[derive(Debug, clap::Args)]

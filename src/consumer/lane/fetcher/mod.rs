@@ -188,6 +188,9 @@ impl Fetcher {
 
     /// Returns the `BLOCK` timeout for new entries, or `None` with `poll_interval`.
     pub(super) fn block_timeout(&self) -> Option<Duration> {
+        if self.max_block.is_zero() {
+            return Some(Duration::ZERO); // The lane has other work, so it must not sleep.
+        }
         self.env
             .block()
             .map(|block| (block + self.block_jitter).min(self.max_block))

@@ -20,6 +20,8 @@ pub(super) fn end_of(stream: &StreamInfo) -> ReadPosition {
 /// The messages that a lane must handle before it is loaded.
 pub(super) struct Backlog {
     end: Option<ReadPosition>,
+    /// Whether Redis has refused the request for the end.
+    is_end_hidden: bool,
     /// Once the lane has read up to the end: the position at which it has handled those messages.
     last: Option<StreamId>,
     /// Why the lane may not have read every message.
@@ -30,17 +32,28 @@ impl Backlog {
     pub(super) fn new(end: Option<ReadPosition>) -> Self {
         Self {
             end,
+            is_end_hidden: false,
             last: None,
             problem: None,
         }
     }
 
     pub(super) fn lacks_end(&self) -> bool {
-        self.end.is_none() && self.problem.is_none()
+        self.end.is_none() && !self.is_end_hidden
     }
 
     pub(super) fn is_read(&self) -> bool {
         self.last.is_some()
+    }
+
+    /// Returns `true` if the lane has read every message up to the end.
+    pub(super) fn is_complete(&self) -> bool {
+        self.is_read() && self.problem.is_none()
+    }
+
+    /// Keeps only the first problem.
+    pub(super) fn note_problem(&mut self, problem: String) {
+        self.problem.get_or_insert(problem);
     }
 
     pub(super) fn is_handled(&self, position: StreamId) -> bool {
@@ -66,7 +79,8 @@ impl Backlog {
         match StreamInfo::without_bodies(c, control.key(), control.settings().read_timeout) {
             Ok(stream) => self.end = Some(end_of(&stream)),
             Err(e) if e.is_permanent_rejection() && !e.is_wrong_type() => {
-                self.problem = Some(format!("missing messages cannot be detected: {e}"));
+                self.is_end_hidden = true;
+                self.note_problem(format!("missing messages cannot be detected: {e}"));
             }
             Err(e) => return Err(e),
         }
@@ -98,12 +112,12 @@ impl Backlog {
         match end.ordinal.zip(counted) {
             Some((all, counted)) if counted < all => {
                 let missing = all - counted;
-                self.problem = Some(format!(
+                self.note_problem(format!(
                     "{missing} messages were removed before they were read"
                 ));
             }
             None if cursor < end.id => {
-                self.problem = Some("its last messages were removed before they were read".into());
+                self.note_problem("its last messages were removed before they were read".into());
             }
             _ => {}
         }

@@ -73,7 +73,7 @@ impl<'a> Candidate<'a> {
     }
 }
 
-/// The numbers of the batches in other partitions that have an older message for a key of this batch.
+/// The numbers of the batches in other partitions that have a message for a key of this batch.
 pub(super) type EarlierBatches = SmallVec<[(u32, u64); 2]>;
 
 pub(super) struct KnownKeys {
@@ -290,15 +290,18 @@ impl KeyTable {
             known.has_moved = true;
             self.has_moved_keys = true;
         }
-        if is_valid && (message.id, partition) <= (known.id, known.partition) {
-            return false;
-        }
+        let is_newer = !is_valid || (message.id, partition) > (known.id, known.partition);
 
+        // A newer message must follow the known one. A load must not end before the handler has the key.
         let batch = (known.partition, known.batch);
         let is_in_flight = self.lanes[known.partition as usize].in_flight == Some(known.batch);
         if known.partition != partition && is_in_flight && !earlier.contains(&batch) {
             earlier.push(batch);
         }
+        if !is_newer {
+            return false;
+        }
+
         let is_repeated = is_stored_deletion && known.is_deleted && is_valid;
         new.has_moved = known.has_moved;
         *known = new;

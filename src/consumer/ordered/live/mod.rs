@@ -11,7 +11,7 @@ mod page;
 mod snapshot;
 mod status;
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 pub(crate) use self::status::LoadStatus;
 use self::{
@@ -22,7 +22,7 @@ use self::{
 use super::{committer::Committer, gap_check::ReadPosition};
 use crate::{
     config::StartFrom,
-    consumer::lane::{Control, FetchResult, FetchedBatch, Fetcher, LaneSpec},
+    consumer::lane::{Control, FetchResult, FetchedBatch, Fetcher, Gap, LaneSpec},
     error::Result,
     metrics::LaneCounter,
     net::{Connection, commands::StreamInfo},
@@ -90,6 +90,10 @@ pub(super) struct LiveLane {
     /// The messages of loads that were skipped, and not delivered again since.
     skipped: u64,
     snapshot: Option<Snapshot>,
+    /// Whether the server has lost messages during the load.
+    has_rollback: bool,
+    /// Whether no read has followed the end of a load.
+    has_just_finished: bool,
 }
 
 impl LiveLane {
@@ -105,6 +109,8 @@ impl LiveLane {
                 .then(|| Backlog::new(end)),
             earlier_skips: 0,
             skipped: 0,
+            has_rollback: false,
+            has_just_finished: false,
             snapshot: reader
                 .keys
                 .as_ref()
@@ -138,6 +144,8 @@ impl LiveLane {
             Some(snapshot) if snapshot.is_requested() => Duration::ZERO,
             // The handler's values are outdated until a check finds the gap.
             Some(_) => MAX_BRIEF_BLOCK,
+            // Like the first read of any lane. Until the background services have connected, only it detects silence.
+            None if self.has_just_finished => MAX_BRIEF_BLOCK,
             None => Duration::MAX,
         }
     }
@@ -153,20 +161,20 @@ impl LiveLane {
     ) -> Result<LiveStep> {
         if let Some(snapshot) = &mut self.snapshot {
             snapshot.check_index(&mut fetcher.io, control)?;
-            if let Some(reload) = snapshot.due_load() {
-                // The first load of a partition that was added later does not count.
-                if snapshot.has_loaded() {
-                    self.reader.status.restart(self.partition);
-                }
-                self.earlier_skips = control.stats().get(LaneCounter::Skipped);
-                if reload == Reload::All {
-                    self.skipped = 0;
-                }
-
+            if snapshot.due_load().is_some() {
                 // The index has usually passed an end that is read first, so the load waits for no later message.
                 let backlog = self.backlog.insert(Backlog::new(None));
                 backlog.find_end(&mut fetcher.io, control)?;
-                let start = snapshot.begin(&mut fetcher.io, control)?;
+
+                // A reader that only lacks recent changes stays loaded, like one that lags. So does one with a new partition.
+                let has_loaded = snapshot.has_loaded();
+                let (start, reload) = snapshot.begin(&mut fetcher.io, control)?;
+                if reload == Reload::All && has_loaded {
+                    self.reader.status.restart(self.partition);
+                    self.skipped = 0;
+                }
+                self.earlier_skips = control.stats().get(LaneCounter::Skipped);
+
                 committer.set(start.id, start.ordinal);
                 committer.seek(fetcher, control);
                 committer.report_base(control);
@@ -195,6 +203,7 @@ impl LiveLane {
         batch: &mut FetchedBatch,
         from: ReadPosition,
     ) -> FetchResult {
+        self.has_just_finished = false;
         if let Some(snapshot) = &mut self.snapshot {
             // A truncated reply closes the connection.
             let is_full = fetched == FetchResult::Entries { full: true };
@@ -224,47 +233,64 @@ impl LiveLane {
 
     /// Acts on the gaps that the lane has reported, and ends the load if it is over.
     pub(super) fn update(&mut self, control: &Control, committer: &Committer) {
-        let status = &self.reader.status;
-        match (control.take_gap(), &mut self.snapshot) {
-            (Some(gap), Some(snapshot)) => {
-                snapshot.request(if gap.is_rollback() {
-                    Reload::All
-                } else {
-                    Reload::Changes
-                });
-                status.restart(self.partition);
-            }
-            (Some(gap), None) => status.note_incomplete(self.partition, gap.to_string()),
-            (None, _) => {}
+        if let Some(gap) = control.take_gap() {
+            self.on_gap(&gap);
         }
 
         let is_over = |backlog: &mut Backlog| {
             backlog.is_handled(committer.position().id)
                 && self.snapshot.as_ref().is_none_or(Snapshot::is_complete)
         };
-        let Some(backlog) = self.backlog.take_if(is_over) else {
-            return;
-        };
+        if let Some(backlog) = self.backlog.take_if(is_over) {
+            self.finish(backlog.into_problem(), control);
+        }
+    }
 
+    #[cold]
+    fn on_gap(&mut self, gap: &Gap) {
+        // Unless the server has lost messages, a gap after the backlog is one of later messages.
+        let is_affected = |backlog: &&mut Backlog| !backlog.is_complete() || gap.is_rollback();
+        if let Some(backlog) = self.backlog.as_mut().filter(is_affected) {
+            backlog.note_problem(gap.to_string());
+            self.has_rollback |= gap.is_rollback();
+        } else if gap.is_rollback() {
+            self.reload_all();
+        } else if let Some(snapshot) = &mut self.snapshot {
+            snapshot.request(Reload::Changes);
+        }
+    }
+
+    /// Ends a load, whose backlog has had this `problem`.
+    #[cold]
+    fn finish(&mut self, mut problem: Option<String>, control: &Control) {
         self.skipped += control.stats().get(LaneCounter::Skipped) - self.earlier_skips;
-        let mut problem = backlog.into_problem();
         if let Some(snapshot) = &mut self.snapshot {
-            // The index has what the stream has lost.
-            if problem.take().is_some() {
-                snapshot.request(Reload::Changes);
-            }
-            if snapshot.due_load().is_some() {
+            // The index usually has what the stream has lost.
+            let reload = if mem::take(&mut self.has_rollback) {
+                Reload::All
+            } else {
+                Reload::Changes
+            };
+            if problem.is_some() && snapshot.retry(reload)
+                || snapshot.due_load() == Some(Reload::All)
+            {
                 return;
             }
-            problem = snapshot.problem(control);
+            problem = snapshot.problem(control).or(problem);
         }
 
         let skipped = self.skipped;
         let skips = || format!("{skipped} messages were skipped after a failure; fix the handler");
-        if let Some(problem) = problem.or_else(|| (skipped > 0).then(skips)) {
-            status.note_incomplete(self.partition, problem);
+        let problem = problem.or_else(|| (skipped > 0).then(skips));
+        self.reader.status.finish(self.partition, problem);
+        self.has_just_finished = true;
+    }
+
+    fn reload_all(&mut self) {
+        if let Some(snapshot) = &mut self.snapshot {
+            snapshot.request(Reload::All);
+            self.reader.status.restart(self.partition);
         }
-        status.finish(self.partition);
     }
 
     /// Call when the lane abandons its messages. Unless it exits, it reads them again.
@@ -278,9 +304,6 @@ impl LiveLane {
         if let Some(backlog) = &mut self.backlog {
             backlog.rewind();
         }
-        if let Some(snapshot) = &mut self.snapshot {
-            snapshot.request(Reload::All);
-            self.reader.status.restart(self.partition);
-        }
+        self.reload_all();
     }
 }

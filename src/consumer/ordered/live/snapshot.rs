@@ -17,6 +17,7 @@ use crate::{
     },
     error::{Error, ErrorKind, Result},
     metrics::Loss,
+    net::HistoryId,
     services::ConsumerEnv,
     topic::latest::{IndexHead, PageSize, describe_missed},
     wire::{DELETION, LatestEntry, StreamId, resp},
@@ -57,6 +58,12 @@ pub(super) struct Snapshot {
     requested: Option<Reload>,
     /// As of the last load.
     head: Option<IndexHead>,
+    /// The head after the last load, if that load lacked entries of the stream.
+    failed: Option<IndexHead>,
+    /// Whether the current load began with that head.
+    is_retry: bool,
+    /// The server on which the last load began.
+    server: Option<HistoryId>,
     /// The times of the next check and of the earliest next load, on the coarse clock.
     check_ms: u64,
     load_ms: u64,
@@ -79,6 +86,9 @@ impl Snapshot {
             stage: Stage::Complete,
             requested: Some(Reload::All),
             head: None,
+            failed: None,
+            is_retry: false,
+            server: None,
             check_ms: 0,
             load_ms: 0,
             reads_until_page: 0,
@@ -139,7 +149,8 @@ impl Snapshot {
         control.error_at(self.index.as_bytes(), e.with_operation(OPERATION))
     }
 
-    /// Requests a load if the index has restarted, or if an operator has accepted its missed entries.
+    /// Requests a load if the index has restarted or changed since a failed load, or if an operator has accepted its missed
+    /// entries.
     pub(super) fn check_index(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
         let is_due = self.is_complete() && clock::coarse_ms() >= self.check_ms;
         let Some(loaded) = self.head.filter(|_| is_due) else {
@@ -147,7 +158,7 @@ impl Snapshot {
         };
 
         let head = self.read_head(io, control)?;
-        if head.epoch != loaded.epoch {
+        if head.has_restarted_since(loaded) || self.failed.is_some_and(|failed| failed != head) {
             self.request(Reload::All);
         } else if head.missed < loaded.missed {
             self.request(Reload::Changes);
@@ -155,19 +166,30 @@ impl Snapshot {
         Ok(())
     }
 
-    /// Begins the requested load. Returns the position after which the lane must read.
-    pub(super) fn begin(&mut self, io: &mut LaneIo, control: &Control) -> Result<ReadPosition> {
+    /// Begins the requested load. Returns the position after which the lane must read, and the kind of the load.
+    pub(super) fn begin(
+        &mut self,
+        io: &mut LaneIo,
+        control: &Control,
+    ) -> Result<(ReadPosition, Reload)> {
         control.sleep(Duration::from_millis(
             self.load_ms.saturating_sub(clock::coarse_ms()),
         ));
         self.load_ms = clock::coarse_ms() + MIN_LOAD_INTERVAL_MS;
 
         let head = self.read_head(io, control)?;
-        let has_restarted = self.head.is_some_and(|last| last.epoch != head.epoch);
-        let requested = self.requested.take().filter(|_| !has_restarted);
-        self.keys
-            .begin_load(self.partition, requested.unwrap_or(Reload::All));
+        // Another server may have lost messages, and trimmed the evidence.
+        let server = io.connection(OPERATION)?.history_id();
+        let has_restarted = mem::replace(&mut self.server, server) != server
+            || self.head.is_some_and(|last| head.has_restarted_since(last));
+        let reload = self
+            .requested
+            .take()
+            .filter(|_| !has_restarted)
+            .unwrap_or(Reload::All);
+        self.keys.begin_load(self.partition, reload);
 
+        self.is_retry = self.failed.take() == Some(head);
         self.head = Some(head);
         self.reads_until_page = 0;
         self.stage = if head.has_values {
@@ -175,10 +197,21 @@ impl Snapshot {
         } else {
             Stage::Scanned
         };
-        Ok(ReadPosition {
+        let start = ReadPosition {
             id: head.last,
             ordinal: Some(head.ordinal),
-        })
+        };
+        Ok((start, reload))
+    }
+
+    /// Call after a load whose entries in the stream were incomplete. Requests another and returns `true`, unless this one
+    /// has already repeated such a load of the same index.
+    pub(super) fn retry(&mut self, reload: Reload) -> bool {
+        self.failed = self.head;
+        if !self.is_retry {
+            self.request(reload);
+        }
+        !self.is_retry
     }
 
     /// Continues the load if it is its turn. Returns `true` if `batch` then has messages to deliver.
@@ -234,7 +267,14 @@ impl Snapshot {
         let Stage::Scanning(cursor) = &self.stage else {
             return Ok(());
         };
-        let count = self.page_size.get().to_string();
+        // A cursor is valid only in the process that returned it.
+        if io.connection(OPERATION)?.history_id() != self.server {
+            self.request(Reload::All);
+            return Ok(());
+        }
+        // After a failure, the pages start small again.
+        let mut page_size = mem::take(&mut self.page_size);
+        let count = page_size.get().to_string();
         let command = [
             b"HSCAN",
             self.index.as_bytes(),
@@ -266,8 +306,8 @@ impl Snapshot {
             }
         });
 
-        self.page_size
-            .update(self.page_size.get(), reply.bytes().len());
+        page_size.update(page_size.get(), reply.bytes().len());
+        self.page_size = page_size;
         self.stage = match cursor {
             b"0" => Stage::Scanned,
             next => Stage::Scanning(next.to_vec()),
@@ -282,7 +322,7 @@ impl Snapshot {
         if self
             .head
             .replace(head)
-            .is_some_and(|first| first.epoch != head.epoch)
+            .is_some_and(|first| head.has_restarted_since(first) || head.ordinal < first.ordinal)
         {
             self.request(Reload::All);
             return Ok(());

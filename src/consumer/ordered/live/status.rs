@@ -24,8 +24,8 @@ pub(crate) struct LoadStatus {
 #[derive(Default)]
 struct Partition {
     stage: Stage,
-    /// The first reason why the handler has not received every message.
-    problem: Option<String>,
+    /// Why a finished load is incomplete.
+    problem: String,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -61,31 +61,25 @@ impl LoadStatus {
             .insert(partition, Partition::default());
     }
 
-    /// Does nothing unless the partition is loading.
-    pub(super) fn note_incomplete(&self, partition: u32, problem: String) {
-        self.change(partition, |p| {
-            p.problem = p.problem.take().or(Some(problem));
-        });
-    }
-
-    pub(super) fn finish(&self, partition: u32) {
-        self.change(partition, |p| p.stage = Stage::Finished);
-    }
-
-    pub(super) fn stop(&self, partition: u32) {
-        self.change(partition, |p| p.stage = Stage::Stopped);
-    }
-
-    fn change(&self, partition: u32, change: impl FnOnce(&mut Partition)) {
-        let mut partitions = self.partitions.lock();
-        let loading = partitions.get_mut(&partition);
-        let Some(state) = loading.filter(|p| p.stage == Stage::Loading) else {
-            return;
+    /// Records the result of a load. `problem` is why the handler has not received every message.
+    pub(super) fn finish(&self, partition: u32, problem: Option<String>) {
+        let stage = Stage::Finished;
+        match problem {
+            Some(problem) => self
+                .partitions
+                .lock()
+                .insert(partition, Partition { stage, problem }),
+            None => self.partitions.lock().remove(&partition),
         };
+        self.changed.notify_all();
+    }
 
-        change(state);
-        if state.stage == Stage::Finished && state.problem.is_none() {
-            partitions.remove(&partition);
+    /// Does nothing unless the partition is loading.
+    pub(super) fn stop(&self, partition: u32) {
+        if let Some(state) = self.partitions.lock().get_mut(&partition)
+            && state.stage == Stage::Loading
+        {
+            state.stage = Stage::Stopped;
         }
         self.changed.notify_all();
     }
@@ -133,9 +127,8 @@ fn result_of(partitions: &BTreeMap<u32, Partition>) -> Result<bool> {
         return Ok(true);
     };
     let message = format!(
-        "partitions {} are incomplete; in partition {first}, {}",
+        "partitions {} are incomplete; in partition {first}, {problem}",
         Ranges(&in_stage(partitions, Stage::Finished)),
-        problem.as_deref().unwrap_or_default()
     );
     Err(Error::new(ErrorKind::Incomplete, OPERATION, message))
 }

@@ -26,6 +26,7 @@ local function store_latest(index, id, fields, first, last)
     end
   end
 
+  if index.epoch == 0 then index.epoch = (string.match(id, '^%d+') % 2 ^ 40 + 1) * 1024 end
   index.last, index.count = id, index.count + 1
   if key == '' then return redis.call('HSET', index.key, '', pack_head(index)) end
   redis.call('HSET', index.key, '', pack_head(index), key, cmsgpack.pack(id, unpack(fields, first, last)))

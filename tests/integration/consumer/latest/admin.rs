@@ -206,7 +206,7 @@ fn read_fails_without_the_topic_the_setting_or_all_messages() {
         accept.preview().unwrap().latest,
         Some(LatestChange::AcceptMissed(1))
     );
-    accept.apply().unwrap();
+    accept.discard().apply().unwrap();
     assert_eq!(
         (get(&streams, "a"), get(&streams, "b")),
         (None, Some("1".into()))

@@ -2,6 +2,7 @@
 //! faults. `admin` tests the read of one key, and the admin calls.
 
 mod admin;
+mod interrupted;
 mod ledger;
 mod publishing;
 mod reading;

@@ -55,7 +55,7 @@ pub(crate) struct Alter {
     /// Fraction of --max-len at which the age limit also deletes unprocessed messages
     #[arg(long, value_name = "FRACTION", value_parser = parse_fraction)]
     clamp_release_threshold: Option<f64>,
-    /// Keep the latest message of each key; repeating `true` accepts the loss of messages that were not recorded
+    /// Keep the latest message of each key; repeating `true` with --discard accepts the loss of messages that were not recorded
     #[arg(long, value_name = "BOOL")]
     keep_latest: Option<bool>,
     #[command(flatten)]
