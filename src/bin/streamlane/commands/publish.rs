@@ -40,8 +40,9 @@ const INPUT_BUFFER_BYTES: usize = 1 << 20;
 ///   streamlane publish prices --key sku-7 --delete
 ///   streamlane tail a --from start --json | streamlane publish b --from-json
 ///
-/// A copy is incomplete if `tail` fails, so run that pipe with `set -o pipefail`. If `a` was trimmed,
-/// pass --allow-trimmed on the first run, because a second run would copy the messages again.
+/// A copy is incomplete if `tail` fails, so run that pipe with `set -o pipefail`.
+/// If `a` was trimmed, pass --allow-trimmed on the first run, because a second
+/// run would copy the messages again.
 ///
 /// JSON output: one line per message with "id", or with "delayed" and "due" if
 /// --delay is set.

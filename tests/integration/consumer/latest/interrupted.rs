@@ -66,7 +66,7 @@ fn scan_survives_a_restart_and_the_loss_of_the_index() {
         server.restart().unwrap();
     });
     assert_scan_survives(&streams, || {
-        drop(run_command(&server, &["DEL", &index_key(0)]))
+        drop(run_command(&server, &["DEL", &index_key(0)]));
     });
 }
 
