@@ -122,7 +122,7 @@ pub(crate) fn record_new_history(
         commands::exists(keys.positions(topic, consumer)),
         commands::xinfo_groups(first),
     );
-    let Some((entries, has_positions, groups)) = if_available(requests.run(c, timeout))? else {
+    let Some((entries, has_positions, groups)) = if_reachable(requests.run(c, timeout))? else {
         return Ok(());
     };
     let registry = Registry::parse(entries);
@@ -167,7 +167,7 @@ pub(crate) fn record_rewound_history(
 }
 
 /// Stores the furthest progress of the selected readers as the end of the history of `consumer`. If Redis rejects a
-/// command permanently, the history counts as backlog.
+/// command permanently, or a cluster node is down, the history counts as backlog.
 fn record(
     c: &mut Connection,
     keys: &Keys,
@@ -179,7 +179,7 @@ fn record(
 ) -> Result<()> {
     for chunk in locations.chunks(Work::SCRIPT.per_round_trip()) {
         let partitions = read_partitions(c, keys, chunk, registry, timeout);
-        let partitions = if_available(partitions)?.unwrap_or_default();
+        let partitions = if_reachable(partitions)?.unwrap_or_default();
         let readers = skip_histories(c, keys, &partitions, |_| true, timeout)?;
 
         let mut fields = Vec::new();
@@ -196,6 +196,14 @@ fn record(
         }
     }
     Ok(())
+}
+
+/// Like [`if_available`], but also ignores a cluster node that is down, because a consumer must start without it.
+fn if_reachable<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(e) if e.is_node_failure() => Ok(None),
+        result => if_available(result),
+    }
 }
 
 /// Returns the last message that any of the selected readers has reached.

@@ -55,7 +55,10 @@ impl LiveReader {
         let mut ends = Vec::new();
         if has_backlog && !is_latest {
             // After an error, the lane tries again and reports it.
-            let infos = StreamInfo::each_without_bodies(connection, streams, env.timeout)?;
+            let infos = match StreamInfo::each_without_bodies(connection, streams, env.timeout) {
+                Err(e) if e.is_node_failure() => Vec::new(),
+                infos => infos?,
+            };
             ends.extend(
                 infos
                     .iter()
