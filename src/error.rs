@@ -51,7 +51,8 @@ pub enum ErrorKind {
     Stopped,
     /// A handler call should end early; see [`Batch::check_cancelled`](crate::Batch::check_cancelled).
     Cancelled,
-    /// A handler failed and the error policy stopped the consumer.
+    /// A handler failed and the error policy stopped the consumer, or the handler of a
+    /// [request](crate::request::Requester::request) failed.
     Handler,
     /// The wait for replicas (`wait_for_replicas`) or disk (`wait_for_fsync`) failed. With [`Outcome::Unknown`], the
     /// primary executed the write, and [`Unconfirmed::of`](crate::publisher::Unconfirmed::of) returns the IDs. With
@@ -63,6 +64,8 @@ pub enum ErrorKind {
     /// A [`Forwarder`](crate::idempotency::Forwarder) has forwarded a later message of the source, but not this one.
     /// Nothing was published.
     OutOfOrder,
+    /// The handler of a request has refused it. [`Rejection::of`](crate::handler::Rejection::of) returns the reason.
+    Rejected,
 }
 
 impl ErrorKind {
@@ -90,6 +93,7 @@ impl ErrorKind {
             Self::NotDurable => "NotDurable",
             Self::Conflict => "Conflict",
             Self::OutOfOrder => "OutOfOrder",
+            Self::Rejected => "Rejected",
         }
     }
 }
@@ -291,6 +295,7 @@ impl Error {
             | ErrorKind::Incomplete
             | ErrorKind::Stopped
             | ErrorKind::OutOfOrder
+            | ErrorKind::Rejected
             | ErrorKind::Handler => false,
         }
     }
@@ -659,6 +664,7 @@ impl Error {
             | ErrorKind::PayloadMissing
             | ErrorKind::TooLarge
             | ErrorKind::Handler
+            | ErrorKind::Rejected
             | ErrorKind::OutOfOrder => false,
         }
     }

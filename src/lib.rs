@@ -102,6 +102,7 @@ pub mod message;
 pub mod metrics;
 mod net;
 pub mod publisher;
+pub mod request;
 mod services;
 pub mod state;
 mod streams;

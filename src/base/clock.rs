@@ -4,7 +4,7 @@
 //! - Monotonic clock: deadlines and backoff.
 //! - Coarse monotonic clock: monitoring. Takes nanoseconds to read and has a resolution of a few
 //!   milliseconds.
-//! - Boot clock: leases. Keeps running while the machine is suspended.
+//! - Boot clock: leases and the deadlines of requests. Keeps running while the machine is suspended.
 
 use std::{
     fmt,
@@ -55,6 +55,12 @@ pub(crate) fn precise_us() -> u64 {
 pub(crate) fn boot_ms() -> u64 {
     let t = clock_gettime(super::os::BOOT_CLOCK);
     t.tv_sec.cast_unsigned() * 1000 + t.tv_nsec.cast_unsigned() / 1_000_000
+}
+
+/// Like [`boot_ms`], in microseconds.
+pub(crate) fn boot_us() -> u64 {
+    let t = rustix::time::clock_gettime(super::os::BOOT_CLOCK);
+    t.tv_sec.cast_unsigned() * 1_000_000 + t.tv_nsec.cast_unsigned() / 1000
 }
 
 /// Constant under loom, like [`now`].

@@ -66,6 +66,7 @@ roles! {
         "discard exec get hexists multi unwatch watch";
     TransactionalHandler, "Transactional handler, in addition to a publisher's and your own commands":
         "del discard exec get hdel mget mset multi pexpire set unwatch watch";
+    Requester, "Requester, in addition to a publisher's": "pexpire time xread";
     StateReader, "`StateReader`": "get";
     Packed, "Publishing to a packed topic": "time xdel xsetid";
     KeepLatest, "Publishers, consumers and the tool, for a topic with `keep_latest`": "get hdel hlen hscan unlink";
@@ -238,6 +239,9 @@ impl AclRules {
         self.key_rules.push(format!("%R{all}"));
         let writable = PUBLISHER_KEYS.map(|kind| format!("~{prefix}{kind}:{{{tag}}}*"));
         self.key_rules.extend(writable);
+        if self.has_any(&[AclRole::Requester]) {
+            self.key_rules.push(format!("~{prefix}rp:{{{tag}}}:*"));
+        }
     }
 
     /// Adds a placeholder for the keys of a topic, for a service that handles many.

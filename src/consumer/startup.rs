@@ -27,6 +27,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     message::SourceId,
     net::{Connection, commands::Pipeline},
+    request::RedisBackend,
     services::{ConsumerEnv, Context, instance_name},
     topic::{
         ClientRole, CommitMode, Pauses, Topic, count_streams, ensure_topic, has_more_streams,
@@ -74,6 +75,7 @@ pub(super) fn offline_resources(
     entry: &ConsumerSettings,
     handler: HandlerFactory,
     hooks: Hooks,
+    replies: Arc<dyn crate::request::ReplyBackend>,
 ) -> Result<LaneResources> {
     use crate::base::clock;
 
@@ -84,6 +86,10 @@ pub(super) fn offline_resources(
         &LeaseHolder::new(context.instance, &context.pod),
     );
     start_checks::check_start_time(&env, clock::unix_ms(clock::wall()))?;
+    if let Some(replier) = &hooks.replier {
+        replier.fill(&env, &context.trace, replies);
+    }
+
     let fence = Arc::new(crate::base::fence::Fence::never_expiring());
     let source_id = if env.is_live() {
         SourceId::default()
@@ -171,6 +177,11 @@ fn join(
     })?;
     partitions.note_streams(count);
     partitions.add_cleanup(&env.cleanup);
+    if let Some(replier) = &hooks.replier {
+        let backend = RedisBackend::connect(context, env);
+        replier.fill(env, &context.trace, Arc::new(backend));
+    }
+
     let histories = Arc::new(ReadHistories::new(Arc::clone(&partitions.tails)));
     let fence = Arc::clone(lease.fence());
     let shared = Arc::clone(&histories);
@@ -392,6 +403,11 @@ fn instance_slot(context: &Context, env: &ConsumerEnv) -> Option<InstanceSlot> {
 fn validate(all: &Settings, entry: &ConsumerSettings, hooks: &Hooks) -> Result<()> {
     check_high_water_mark(entry, hooks)?;
     all.check_consumer(entry)?;
+
+    if entry.is_live && hooks.replier.is_some() {
+        let message = "a reply handler needs a named consumer, because every live reader would execute each request";
+        return Err(Error::new(ErrorKind::Config, "start", message));
+    }
     if entry.delivery == Delivery::WorkQueue
         && (hooks.rebalance.on_assigned.is_some() || hooks.rebalance.on_revoked.is_some())
     {

@@ -19,7 +19,7 @@ use crate::{
     health::{PartitionStatus, Problem, RetryAges, SampleTarget, Status, Thresholds},
     metrics::{
         Cause, ConsumerSnapshot, Fault, LaneCounter, LaneEvents, LaneSnapshot, LaneState,
-        StateSnapshot,
+        ReplyCounts, StateSnapshot,
     },
     net::{Target, signals::DRAINED},
     services::{ConsumerEnv, ConsumerStatus},
@@ -359,6 +359,7 @@ impl ConsumerStatus for ConsumerState {
             flush_failures: self.env.counters.flush_failures(),
             permit_waits: self.env.counters.permit_wait.snapshot(),
             dead_letters: lanes.iter().find_map(|lane| lane.dead_letters()),
+            replies: self.env.counters.replies.get().map(ReplyCounts::snapshot),
             topic: self.env.topic.clone(),
             name: self.env.name.clone(),
         }

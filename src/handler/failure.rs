@@ -4,7 +4,10 @@ use std::{
     any::type_name, error::Error as StdError, fmt, io, iter, ops::Deref, sync::Arc, time::Duration,
 };
 
-use super::report::{BoxError, ErrorReport, boxed};
+use super::{
+    rejection::Rejection,
+    report::{BoxError, ErrorReport, boxed},
+};
 use crate::{
     base::unwind,
     error::{Error, ErrorKind, Outcome},
@@ -80,6 +83,21 @@ impl Failure {
         }
     }
 
+    /// Refuses a [request](crate::guide::requests), for example because an account lacks funds.
+    ///
+    /// The caller receives [`ErrorKind::Rejected`] and the first 1 KiB of `reason` at once, and the request counts as
+    /// processed. Return it only if the call has had no effect outside its transaction.
+    ///
+    /// Other messages have no caller, so they are dead-lettered, as with [`Action::DeadLetter`].
+    pub fn reject(reason: impl fmt::Display) -> Self {
+        Self::from_error(Some(Action::DeadLetter), Rejection::new(reason.to_string()))
+    }
+
+    /// Returns the reason of [`Self::reject`]. A rejection that a nested request has returned does not count.
+    pub(crate) fn rejection(&self) -> Option<&Rejection> {
+        self.source.downcast_ref()
+    }
+
     /// Returns the requested action, or `None` if the error was converted with `?`.
     pub fn action(&self) -> Option<Action> {
         self.action
@@ -132,10 +150,10 @@ impl Failure {
         )
     }
 
-    /// Converts an error that occurs while the outputs of a successful call are forwarded. Unless the message can have
+    /// Converts the error of a step that the library takes before or after a call. Unless the message can have
     /// caused it, neither the `classify` hook nor the policy can skip the message.
     #[cold]
-    pub(crate) fn not_forwarded(error: Error) -> Self {
+    pub(crate) fn of_library(error: Error) -> Self {
         if !error.blocks_message() {
             return error.into();
         }

@@ -16,12 +16,13 @@
 //! handling](crate::guide::error_handling).
 
 // Handlers: `traits` for raw messages; `typed` for values decoded by a `codec` into `decode_buffers`.
-// Errors: `failure` and `report` (anyhow, eyre); `policy` decides what happens next.
+// Errors: `failure` and `report` (anyhow, eyre); `policy` decides what happens next. A `rejection` refuses a request.
 
 mod codec;
 mod decode_buffers;
 pub(crate) mod failure;
 mod policy;
+mod rejection;
 mod report;
 mod traits;
 mod typed;
@@ -29,6 +30,7 @@ mod typed;
 pub use self::{
     codec::Codec,
     failure::Action,
+    rejection::Rejection,
     traits::{BatchHandler, MessageHandler},
     typed::{Schema, any_type, any_type_batch, typed, typed_batch, typed_owned},
 };

@@ -138,6 +138,14 @@ impl NextAction {
         matches!(self, Self::Block | Self::StopPartition | Self::Fail)
     }
 
+    /// Returns `true` if this lane or another delivers the message again by itself.
+    pub(crate) fn retries(self) -> bool {
+        !matches!(
+            self,
+            Self::Continue | Self::DeadLetter(_) | Self::StopPartition | Self::Fail
+        )
+    }
+
     /// Returns the metric label for this action.
     pub(crate) fn error_action(self) -> ErrorAction {
         match self {

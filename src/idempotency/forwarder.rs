@@ -281,7 +281,7 @@ impl Forwarder {
 
         let source = self.source_names.position_of(message)?;
         self.forward(&source, &records)
-            .map_err(Failure::not_forwarded)?;
+            .map_err(Failure::of_library)?;
         Ok(())
     }
 

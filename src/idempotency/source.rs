@@ -75,7 +75,7 @@ impl SourceNames {
         let topic = message.topic();
         let partition = message.partition();
         let source_id = message.source_id().ok_or_else(|| {
-            Failure::not_forwarded(Error::config(
+            Failure::of_library(Error::config(
                 "the source topic has no ID; allow the consumer to write the topic's metadata",
             ))
         })?;
@@ -93,7 +93,7 @@ impl SourceNames {
                 dedupe_id,
             } => {
                 let name = by_partition.get(partition as usize).ok_or_else(|| {
-                    Failure::not_forwarded(Error::config(format!(
+                    Failure::of_library(Error::config(format!(
                         "partition {partition} has no source name; add one in Forwarder::replace_redis_events"
                     )))
                 })?;

@@ -206,7 +206,7 @@ impl Scratch {
     }
 
     /// Lends the thread's buffers to `call`. Nested calls and exiting threads get new ones.
-    pub(super) fn with_local<R>(call: impl FnOnce(&mut Self) -> R) -> R {
+    pub(crate) fn with_local<R>(call: impl FnOnce(&mut Self) -> R) -> R {
         let mut scratch = LOCAL_SCRATCH
             .try_with(Cell::take)
             .ok()

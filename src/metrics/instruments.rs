@@ -18,6 +18,7 @@ use super::{
 const BY_ERROR: &[&str] = &["topic", "consumer", "policy", "exception.type"];
 
 const MESSAGES: &str = "messages";
+const REQUESTS: &str = "requests";
 const PARTITIONS: &str = "partitions";
 
 /// In the order in which they are visited.
@@ -129,6 +130,46 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         Counter.named("streams.delayed.postponed", "attempts"),
         "Failed attempts to publish a delayed message; the log gives the cause.",
         Topic(|t| Some(t.published.postponed)),
+    ),
+    Metric::new(
+        Counter.named("streams.requests", REQUESTS),
+        "Requests that have ended, with any result.",
+        Topic(|t| Some(t.requests.as_ref()?.durations.total())),
+    ),
+    Metric::new(
+        Histogram.named("streams.request.duration", MS),
+        "Duration of each request until its reply, error or timeout.",
+        Custom(&["topic"], |snapshot, out| {
+            for t in &snapshot.topics {
+                let durations = t.requests.as_ref().map(|r| &r.durations);
+                out.histogram(&[&t.published.topic], durations);
+            }
+        }),
+    ),
+    Metric::new(
+        Counter.named("streams.requests.timeouts", REQUESTS),
+        "Requests that timed out.",
+        Topic(|t| Some(t.requests.as_ref()?.timeouts)),
+    ),
+    Metric::new(
+        Counter.named("streams.requests.rejected", REQUESTS),
+        "Requests that their handler rejected.",
+        Topic(|t| Some(t.requests.as_ref()?.rejected)),
+    ),
+    Metric::new(
+        Counter.named("streams.requests.failed", REQUESTS),
+        "Requests that ended with another error, such as a failure of the handler or a full topic.",
+        Topic(|t| Some(t.requests.as_ref()?.failed)),
+    ),
+    Metric::new(
+        Counter.named("streams.requests.expired", REQUESTS),
+        "Deliveries that a reply handler skipped because the caller had timed out. They also count as consumed.",
+        Consumer(|c| Some(c.replies?.expired)),
+    ),
+    Metric::new(
+        Counter.named("streams.replies.unsent", MESSAGES),
+        "Replies that could not be sent, so that their callers time out.",
+        Consumer(|c| Some(c.replies?.unsent)),
     ),
     Metric::new(
         Counter.named("streams.consumed", MESSAGES),

@@ -4,7 +4,7 @@
 //! [`Metrics::visit`] to export each [`Sample`] to any monitoring system. The
 //! [guide](crate::guide::metrics) lists all metrics and covers Prometheus.
 
-// Recording: `lane_stats`, `publish_stats` and `trim_stats` hold the counters. `loss` counts and logs
+// Recording: `lane_stats`, `publish_stats`, `request_stats` and `trim_stats` hold the counters. `loss` counts and logs
 // missing messages, and `gap` describes them for the user. `cause` names the problems, and `lane_id` the lanes.
 // `backlog` describes how full a partition and its server are.
 // Reading: `snapshot` and `partition_status` hold copies of them, `instruments` defines each metric,
@@ -22,6 +22,7 @@ pub(crate) mod partition_status;
 mod prometheus;
 mod publish_stats;
 mod reader;
+mod request_stats;
 mod sample;
 mod snapshot;
 mod trim_stats;
@@ -46,6 +47,7 @@ pub(crate) use self::{
     },
     loss::{Loss, report_loss},
     publish_stats::{PublishCounter, PublishCounts, PublishCountsByTopic},
+    request_stats::{ReplyCounts, RequestCounts},
     snapshot::{ConsumerSnapshot, LaneSnapshot, MetricsSnapshot, TopicSnapshot},
     trim_stats::{PartitionTrims, TrimCounters},
 };

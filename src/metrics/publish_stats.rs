@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fmt::{Display, Write},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Instant,
@@ -13,6 +13,7 @@ use std::{
 use super::{
     Cause,
     lane_stats::{DURATION_BOUNDS, Histogram},
+    request_stats::RequestCounts,
 };
 use crate::{
     base::{LogThrottle, clock, lock::Mutex},
@@ -36,6 +37,8 @@ pub(crate) struct PublishCounts {
     confirmed: AtomicU64,
     /// Limits the warnings about resends that are not safe.
     pub(crate) resend_log: Mutex<LogThrottle>,
+    /// Set by the first requester.
+    pub(crate) requests: OnceLock<RequestCounts>,
 }
 
 /// How long a failure is reported if no publish succeeds after it.

@@ -9,6 +9,7 @@ use super::{
     lane_stats::{DeadLetterCounts, ErrorCount, HistogramSnapshot, LaneEvents},
     partition_status::PartitionStatus,
     publish_stats::PublishStats,
+    request_stats::{ReplySnapshot, RequestSnapshot},
     trim_stats::TrimStats,
 };
 use crate::net::ReplicaStatus;
@@ -32,6 +33,8 @@ pub(crate) struct TopicSnapshot {
     pub(crate) durations: HistogramSnapshot,
     /// Whether the topic has an open buffered publisher.
     pub(crate) has_queue: bool,
+    /// Set if the topic has had a requester.
+    pub(crate) requests: Option<RequestSnapshot>,
 }
 
 pub(crate) struct ConsumerSnapshot {
@@ -57,6 +60,8 @@ pub(crate) struct ConsumerSnapshot {
     pub(crate) permit_waits: HistogramSnapshot,
     /// The length of the dead-letter stream, if known.
     pub(crate) dead_letters: Option<u64>,
+    /// Set if the consumer has a reply handler.
+    pub(crate) replies: Option<ReplySnapshot>,
 }
 
 /// A partition lane or the retry lane.

@@ -104,6 +104,7 @@ fn full() -> MetricsSnapshot {
             published: published(SPECIAL_CHARS),
             durations: times.snapshot(),
             has_queue: true,
+            requests: Some(super::RequestCounts::default().snapshot()),
         }],
         backlogs: vec![Backlog {
             topic: SPECIAL_CHARS.into(),
@@ -137,6 +138,7 @@ fn full() -> MetricsSnapshot {
                 count: 2,
             }],
             flush_failures: 1,
+            replies: Some(super::ReplyCounts::default().snapshot()),
             permit_waits: times.snapshot(),
             dead_letters: Some(3),
         }],

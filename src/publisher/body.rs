@@ -1,4 +1,4 @@
-//! The body of a record, and the per-thread pool of buffers for JSON bodies.
+//! The body of a record, and the per-thread pool of buffers for JSON bodies and replies.
 
 use std::{borrow::Cow, cell::RefCell, mem, ops::Deref};
 
@@ -56,11 +56,11 @@ impl Deref for Body<'_> {
 }
 
 /// A buffer that returns to the pool of the thread that drops it. The pool is unavailable during thread exit.
-#[derive(Clone)]
-pub(crate) struct PooledBuffer(Vec<u8>);
+#[derive(Clone, Default)]
+pub(crate) struct PooledBuffer(pub(crate) Vec<u8>);
 
 impl PooledBuffer {
-    fn take() -> Self {
+    pub(crate) fn take() -> Self {
         let buffer = POOL.try_with(|pool| {
             let mut pool = pool.borrow_mut();
             let buffer = pool.buffers.pop().unwrap_or_default();
@@ -75,9 +75,10 @@ impl Drop for PooledBuffer {
     fn drop(&mut self) {
         let _ = POOL.try_with(|pool| {
             let mut pool = pool.borrow_mut();
-            if pool.capacity + self.0.capacity() <= MAX_RETAINED_BYTES {
+            let capacity = self.0.capacity();
+            if capacity > 0 && pool.capacity + capacity <= MAX_RETAINED_BYTES {
                 self.0.clear();
-                pool.capacity += self.0.capacity();
+                pool.capacity += capacity;
                 pool.buffers.push(mem::take(&mut self.0));
             }
         });

@@ -205,6 +205,10 @@ pub(super) struct WaitReply {
 }
 
 impl WaitReply {
+    fn is_complete(self) -> bool {
+        self.has_primary && self.replicas >= self.required
+    }
+
     /// Fails if `reply` belongs to another step. `in_sync` are the replicas of the connection's server.
     fn parse(step: WaitStep, reply: Reply<'_>, in_sync: InSync<'_>) -> Result<Self> {
         let number = |text: &[u8]| decimal::parse(text).unwrap_or(0);
@@ -311,6 +315,19 @@ fn encode_step(
             encode_command(out, &[b"WAITAOF", b"1", count.format(n).as_bytes()], time);
         }
     }
+}
+
+/// Appends one part of a wait for the disks of a single server, and returns its length.
+pub(crate) fn encode_disk_wait(out: &mut Vec<u8>, durability: Durability) -> Duration {
+    let step = WaitStep::Disks(durability.replicas.unwrap_or(0));
+    encode_step(out, step, durability, InSync::Of(None), FIRST_WAIT);
+    FIRST_WAIT
+}
+
+/// Returns whether the reply to [`encode_disk_wait`] confirms the writes so far.
+pub(crate) fn parse_disk_wait(reply: Reply<'_>, durability: Durability) -> Result<bool> {
+    let step = WaitStep::Disks(durability.replicas.unwrap_or(0));
+    WaitReply::parse(step, reply, InSync::Of(None)).map(WaitReply::is_complete)
 }
 
 /// Sends `out`, which has one script or transaction, and reads `n` replies. If `has_wait`, the first wait follows in `out`,
@@ -456,7 +473,7 @@ impl<'a> DurableWait<'a> {
                     self.query(step, until.remaining().min(time), deadline)?
                 }
             };
-            if reply.has_primary && reply.replicas >= reply.required {
+            if reply.is_complete() {
                 return Ok(());
             }
             if until.remaining().is_zero() {
@@ -505,6 +522,16 @@ impl<'a> DurableWait<'a> {
         let connection = &*self.connection;
         WaitReply::parse(step, connection.last_reply(), InSync::of(connection))
     }
+}
+
+/// Returns the deadline for a call that must return by `limit`, even with its [`reply_timeout`].
+pub(super) fn without_margin(limit: Deadline) -> Deadline {
+    let left = limit.remaining();
+    let longest_without_margin = REPLY_MARGIN.saturating_sub(Duration::from_millis(1));
+    Deadline::after(
+        left.saturating_sub(REPLY_MARGIN)
+            .max(left.min(longest_without_margin)),
+    )
 }
 
 /// Returns the time to wait for a reply. A call whose timeout is below the margin does not wait beyond it.

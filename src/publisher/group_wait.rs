@@ -1,4 +1,4 @@
-//! The `WAIT` that follows each group of writes on a multiplexed connection.
+//! The `WAIT` that follows each group of writes on a multiplexed connection, and the replies that a requester has read.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The waits of one connection. Each method takes the replicas that are in sync with its server.
-pub(super) struct GroupWait {
+pub(crate) struct GroupWait {
     /// `None` for the replicas in sync.
     replicas: Option<u32>,
     /// Set while the waits end with too few acknowledgements.
@@ -25,7 +25,7 @@ struct Shortfall {
 }
 
 impl GroupWait {
-    pub(super) fn new(replicas: Option<u32>) -> Self {
+    pub(crate) fn new(replicas: Option<u32>) -> Self {
         Self {
             replicas,
             shortfall: Mutex::default(),
@@ -33,13 +33,13 @@ impl GroupWait {
     }
 
     #[inline]
-    pub(super) fn required(&self, in_sync: Option<&ReplicaSet>) -> u32 {
+    pub(crate) fn required(&self, in_sync: Option<&ReplicaSet>) -> u32 {
         self.replicas
             .unwrap_or_else(|| in_sync.map_or(0, ReplicaSet::required))
     }
 
     /// Appends the next part of the wait, and returns its length. That does not depend on the callers' timeouts.
-    pub(super) fn encode(&self, in_sync: Option<&ReplicaSet>, out: &mut Vec<u8>) -> Duration {
+    pub(crate) fn encode(&self, in_sync: Option<&ReplicaSet>, out: &mut Vec<u8>) -> Duration {
         let time = match *self.shortfall.lock() {
             _ if in_sync.is_some_and(ReplicaSet::is_stalled) => STALLED_WAIT,
             Some(shortfall) => shortfall.next_part,
@@ -50,7 +50,7 @@ impl GroupWait {
     }
 
     /// Returns whether `reply` confirms the writes so far.
-    pub(super) fn parse(&self, in_sync: Option<&ReplicaSet>, reply: Reply<'_>) -> Result<bool> {
+    pub(crate) fn parse(&self, in_sync: Option<&ReplicaSet>, reply: Reply<'_>) -> Result<bool> {
         let count = reply.text().map(|text| decimal::parse(text).unwrap_or(0));
         let acknowledged = match in_sync {
             Some(set) => set.count_acknowledgements(count)?,

@@ -55,6 +55,27 @@ mod traits;
 
 #[cfg(feature = "testing")]
 pub(crate) use self::topic_writer::not_sent_error;
+pub(crate) use self::{
+    body::PooledBuffer,
+    buffered::{BufferedRegistry, BufferedShutdown},
+    call_slots::{CallSlot, CallSlots, MAX_CONCURRENT_CALLS, SlotGuard},
+    connections::PublisherConnections,
+    context::{EncodeBuffers, PublishContext},
+    delay_changes::{DelayChange, QueueUpdate},
+    durability::{
+        DurableWait, encode_disk_wait, exchange_write, not_durable, parse_disk_wait,
+        replicas_of_node,
+    },
+    encoder::PUBLISH_LATEST,
+    encoder::{Encoder, protocol_error},
+    group_wait::GroupWait,
+    marker::{check_marker, check_ttl},
+    record::Record,
+    recovery::MIN_SERVER_LIMIT,
+    shared::Publisher,
+    topic_connection::{FORWARD, FirstWait, TopicConnection, release_if_large, requires_reconnect},
+    topic_writer::error_of,
+};
 pub use self::{
     buffered::{BufferedPublisher, CloseReport, FlushReport, Receipt},
     dedupe::PublishAck,
@@ -62,22 +83,6 @@ pub use self::{
     durability::Unconfirmed,
     record::IntoBytes,
     traits::{Enqueue, Publish},
-};
-pub(crate) use self::{
-    buffered::{BufferedRegistry, BufferedShutdown},
-    call_slots::{CallSlot, CallSlots, MAX_CONCURRENT_CALLS, SlotGuard},
-    connections::PublisherConnections,
-    context::{EncodeBuffers, PublishContext},
-    delay_changes::{DelayChange, QueueUpdate},
-    durability::{DurableWait, exchange_write, not_durable, replicas_of_node},
-    encoder::PUBLISH_LATEST,
-    encoder::{Encoder, protocol_error},
-    marker::{check_marker, check_ttl},
-    record::Record,
-    recovery::MIN_SERVER_LIMIT,
-    shared::Publisher,
-    topic_connection::{FORWARD, FirstWait, TopicConnection, release_if_large, requires_reconnect},
-    topic_writer::error_of,
 };
 #[cfg(feature = "admin")]
 pub(crate) use self::{dedupe::PUBLISH_DEDUPED, durability::needs_wait};

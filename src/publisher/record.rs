@@ -310,6 +310,22 @@ impl<'a> Record<'a> {
         }
     }
 
+    /// Returns a view of this record with another header, which overrides any of the same name.
+    pub(crate) fn with_first_header<'b>(&'b self, name: &'b str, value: &'b [u8]) -> Record<'b> {
+        let view = Record {
+            key: Cow::Borrowed(&self.key),
+            correlation_id: Cow::Borrowed(&self.correlation_id),
+            traceparent: self.traceparent.as_deref().map(Cow::Borrowed),
+            partition: self.partition,
+            dedupe: self.dedupe_marker().map(|d| (Cow::Borrowed(d.id), d.ttl)),
+            max_retries: self.max_retries,
+            ..Record::new(&*self.message_type, self.body())
+        };
+
+        let add = |view: Record<'b>, (name, value): (&'b [u8], &'b [u8])| view.header(name, value);
+        self.headers().fold(view.header(name, value), add)
+    }
+
     /// Returns the headers in the order they were added.
     pub(crate) fn headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let others = self.other_headers.iter().map(|[n, v]| (&**n, &**v));

@@ -17,7 +17,7 @@ use super::{
     dedupe::PublishAck,
     delay_calls,
     delayed::{DeliveryTime, ScheduledMessage},
-    durability::not_sent_behind_wait,
+    durability::{not_sent_behind_wait, without_margin},
     encoder::Encoder,
     multiplexer::Waiter,
     record::Record,
@@ -192,9 +192,18 @@ impl Publisher {
     /// Fails like [`publish`](Self::publish), or if an option is invalid. With a [dedupe ID](Record::dedupe), the call
     /// is safe to retry after any error.
     pub fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
+        self.send_by(record, Deadline::after(self.timeout))
+    }
+
+    /// Like [`Self::send`], but returns by `limit` even if the server is silent during a wait.
+    pub(crate) fn send_within(&self, record: &Record<'_>, limit: Deadline) -> Result<PublishAck> {
+        self.send_by(record, without_margin(limit))
+    }
+
+    #[inline(always)]
+    fn send_by(&self, record: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
         let shared = &*self.shared;
         let _timer = shared.context.counts.time_call();
-        let deadline = Deadline::after(self.timeout);
         if record.size() >= shared.context.min_writer_bytes || record.dedupe_marker().is_some() {
             let writer = shared.writer(deadline);
             let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;

@@ -130,7 +130,7 @@ impl SetupQueue {
         let target = handle.target();
         target.process().check()?;
 
-        if self.is_unavailable(target) {
+        if !self.is_available(target) {
             self.defer(handle);
             return Ok(());
         }
@@ -187,9 +187,10 @@ impl SetupQueue {
             .collect()
     }
 
-    fn is_unavailable(&self, target: &Target) -> bool {
+    /// Returns `false` if a set-up would probably wait for its whole timeout.
+    pub(crate) fn is_available(&self, target: &Target) -> bool {
         let is_stalled = |other: &PendingSetup| other.was_slow && other.target.same_node(target);
-        target.outage().is_some() || self.pending.lock().iter().any(is_stalled)
+        target.outage().is_none() && !self.pending.lock().iter().any(is_stalled)
     }
 
     fn push(self: &Arc<Self>, pending: &mut Vec<PendingSetup>, setup: PendingSetup) {

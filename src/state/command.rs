@@ -64,13 +64,22 @@ impl Command {
     }
 
     fn push_arg(mut self, bytes: &[u8], is_key: bool) -> Self {
+        self.append(bytes, is_key);
+        self
+    }
+
+    /// Like [`Self::arg`], in place.
+    pub(crate) fn push(&mut self, arg: &[u8]) {
+        self.append(arg, false);
+    }
+
+    fn append(&mut self, bytes: &[u8], is_key: bool) {
         resp::arg(&mut self.packed, bytes);
         let end = self.packed.len() - b"\r\n".len();
         self.args.push(ArgRange {
             at: end - bytes.len()..end,
             is_key,
         });
-        self
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {

@@ -30,6 +30,9 @@ pub(crate) trait TransactionBackend {
         when: DeliveryTime,
     ) -> Result<()>;
     fn cancel_named(&mut self, topic: &str, name: &str) -> Result<()>;
+
+    /// Discards the effects of the current message so far. Its reads remain conditions of the commit.
+    fn discard_writes(&mut self) -> Result<()>;
 }
 
 /// The state changes, outputs and timers of one message in a
@@ -63,6 +66,10 @@ impl<'a> HandlerTransaction<'a> {
             topic,
             message_key: b"",
         }
+    }
+
+    pub(crate) fn backend(&mut self) -> &mut dyn TransactionBackend {
+        self.backend
     }
 
     /// Sets the key of the handled message, which errors may name.

@@ -69,7 +69,7 @@ impl PrefixClient {
     }
 
     /// Like [`new`](Self::new), for a client that also uses other keys.
-    pub(super) fn with_acl(
+    pub(crate) fn with_acl(
         context: &Context,
         kind: &str,
         name: &str,
@@ -100,6 +100,10 @@ impl PrefixClient {
         [self.prefix.as_bytes(), id].concat()
     }
 
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
     pub(crate) fn deadline(&self) -> Deadline {
         Deadline::after(self.timeout)
     }
@@ -119,7 +123,7 @@ impl PrefixClient {
         })
     }
 
-    pub(super) fn request<T>(
+    pub(crate) fn request<T>(
         &self,
         repeat: Repeat,
         deadline: Deadline,

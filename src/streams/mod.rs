@@ -28,6 +28,7 @@ use crate::{
         BufferedPublisher, BufferedRegistry, BufferedShutdown, PublishContext, Publisher,
         PublisherConnections,
     },
+    request::Requester,
     services::{AddressTest, Context},
     state::{EventStore, KeyedState, LatestReader, Outbox, StateReader},
     wire::{check_scope, client_name},
@@ -155,6 +156,10 @@ impl Streams {
         let topic = topic.into();
         let publish =
             PublishContext::new(&self.context, "streams-pub", AclRole::Publisher, &topic)?;
+        self.open_publisher(publish)
+    }
+
+    fn open_publisher(&self, publish: PublishContext) -> Result<Publisher> {
         let mut open = self.publishers.connections.lock();
         let connections = open.upgrade().unwrap_or_else(|| {
             let name = client_name(&["streams-pub", &self.context.pod]);
@@ -164,6 +169,20 @@ impl Streams {
         drop(open);
 
         Publisher::new(publish, connections).set_up(&self.context)
+    }
+
+    /// Creates a [`Requester`], which publishes requests to a topic and waits for their replies.
+    ///
+    /// Uses the topic's entry in `topics`, or defaults, and the connections of the publishers. Blocks like
+    /// [`publisher`](Self::publisher), and then for up to `connect_timeout` to create its reply stream.
+    ///
+    /// # Errors
+    ///
+    /// Fails like `publisher`, or if the background thread cannot be spawned.
+    pub fn requester(&self, topic: impl AsRef<str>) -> Result<Requester> {
+        Requester::new(&self.context, topic.as_ref(), |context| {
+            self.open_publisher(context)
+        })
     }
 
     /// Returns the buffered publisher for a topic, creating it unless one is open.

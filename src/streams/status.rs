@@ -7,7 +7,7 @@ use crate::{
     health::{
         Cause, Health, HealthContext, PartitionStatus, Problem, Status, earlier_losses, evaluate,
     },
-    metrics::{Metrics, MetricsSnapshot, PublishStats, TopicSnapshot, TrimStats},
+    metrics::{Metrics, MetricsSnapshot, PublishStats, RequestCounts, TopicSnapshot, TrimStats},
     net::TopologyProblem,
     services::ConsumerStatus,
     topic::{Measurement, Ownership},
@@ -179,6 +179,7 @@ impl Streams {
                 published: counts.status(topic),
                 durations: counts.durations.snapshot(),
                 has_queue: buffered.contains(topic),
+                requests: counts.requests.get().map(RequestCounts::snapshot),
             })
             .collect();
 

@@ -27,12 +27,14 @@ use crate::{
             TransactionCall,
         },
     },
-    error::Result,
+    error::{Error, ErrorKind, Result},
     handler::{Failure, HandlerResult, NextAction},
     message::IndexEntry,
     net::STOP,
+    request::no_reply_error,
     services::Context,
     state::{Command, HandlerTransaction, KeyedState, Reply},
+    wire::RequestHeader,
 };
 
 /// A message that still blocks after this many failures is reported as blocked.
@@ -97,6 +99,8 @@ pub enum Disposition {
     Processed,
     /// The message type does not match the filter.
     Filtered,
+    /// The message is a request whose timeout passed before a call of the handler, or before its retry.
+    Expired,
     /// The message failed and was skipped.
     Skipped,
     /// The message failed and was dead-lettered.
@@ -182,7 +186,8 @@ impl TestConsumer {
     ) -> Result<Self> {
         let settings = shared.lock().transactions.settings.clone();
         let context = Arc::new(Context::new(settings, |_| true)?);
-        let resources = Arc::new(builder(&context).offline_resources()?);
+        let replies = Arc::clone(&shared.lock().transactions.callers);
+        let resources = Arc::new(builder(&context).offline_resources(replies)?);
 
         let lanes = Arc::new(Mutex::new(Lanes {
             resources: Arc::clone(&resources),
@@ -306,6 +311,37 @@ impl TestConsumer {
         topic.map_or_else(Vec::new, MemoryPublisher::messages)
     }
 
+    /// Returns what the caller of a delivered [request](TestMessage::request) receives.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Requester::request`](crate::request::Requester::request), with a timeout if there is no reply. Returns
+    /// [`ErrorKind::Argument`] if the message is not a request.
+    pub fn reply(&self, request: &TestMessage) -> Result<crate::request::Reply> {
+        let Ok(Some(header)) = RequestHeader::find(request.message().headers()) else {
+            let reason = "the message is not a request; create it with TestMessage::request";
+            return Err(Error::new(ErrorKind::Argument, "request", reason));
+        };
+
+        let reply = self.shared.lock().transactions.callers.get(header.call);
+        reply.unwrap_or_else(|| Err(no_reply_error(Duration::from_micros(header.timeout_us))))
+    }
+
+    /// Returns another handle to this consumer.
+    pub(super) fn share(&self) -> Self {
+        Self {
+            resources: Arc::clone(&self.resources),
+            lanes: Arc::clone(&self.lanes),
+            shared: Arc::clone(&self.shared),
+        }
+    }
+
+    /// Returns a new publisher with the settings of this consumer's topic.
+    pub(super) fn topic_publisher(&self) -> Result<MemoryPublisher> {
+        let settings = &self.shared.lock().transactions.settings;
+        MemoryPublisher::with_settings(settings, &self.resources.env.topic)
+    }
+
     /// Delivers a message and all its retries.
     pub fn deliver(&mut self, message: &TestMessage) -> DeliveryReport {
         self.deliver_all(slice::from_ref(message)).swap_remove(0)
@@ -355,6 +391,7 @@ impl Lanes {
             .map(|(index, message)| TrackedMessage::new(index, message))
             .collect();
         let mut reports = vec![DeliveryReport::default(); queue.len()];
+        transactions.callers.start_delivery(transactions.now_ms);
         let settings = &self.resources.env.settings;
 
         let is_keyed = settings.concurrency.is_some() && !settings.delivery.is_queue();
@@ -509,7 +546,15 @@ impl<'a> MemoryTracker<'a> {
 
     fn mark_processed_before(&mut self, end: usize) {
         for message in &mut self.batch[..end] {
-            message.settle(Disposition::Processed);
+            let has_expired = self
+                .transactions
+                .callers
+                .has_expired(message.message.message().id());
+            message.settle(if has_expired {
+                Disposition::Expired
+            } else {
+                Disposition::Processed
+            });
         }
     }
 }
@@ -586,7 +631,12 @@ impl Tracker for MemoryTracker<'_> {
 
     fn wait_for_retry(&mut self, control: &Control, delay: Duration, _: &dyn Fn() -> bool) -> Step {
         for &index in &self.failed {
-            let report = &mut self.batch[index].report;
+            let TrackedMessage {
+                message, report, ..
+            } = &mut self.batch[index];
+            self.transactions
+                .callers
+                .add_delay(message.message().id(), delay);
             match report.disposition {
                 Disposition::Blocked => control.spec().interrupt.set(STOP),
                 _ => report.retry_delays.push(delay),
@@ -606,6 +656,9 @@ impl Tracker for MemoryTracker<'_> {
         if let Some(delay) = failed.retry_after
             && message.report.disposition != Disposition::Blocked
         {
+            self.transactions
+                .callers
+                .add_delay(message.message.message().id(), delay);
             message.report.retry_delays.push(delay);
             *message.retries.get_or_insert(0) += failed.failures.used_attempts();
             message.deliveries += failed.failures.deliveries;

@@ -6,13 +6,16 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use crate::{
     base::fence::Fence,
     message::{Batch, Filter, Index, Message, MessageContext, SeenCancellation, SourceId},
     publisher::Record,
-    wire::{Entry, StreamId, resp},
+    wire::{
+        Entry, MAX_REQUEST_BYTES, REQUEST_HEADER, ReplyStreamName, RequestHeader, StreamId, resp,
+    },
 };
 
 /// The start of every test's clock, 2026-01-01T00:00:00Z. It is fixed, so that time windows are the same in each run.
@@ -22,6 +25,16 @@ pub(super) const START_MS: u64 = 1_767_225_600_000;
 pub(super) fn next_id(ms: u64) -> StreamId {
     static NEXT_SEQUENCE: AtomicU64 = AtomicU64::new(1);
     StreamId::new(ms, NEXT_SEQUENCE.fetch_add(1, Relaxed))
+}
+
+/// Returns the header of a new request, whose timeout counts from the message's timestamp.
+pub(super) fn request_header(timeout: Duration) -> RequestHeader {
+    RequestHeader {
+        stream: ReplyStreamName::new([0; _]),
+        call: next_id(0).seq(),
+        timeout_us: u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX),
+        start_us: None,
+    }
 }
 
 /// A message to pass to a handler or a [`TestConsumer`](super::TestConsumer).
@@ -73,6 +86,20 @@ impl TestMessage {
         let entry = record.to_entry(&mut headers, None, usize::MAX);
         let entry = entry.expect("the headers should be within their limits");
         Self::from_entry(&entry, record.partition.unwrap_or(0))
+    }
+
+    /// Creates a [request](crate::guide::testing#requests). After its delivery,
+    /// [`TestConsumer::reply`](super::TestConsumer::reply) returns the caller's result.
+    ///
+    /// The timeout counts from the message's timestamp. For a request that has expired, set an older [ID](Self::with_id).
+    ///
+    /// # Panics
+    ///
+    /// Panics like [`from_record`](Self::from_record).
+    pub fn request(record: &Record<'_>, timeout: Duration) -> Self {
+        let mut text = [0; MAX_REQUEST_BYTES];
+        let header = request_header(timeout).encode(&mut text);
+        Self::from_record(&record.with_first_header(REQUEST_HEADER, header))
     }
 
     /// Creates a message that has only these [raw fields](Message::fields), like an entry that another application

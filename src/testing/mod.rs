@@ -5,6 +5,7 @@
 //! - [`TestMessage`] and [`TestBatch`]: arguments for calling a handler directly.
 //! - [`TestConsumer`]: runs a handler through the real error policy, with state, timers and a clock.
 //! - [`MemoryPublisher`]: records published messages and injects failures.
+//! - [`MemoryRequester`]: passes requests to a `TestConsumer`, and injects failures.
 //! - [`error()`] and [`server_error`]: create library errors.
 //!
 //! # With a server
@@ -21,6 +22,8 @@ mod listener;
 mod message;
 mod publisher;
 mod relay;
+mod replies;
+mod requester;
 mod resp;
 mod server;
 #[cfg(test)]
@@ -39,6 +42,7 @@ pub use self::{
     message::{TestBatch, TestMessage},
     publisher::MemoryPublisher,
     relay::Relay,
+    requester::MemoryRequester,
     server::{Aof, PrivateServer, ServerBuilder},
 };
 // For this crate's own tests. Not covered by semantic versioning.

@@ -3,12 +3,14 @@
 use std::{
     collections::BTreeMap,
     mem,
+    sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use super::{
     message::{START_MS, TestMessage},
     publisher::{MemoryPublisher, TimerChange},
+    replies::MemoryReplies,
 };
 use crate::{
     base::clock,
@@ -26,6 +28,8 @@ pub(super) struct MemoryTransactions {
     /// By the text of the command.
     pub(super) replies: BTreeMap<String, Reply>,
     pub(super) commands: Vec<String>,
+    /// The replies to requests.
+    pub(super) callers: Arc<MemoryReplies>,
     pub(super) topics: BTreeMap<String, MemoryPublisher>,
     state: BTreeMap<Vec<u8>, StoredValue>,
     new_state: BTreeMap<Vec<u8>, StoredValue>,
@@ -74,6 +78,7 @@ impl MemoryTransactions {
 
     /// Commits or discards the effects of the current message.
     pub(super) fn finish(&mut self, succeeded: bool) {
+        self.callers.finish(succeeded);
         if !succeeded {
             self.new_state.clear();
             self.new_commands.clear();
@@ -151,6 +156,11 @@ impl TransactionBackend for MemoryTransactions {
         let topic = self.topic(topic)?;
         let change = topic.prepare_cancel(name)?;
         self.new_timers.push((topic, change));
+        Ok(())
+    }
+
+    fn discard_writes(&mut self) -> Result<()> {
+        self.finish(false);
         Ok(())
     }
 }

@@ -141,6 +141,9 @@ key_table! {
     DelayLease: "dl:{T*}:mover", "string", Expires, TopicOrPartition,
         "The lease of the process that publishes delayed messages. Exists only while a \
          message is due soon.";
+    Replies: "rp:{T}:ID", "stream", Expires, Topic,
+        "The replies to one requester, whose random name is `ID`. The requester creates, renews and trims it, and \
+         reply handlers append to it. Expires 30 s after the last renewal.";
     KeyedState: "kv:{STATE}:ID", "string", Persistent, User,
         "A value of the `KeyedState` named `STATE`, as JSON. `ID` is usually a message's key. \
          Written by transactional handlers. Expires if the state has a `ttl`.";

@@ -265,6 +265,11 @@ impl Keys {
         format!("{}once:{{{tag}}}:", self.prefix)
     }
 
+    /// The prefix of a topic's reply streams.
+    pub(crate) fn replies_prefix(&self, topic: &str) -> String {
+        format!("{}rp:{{{topic}}}:", self.prefix)
+    }
+
     /// The sorted set of delayed message IDs by due time. See [`dedupe_marker_prefix`](Self::dedupe_marker_prefix) for `tag`.
     pub(crate) fn delays(&self, tag: &str) -> String {
         format!("{}dl:{{{tag}}}", self.prefix)

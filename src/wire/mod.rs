@@ -4,6 +4,7 @@
 //! - Keys: `keys` builds their names, and `key_table` documents and parses them.
 //! - Messages: `id`, `entry`, `headers` and `trace`. `packed` stores several messages in one entry,
 //!   `payload` references an external body, and `dead_letter` adds the details of a failure.
+//!   `request` has the header of a request and the entry of its reply.
 //! - Topics: `topic` is the metadata, `partitioner` maps keys to partitions, and `existing` describes
 //!   the streams of another application. `latest` is the newest message of each key.
 //! - Consumers: `identity` names an instance, and `lease` is the value that marks its partitions.
@@ -37,6 +38,7 @@ mod partitioner;
 mod payload;
 mod position;
 mod position_value;
+mod request;
 pub(crate) mod resp;
 pub(crate) mod topic;
 mod trace;
@@ -71,6 +73,9 @@ pub(crate) use self::{
         indexed_payload_id,
     },
     position_value::{MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker},
+    request::{
+        MAX_REQUEST_BYTES, REQUEST_HEADER, ReplyEntry, ReplyStatus, ReplyStreamName, RequestHeader,
+    },
 };
 
 /// Writes `bytes` as lowercase hex digits at the start of `out`.

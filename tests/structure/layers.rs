@@ -25,6 +25,7 @@ const LAYERS: &[&str] = &[
     "services",
     "publisher",
     "state",
+    "request",
     "idempotency",
     "event_sourcing",
     "consumer",

@@ -445,6 +445,7 @@ fn purpose(kind: KeyKind) -> &'static str {
         KeyKind::Retries | KeyKind::RetryQueue | KeyKind::RetryItems => "retries",
         KeyKind::DeadLetters | KeyKind::DeadLettersMeta => "dead letters",
         KeyKind::LatestIndex => "the latest message of each key",
+        KeyKind::Replies => "replies to requests",
         KeyKind::Payload => "externally stored bodies",
         KeyKind::DedupeMarker | KeyKind::ForwardMarker => "dedupe IDs",
         KeyKind::ForwardMarks | KeyKind::ForwardSources => "forwarder marks",

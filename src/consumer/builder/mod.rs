@@ -1,5 +1,6 @@
-//! The consumer builder. This file has the handlers and hooks, and `settings` has the setters.
+//! The consumer builder. This file has the handlers and hooks, `replies` the handlers of requests, and `settings` the setters.
 
+mod replies;
 mod settings;
 
 use std::{fmt, sync::Arc};
@@ -485,9 +486,12 @@ impl ConsumerBuilder {
 
     /// Validates the settings and prepares the consumer's lanes, without connecting.
     #[cfg(feature = "testing")]
-    pub(crate) fn offline_resources(mut self) -> Result<super::lane::LaneResources> {
+    pub(crate) fn offline_resources(
+        mut self,
+        replies: Arc<dyn crate::request::ReplyBackend>,
+    ) -> Result<super::lane::LaneResources> {
         let settings = self.take_settings()?;
         let handler = self.take_handler()?;
-        startup::offline_resources(&self.context, &settings, handler, self.hooks)
+        startup::offline_resources(&self.context, &settings, handler, self.hooks, replies)
     }
 }

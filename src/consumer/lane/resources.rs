@@ -19,6 +19,7 @@ use crate::{
     handler::{Action, Failure},
     message::{ArenaPool, SourceId},
     metrics::gap::Gap,
+    request::{Replier, ReplierSlot},
     services::{ConsumerEnv, ConsumerSet, Context, IsolationLock},
     state::TransactionScope,
 };
@@ -35,6 +36,8 @@ pub(crate) struct Hooks {
     /// Set if the handler is transactional.
     pub(crate) transactions: Option<TransactionScope>,
     pub(crate) has_forwarding_handler: bool,
+    /// Set if the handler replies to requests.
+    pub(crate) replier: Option<ReplierSlot>,
 }
 
 /// Everything that starting a lane requires. It is dropped when the consumer has stopped, because the callbacks may
@@ -86,6 +89,10 @@ impl LaneResources {
             histories,
             consumers: Arc::clone(&context.consumers),
         }
+    }
+
+    pub(super) fn replier(&self) -> Option<&Replier> {
+        self.hooks.replier.as_ref().map(ReplierSlot::get)
     }
 
     pub(super) fn rebalance_notifier(&self) -> RebalanceNotifier {

@@ -522,6 +522,13 @@ impl TransactionBackend for Attempt<'_> {
     fn cancel_named(&mut self, topic: &str, name: &str) -> Result<()> {
         self.with_transaction(|t| t.cancel_named(topic, name))
     }
+
+    fn discard_writes(&mut self) -> Result<()> {
+        self.with_transaction(|t| {
+            t.complete(None);
+            Ok(())
+        })
+    }
 }
 
 /// Returns a failure that blocks the message, regardless of the `classify` hook.

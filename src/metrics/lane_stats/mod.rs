@@ -97,6 +97,8 @@ pub(crate) struct ConsumerCounters {
     pub(crate) permit_wait: Histogram,
     /// Calls that exceeded `handler_timeout` and still run, without a worker that waits for them.
     pub(crate) abandoned_calls: AtomicU32,
+    /// Set if the consumer has a reply handler.
+    pub(crate) replies: std::sync::OnceLock<super::request_stats::ReplyCounts>,
 }
 
 impl ConsumerCounters {

@@ -20,7 +20,7 @@ use crate::{
         },
         signals::{INTERRUPTS, PAUSE, may_call_at},
     },
-    message::BodyLocation,
+    message::{BodyLocation, Message},
     metrics::{DURATION_BOUNDS, LaneId},
     net::Interrupt,
 };
@@ -126,6 +126,7 @@ impl Gates {
         }
         if applies!(self.has_limits)
             && let Some(tokens) = &mut self.tokens
+            && !has_expired(d, caller)
         {
             d.stop_timer();
             tokens.take(d.tracker, d.io, d.control)?;
@@ -236,6 +237,14 @@ impl Gates {
 fn is_running(control: &Control, now_ms: u64) -> bool {
     let fence = &control.resources().fence;
     may_call_at(fence, &control.spec().interrupt, INTERRUPTS | PAUSE, now_ms)
+}
+
+/// Returns `true` if the next message is a request that the handler skips. If those took tokens, a backlog would
+/// never end.
+fn has_expired(d: &Delivery<'_, impl Tracker>, caller: &Caller) -> bool {
+    let message = Message::new(d.batch.bytes(), &d.remaining()[0], &caller.context);
+    let replier = d.control.resources().replier();
+    replier.is_some_and(|replier| replier.has_expired(&message))
 }
 
 /// If an operator has asked to skip a message of the planned call, returns the number of messages before it.

@@ -16,7 +16,7 @@ use crate::{
         signals::{LOST, RESET},
     },
     handler::{Failure, FailureDecision},
-    message::MessageContext,
+    message::{Message, MessageContext},
 };
 
 /// The attempts of a transaction's first message.
@@ -105,6 +105,11 @@ impl JoinPolicy<'_> {
                 attempt, decision, ..
             } = *failed;
             let records = &self.batch.records()[failed.index..][..1];
+            if let Some(replier) = control.resources().replier() {
+                let message = Message::new(bytes, &records[0], self.context);
+                replier.report_failure(&message, &failed.failure, None);
+            }
+
             let log = &mut self.log.lock();
             record_failure(
                 control,

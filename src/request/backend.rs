@@ -1,0 +1,132 @@
+//! The server of a topic's reply streams, as a replier uses it.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{
+    reader::parse_numbers,
+    server_clock::{ServerClock, TimeRange, join_time},
+};
+use crate::{
+    base::{Deadline, MIN_SILENCE, clock, lock::Mutex},
+    error::Result,
+    net::{Connection, Repeat, scripts::scripts},
+    services::{ConsumerEnv, Context},
+    state::{Command, HandlerTransaction, PrefixClient},
+    wire::{ReplyEntry, ReplyStreamName, StreamId, resp},
+};
+
+scripts! {
+    ADD_REPLY = "add_reply", [];
+}
+
+/// Redis, or the test consumer.
+pub(crate) trait ReplyBackend: Send + Sync {
+    /// Returns the server's time for the message `id`. Blocks for a round trip if the last reading is over `max_age`.
+    fn now(&self, id: StreamId, max_age: Duration) -> Result<TimeRange>;
+
+    /// Appends a reply, if the stream exists. The caller waits for at most `time_left`.
+    fn send(&self, to: ReplyStreamName, reply: &ReplyEntry<'_>, time_left: Duration) -> Result<()>;
+
+    /// Like [`Self::send`], as the last effect of a message's transaction.
+    fn add(
+        &self,
+        to: ReplyStreamName,
+        reply: &ReplyEntry<'_>,
+        transaction: &mut HandlerTransaction<'_>,
+    ) -> Result<()>;
+
+    /// Observes a request that is skipped.
+    fn on_expired(&self, _: StreamId) {}
+}
+
+/// Borrows a connection for each reply, because a lane's own can have a read outstanding.
+pub(crate) struct RedisBackend {
+    client: Arc<PrefixClient>,
+    /// The keys of the topic's reply streams start with this.
+    prefix: String,
+    clock: Mutex<Option<ServerClock>>,
+}
+
+impl RedisBackend {
+    /// Blocks to connect and to read the clock, so that the first request does not.
+    pub(crate) fn connect(context: &Context, env: &ConsumerEnv) -> Self {
+        let prefix = context.keys.replies_prefix(&env.topic);
+        let acl = env.target.acl_rules();
+        let kind = "streams-reply";
+
+        let backend = Self {
+            client: PrefixClient::with_acl(
+                context,
+                kind,
+                &env.topic,
+                acl,
+                prefix.clone(),
+                Vec::new(),
+            ),
+            prefix,
+            clock: Mutex::default(),
+        };
+
+        // The second reading corrects a slow one. The first request reports an error that persists.
+        let _ = backend.read_clock().and_then(|_| backend.read_clock());
+        backend
+    }
+
+    #[cold]
+    fn read_clock(&self) -> Result<ServerClock> {
+        let read = |c: &mut Connection, by: Deadline| {
+            let sent_us = clock::boot_us();
+            let reply = c.request(by, |out| resp::encode_command(out, &[b"TIME"]))?;
+            let [seconds, micros] = parse_numbers(reply)?;
+            Ok((join_time(seconds, micros), sent_us..clock::boot_us()))
+        };
+        let deadline = self.client.deadline();
+        let (server_us, local_us) = self.client.request(Repeat::Always, deadline, read)?;
+
+        let mut known = self.clock.lock();
+        let updated = ServerClock::update(*known, server_us, local_us);
+        *known = Some(updated);
+        Ok(updated)
+    }
+}
+
+impl ReplyBackend for RedisBackend {
+    fn now(&self, _: StreamId, max_age: Duration) -> Result<TimeRange> {
+        let known = *self.clock.lock();
+        let now_us = clock::boot_us();
+        match known {
+            Some(known) if known.age(now_us) <= max_age => Ok(known.at(now_us)),
+            _ => Ok(self.read_clock()?.at(clock::boot_us())),
+        }
+    }
+
+    fn send(&self, to: ReplyStreamName, reply: &ReplyEntry<'_>, time_left: Duration) -> Result<()> {
+        let encode = |out: &mut Vec<u8>| {
+            resp::command(out, 2 + reply.arg_count());
+            resp::arg(out, b"XADD");
+            resp::arg_joined(out, self.prefix.as_bytes(), to.as_bytes());
+            reply.each_arg(|arg| resp::arg(out, arg));
+        };
+
+        // A shorter timeout would close a healthy connection, and one that changes costs a system call.
+        let timeout = MIN_SILENCE.saturating_add(Duration::from_secs(time_left.as_secs()));
+        let deadline = Deadline::after(timeout.min(self.client.timeout()));
+
+        // The caller ignores a second copy.
+        self.client.request(Repeat::Always, deadline, |c, by| {
+            c.request(by, encode).map(drop)
+        })
+    }
+
+    fn add(
+        &self,
+        to: ReplyStreamName,
+        reply: &ReplyEntry<'_>,
+        transaction: &mut HandlerTransaction<'_>,
+    ) -> Result<()> {
+        let call = Command::new("EVAL").arg(ADD_REPLY.text).arg(1);
+        let mut call = call.key(self.client.key(to.as_bytes()));
+        reply.each_arg(|arg| call.push(arg));
+        transaction.backend().command(&call)
+    }
+}

@@ -1,0 +1,35 @@
+//! Requests that wait for a reply until a deadline.
+//!
+//! A [`Requester`] publishes a request and returns its [`Reply`]. A consumer with a
+//! [reply handler](crate::consumer::ConsumerBuilder::reply_handler) executes it, unless the caller has already timed out.
+//! See [requests](crate::guide::requests).
+//!
+//! Code that takes a [`Request`] implementation can be [tested without Redis](crate::guide::testing).
+
+// Callers: a `requester` publishes, and waits in its `inbox` for a `reply`. `calls` matches replies to callers, which
+// take turns with the `reader` of the reply stream.
+// Handlers: the `replier` checks each deadline and sends the reply through a `backend`.
+// Both sides compare times with a `server_clock`.
+
+mod backend;
+mod calls;
+mod inbox;
+mod reader;
+mod replier;
+mod reply;
+mod requester;
+mod server_clock;
+
+pub(crate) use self::{
+    backend::{RedisBackend, ReplyBackend},
+    replier::{Replier, ReplierSlot},
+};
+pub use self::{
+    reply::Reply,
+    requester::{Request, Requester},
+};
+#[cfg(feature = "testing")]
+pub(crate) use self::{
+    requester::{check_request, no_reply_error},
+    server_clock::TimeRange,
+};

@@ -1,0 +1,285 @@
+//! Wraps the calls of a reply handler: checks the deadline before each, and sends the reply after it.
+
+use std::{
+    sync::{Arc, OnceLock, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use super::backend::ReplyBackend;
+use crate::{
+    base::{LogThrottle, lock::Mutex, log, unwind},
+    error::{Error, ErrorKind, Outcome, Result},
+    handler::{Action, Failure, HandlerResult},
+    message::Message,
+    metrics::ReplyCounts,
+    publisher::{PooledBuffer, Record},
+    services::ConsumerEnv,
+    state::HandlerTransaction,
+    trace::{Traceparent, Tracing},
+    wire::{Entry, REQUEST_HEADER, ReplyEntry, ReplyStatus, RequestHeader},
+};
+
+/// A request can run on a reading of the clock of this age. Its drift is part of the bounds, but a jump is not.
+const MAX_CLOCK_AGE: Duration = Duration::from_secs(10);
+
+/// A request expires only on a reading of this age, which limits the readings for a backlog to ten per second.
+const MAX_CLOCK_AGE_TO_EXPIRE: Duration = Duration::from_millis(100);
+
+/// As much of an error as a dead letter keeps.
+const MAX_REASON_BYTES: usize = 1024;
+
+/// Connects a builder's handler to its replier, which exists only once the consumer starts.
+#[derive(Clone, Default)]
+pub(crate) struct ReplierSlot(Arc<OnceLock<Replier>>);
+
+impl ReplierSlot {
+    pub(crate) fn fill(
+        &self,
+        env: &Arc<ConsumerEnv>,
+        trace: &Tracing,
+        backend: Arc<dyn ReplyBackend>,
+    ) {
+        let replier = self.0.get_or_init(|| Replier {
+            env: Arc::clone(env),
+            trace: trace.clone(),
+            backend,
+            expiry_log: Mutex::default(),
+            failure_log: Mutex::default(),
+        });
+        replier.counts();
+    }
+
+    pub(crate) fn get(&self) -> &Replier {
+        self.0
+            .get()
+            .expect("the slot is filled before a lane starts")
+    }
+}
+
+/// Shared by all lanes and workers of a consumer.
+pub(crate) struct Replier {
+    env: Arc<ConsumerEnv>,
+    trace: Tracing,
+    backend: Arc<dyn ReplyBackend>,
+    expiry_log: Mutex<LogThrottle>,
+    failure_log: Mutex<LogThrottle>,
+}
+
+/// Whether the caller of a message waits.
+enum Caller {
+    /// The message is not a request.
+    None,
+    /// With the time that is left.
+    Waits(RequestHeader, Duration),
+    TimedOut,
+}
+
+impl Replier {
+    /// Calls `handle` unless the request has expired, and sends its reply or rejection.
+    pub(crate) fn handle<'r>(
+        &self,
+        message: &Message<'_>,
+        handle: impl FnOnce() -> HandlerResult<Record<'r>>,
+    ) -> HandlerResult {
+        let (request, time_left) = match self.find_caller(message)? {
+            Caller::None => return handle().map(drop),
+            Caller::Waits(request, time_left) => (request, time_left),
+            Caller::TimedOut => return self.skip(message),
+        };
+
+        let (status, record) = to_reply(handle())?;
+        // A call that has seen a cancellation may have ended early, and is repeated.
+        if message.was_cancelled() {
+            message.check_cancelled()?;
+        }
+
+        let sent = self.with_entry(message, &request, status, &record, |reply| {
+            self.send(message, &request, &reply, time_left);
+            Ok(())
+        });
+        Ok(sent.map_err(|e| e.with_outcome(Outcome::Applied))?)
+    }
+
+    /// Like [`Self::handle`], but adds the reply to the transaction. A rejection replaces the effects of the call.
+    pub(crate) fn transact<'r>(
+        &self,
+        message: &Message<'_>,
+        transaction: &mut HandlerTransaction<'_>,
+        handle: impl FnOnce(&mut HandlerTransaction<'_>) -> HandlerResult<Record<'r>>,
+    ) -> HandlerResult {
+        let request = match self.find_caller(message)? {
+            Caller::None => return handle(transaction).map(drop),
+            Caller::Waits(request, _) => request,
+            Caller::TimedOut => return self.skip(message),
+        };
+
+        let (status, record) = to_reply(handle(transaction))?;
+        if status == ReplyStatus::Rejected {
+            transaction.backend().discard_writes()?;
+        }
+
+        let added = self.with_entry(message, &request, status, &record, |mut reply| {
+            reply.is_transactional = true;
+            self.backend.add(request.stream, &reply, transaction)
+        });
+        Ok(added?)
+    }
+
+    /// Returns whether the handler will not be called for `message`.
+    pub(crate) fn has_expired(&self, message: &Message<'_>) -> bool {
+        matches!(self.find_caller(message), Ok(Caller::TimedOut))
+    }
+
+    /// Sends a failure to the caller, unless the retry after `delay` is in time. `None` means that there is no retry.
+    #[cold]
+    pub(crate) fn report_failure(
+        &self,
+        message: &Message<'_>,
+        failure: &Failure,
+        delay: Option<Duration>,
+    ) {
+        let Ok(Some(request)) = RequestHeader::find(message.headers()) else {
+            return;
+        };
+        // An old reading is enough here, and the failure may be an outage.
+        let now = self.backend.now(message.id(), Duration::MAX).ok();
+        let Some(time_left) = now.and_then(|now| now.time_left(&request, message.id())) else {
+            return;
+        };
+        if delay.is_some_and(|delay| delay < time_left) {
+            return;
+        }
+
+        let record = reason_record(unwind::safe_to_string(failure));
+        let _ = self.with_entry(message, &request, ReplyStatus::Failed, &record, |reply| {
+            self.send(message, &request, &reply, time_left);
+            Ok(())
+        });
+    }
+
+    fn find_caller(&self, message: &Message<'_>) -> HandlerResult<Caller> {
+        let found = RequestHeader::find(message.headers()).map_err(|_| invalid_request())?;
+        let Some(request) = found else {
+            return Ok(Caller::None);
+        };
+
+        for max_age in [MAX_CLOCK_AGE, MAX_CLOCK_AGE_TO_EXPIRE] {
+            let now = self.backend.now(message.id(), max_age);
+            let now = now.map_err(Failure::of_library)?;
+            if let Some(time_left) = now.time_left(&request, message.id()) {
+                return Ok(Caller::Waits(request, time_left));
+            }
+        }
+        Ok(Caller::TimedOut)
+    }
+
+    #[cold]
+    #[expect(clippy::unnecessary_wraps, reason = "the result of the skipped call")]
+    fn skip(&self, message: &Message<'_>) -> HandlerResult {
+        self.counts().expired.fetch_add(1, Relaxed);
+        self.backend.on_expired(message.id());
+        log::warn_throttled!(
+            self.expiry_log.lock(),
+            "skipped a request whose caller has timed out (event=request_expired {} partition={} id={}){suppressed}; \
+             if this repeats, check the consumer's lag",
+            self.env,
+            message.partition(),
+            message.id()
+        );
+        Ok(())
+    }
+
+    /// Builds the reply, and passes it to `deliver`. Fails if it exceeds a limit.
+    fn with_entry(
+        &self,
+        message: &Message<'_>,
+        request: &RequestHeader,
+        status: ReplyStatus,
+        record: &Record<'_>,
+        deliver: impl FnOnce(ReplyEntry<'_>) -> Result<()>,
+    ) -> Result<()> {
+        let current = self.trace.current();
+        let inherited = || message.traceparent().map(|text| text.as_bytes());
+        let trace = current
+            .as_ref()
+            .map(Traceparent::as_bytes)
+            .or_else(inherited);
+
+        // A reason has its own limit, and must be able to report this one.
+        let limit = match status {
+            ReplyStatus::Ok => self.env.max_entry_bytes,
+            ReplyStatus::Rejected | ReplyStatus::Failed => usize::MAX,
+        };
+        let mut headers = PooledBuffer::take();
+        let entry = record.to_entry(&mut headers.0, trace, limit);
+        let entry = entry.map_err(|e| e.with_operation("reply"))?;
+
+        let correlation_id = match entry.correlation_id {
+            b"" => message.correlation_id().as_bytes(),
+            own => own,
+        };
+        deliver(ReplyEntry {
+            call: request.call,
+            status,
+            is_transactional: false,
+            entry: Entry {
+                correlation_id,
+                ..entry
+            },
+        })
+    }
+
+    /// A lost reply is only a timeout for the caller. A failure of the call would execute the request again.
+    fn send(
+        &self,
+        message: &Message<'_>,
+        request: &RequestHeader,
+        reply: &ReplyEntry<'_>,
+        time_left: Duration,
+    ) {
+        let Err(e) = self.backend.send(request.stream, reply, time_left) else {
+            return;
+        };
+
+        self.counts().unsent.fetch_add(1, Relaxed);
+        log::error_throttled!(
+            self.failure_log.lock(),
+            "cannot send a reply, so its caller times out: {e} (event=reply_failed {} partition={} id={}){suppressed}",
+            self.env,
+            message.partition(),
+            message.id()
+        );
+    }
+
+    fn counts(&self) -> &ReplyCounts {
+        self.env.counters.replies.get_or_init(ReplyCounts::default)
+    }
+}
+
+/// Turns a rejection into a reply. Other failures are left to the error policy.
+fn to_reply(result: HandlerResult<Record<'_>>) -> HandlerResult<(ReplyStatus, Record<'_>)> {
+    match result {
+        Ok(record) => Ok((ReplyStatus::Ok, record)),
+        Err(failure) => match failure.rejection() {
+            Some(rejection) => Ok((
+                ReplyStatus::Rejected,
+                reason_record(rejection.reason().into()),
+            )),
+            None => Err(failure),
+        },
+    }
+}
+
+fn reason_record(mut reason: String) -> Record<'static> {
+    reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
+    Record::new("", reason)
+}
+
+#[cold]
+fn invalid_request() -> Failure {
+    let reason = format!("the header {REQUEST_HEADER} is invalid; send requests with a Requester");
+    Failure::new(
+        Action::DeadLetter,
+        Error::new(ErrorKind::Malformed, "reply", reason),
+    )
+}
