@@ -8,7 +8,7 @@
 //!   [guarantees and limits](guarantees).
 //! - **Publish:** **[publishing]**, [codecs].
 //! - **Consume:** **[consuming]**, [error handling](error_handling), [concurrency and rate limits](concurrency),
-//!   [work queues](work_queues), [polling], [live readers](live_readers).
+//!   [work queues](work_queues), [requests], [polling], [live readers](live_readers).
 //! - **State:** **[state]**, [exactly once](exactly_once), [timers], [outbox and idempotency](outbox),
 //!   [an outbox in SQL](sql_outbox).
 //! - **Deploy:** **[production checklist](checklist)**, [a production set-up](production), [configuration], [deployment],
@@ -66,6 +66,7 @@ macro_rules! pages {
 [production files]: crate::guide::production_files
 [publishing]: crate::guide::publishing
 [recipes]: crate::guide::recipes
+[requests]: crate::guide::requests
 [retention]: crate::guide::retention
 [runbooks]: crate::guide::runbooks
 [security]: crate::guide::security
@@ -173,6 +174,7 @@ macro_rules! pages {
 [state#expiry]: crate::guide::state#expiry
 [state#repair-a-value]: crate::guide::state#repair-a-value
 [state#transactional-handlers]: crate::guide::state#transactional-handlers
+[testing#requests]: crate::guide::testing#requests
 [work queues#retries]: crate::guide::work_queues#retries
 [work queues#worker-pool]: crate::guide::work_queues#worker-pool
 
@@ -195,6 +197,7 @@ pages! {
     publishing: "publishing.md",
     consuming: "consuming.md",
     work_queues: "work-queues.md",
+    requests: "requests.md",
     concurrency: "concurrency.md",
     polling: "polling.md",
     live_readers: "live-readers.md",

@@ -18,6 +18,7 @@ mod idempotency;
 mod metrics;
 mod net;
 mod publisher;
+mod request;
 mod state;
 mod testing;
 mod topic;

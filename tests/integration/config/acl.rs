@@ -31,6 +31,7 @@ pub(super) fn documented_keys(role: AclRole, topic: &str) -> String {
         AclRole::OrderedConsumer | AclRole::QueueConsumer => "| Consumers and",
         AclRole::Outbox | AclRole::Forwarder => "| Outbox,",
         AclRole::Admin => "| Admin API",
+        AclRole::Requester => "| Requesters,",
         _ => return String::new(),
     };
     let page = fs::read_to_string(format!("{SOURCES}/docs/security.md")).unwrap();
@@ -39,7 +40,7 @@ pub(super) fn documented_keys(role: AclRole, topic: &str) -> String {
 }
 
 /// Creates a user with only the rules of `roles`, and returns its settings.
-fn user_with(server: &PrivateServer, topic: &str, roles: &[AclRole]) -> Settings {
+pub(crate) fn user_with(server: &PrivateServer, topic: &str, roles: &[AclRole]) -> Settings {
     let user = format!("{roles:?}").replace(' ', "");
     for role in roles {
         set_user(server, &user, &documented_keys(*role, topic));
@@ -59,7 +60,7 @@ fn user_with(server: &PrivateServer, topic: &str, roles: &[AclRole]) -> Settings
 
 /// Also detects denials that a background thread or a fallback would hide.
 #[track_caller]
-pub(super) fn assert_nothing_denied(server: &PrivateServer) {
+pub(crate) fn assert_nothing_denied(server: &PrivateServer) {
     let log = run_command(server, &["ACL", "LOG", "100"]);
     let describe = |entry: &Reply| ["username", "object"].map(|f| xinfo_field(entry, f).text());
     let denied: Vec<_> = log

@@ -3,7 +3,7 @@
 //! `acl` tests the ACL rules, `acl_denials` a missing permission, `startup` the effect of settings on startup, and
 //! `threads` the thread hook.
 
-mod acl;
+pub mod acl;
 mod acl_denials;
 mod data_loss;
 mod startup;

@@ -151,6 +151,10 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
         .publish("k", "T", "")
         .unwrap();
 
+    let requester = streams.requester("used").unwrap();
+    wait_until("the reply stream", || has_scanned("rp:{T}:ID"));
+    drop(requester);
+
     // Ordered consumers: positions, leases and dead letters.
     let fails = |m: &Message<'_>| -> HandlerResult {
         if m.body() == b"once" {

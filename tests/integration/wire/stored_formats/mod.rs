@@ -8,6 +8,7 @@
 
 mod latest;
 mod record;
+mod requests;
 mod service;
 mod snapshot;
 
@@ -35,7 +36,7 @@ fn snapshots_have_every_kind_of_key_and_their_work_is_processed() {
     }
 
     let mut missing = documented_kinds();
-    for snapshot in read_snapshots(latest::FOLDER) {
+    for snapshot in read_snapshots(latest::FOLDER).chain(read_snapshots(requests::FOLDER)) {
         missing = &missing - &snapshot.kinds();
     }
     for snapshot in read_snapshots("snapshots") {

@@ -1,0 +1,189 @@
+//! A request is not started after its caller has timed out.
+
+use std::thread;
+
+use streamlane::{
+    testing::{Direction, Fault, Relay, Reply},
+    *,
+};
+
+use super::*;
+use crate::support::{
+    harness::StubResponse,
+    instance::metric,
+    proxy::{forward, intercepting_proxy, is_command},
+};
+
+#[test]
+fn requests_behind_a_frozen_call_expire_and_its_late_reply_is_discarded() {
+    let server = server();
+    for kind in Kind::ALL {
+        let topic = &format!("frozen-{kind:?}");
+        let streams = open(&server.url(), topic, 1);
+        let (seen, gate) = (Seen::default(), HandlerGate::default());
+        let (record, entry) = (echo(&seen), gate.clone());
+        let handle = move |m: &Message<'_>| entry.enter(m).and_then(|()| record(m));
+        let _engine = kind.engine(&streams, topic, handle).start().unwrap();
+        let requester = streams.requester(topic).unwrap();
+
+        let e = assert_fails(
+            ask_within(&requester, "slow", SECOND),
+            ErrorKind::Timeout,
+            Outcome::Unknown,
+        );
+        assert!(e.to_string().contains("no reply within 1000 ms"), "{e}");
+        gate.wait_for(0);
+        for _ in 0..3 {
+            time_out(&requester, "expired");
+        }
+
+        gate.open();
+        assert_eq!(ask(&requester, "new").unwrap(), "new");
+        assert_eq!(seen.all(), ["slow", "new"], "{kind:?}");
+
+        assert_eq!(metric(&streams, "streams.requests.expired"), 3);
+        assert!(metric(&streams, "streams.requests.timeouts") >= 4);
+        assert_eq!(
+            warned(&format!("event=request_expired topic={topic} ")).len(),
+            1
+        );
+        assert!(read_dead_letters(&streams, topic).is_empty());
+    }
+}
+
+#[test]
+fn retry_and_replay_after_the_deadline_are_skipped() {
+    let server = server();
+    thread::scope(|s| {
+        for kind in Kind::ALL {
+            let server = &server;
+            s.spawn(move || {
+                let topic = &format!("{kind:?}");
+                let streams = open(&server.url(), topic, 1);
+                let seen = Seen::default();
+                let record = echo(&seen);
+                let fail = move |m: &Message<'_>| match &*record(m)? {
+                    "retried" => Err(LedgerDown).or_retry_after(2 * SECOND),
+                    _ => Err(LedgerDown).or_dead_letter(),
+                };
+                let _engine = kind.engine(&streams, topic, fail).start().unwrap();
+                let requester = streams.requester(topic).unwrap();
+
+                for body in ["replayed", "retried"] {
+                    assert_fails(
+                        ask_within(&requester, body, 2 * SECOND),
+                        ErrorKind::Handler,
+                        Outcome::Unknown,
+                    );
+                }
+                let expired = || metric(&streams, "streams.requests.expired");
+                wait_until("the retry", || expired() == 1);
+
+                let letter = wait_for_dead_letters(&streams, topic, 1)[0].id;
+                assert_eq!(
+                    dead_letter_admin(&streams, topic)
+                        .replay(&[letter])
+                        .unwrap()
+                        .replayed,
+                    1
+                );
+                wait_until("the replay", || expired() == 2);
+                assert_eq!(seen.all(), ["replayed", "retried"], "{kind:?}");
+            });
+        }
+    });
+}
+
+#[test]
+fn request_that_is_delayed_on_its_way_gains_no_time() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let (engines, seen) = (open(&server.url(), "t", 1), Seen::default());
+    let _engine = Kind::Ordered
+        .engine(&engines, "t", echo(&seen))
+        .start()
+        .unwrap();
+    let requester = open(&relay.url(), "t", 1).requester("t").unwrap();
+    ask(&requester, "first").unwrap();
+
+    relay.fault(Direction::Requests, Fault::BlackHole);
+    assert_fails(
+        ask_within(&requester, "late", ms(500)),
+        ErrorKind::Timeout,
+        Outcome::Unknown,
+    );
+    relay.heal();
+
+    assert_eq!(ask(&requester, "last").unwrap(), "last");
+    assert_eq!(stored_bodies(&server, "t", 0), ["first", "late", "last"]);
+    assert_eq!(seen.all(), ["first", "last"]);
+}
+
+#[test]
+fn clock_of_the_server_can_differ_from_that_of_the_clients() {
+    for offset in [-3600, 3600] {
+        let server = server();
+        let proxy = intercepting_proxy(&server, move |args, client| {
+            let is_renewal = is_command(args, "EVAL") && args[3].starts_with(b"re:rp:");
+            if !is_renewal && !is_command(args, "TIME") {
+                return None;
+            }
+
+            let mut time = forward(client, args).items().to_vec();
+            let seconds: i64 = time[0].text().parse().unwrap();
+            time[0] = Reply::Bulk((seconds + offset).to_string().into());
+            Some(StubResponse::Reply(Reply::Array(time)))
+        });
+
+        let (streams, seen) = (open(&proxy.url(), "t", 1), Seen::default());
+        let requester = streams.requester("t").unwrap();
+        time_out(&requester, "expired");
+
+        let engine = Kind::Ordered
+            .engine(&streams, "t", echo(&seen))
+            .block_timeout(SOON);
+        let _engine = engine.start().unwrap();
+        assert_eq!(ask(&requester, "new").unwrap(), "new");
+        assert_eq!(seen.all(), ["new"], "{offset}");
+    }
+}
+
+#[test]
+fn expired_requests_use_no_tokens_of_the_rate_limit() {
+    let server = server();
+    let (streams, seen) = (open(&server.url(), "t", 1), Seen::default());
+    let requester = streams.requester("t").unwrap();
+    for _ in 0..3 {
+        time_out(&requester, "expired");
+    }
+
+    let _engine = Kind::Ordered
+        .engine(&streams, "t", echo(&seen))
+        .rate_limit(1, HOUR)
+        .start()
+        .unwrap();
+    assert_eq!(ask(&requester, "new").unwrap(), "new");
+}
+
+#[test]
+fn short_calls_that_time_out_do_not_disturb_a_long_one() {
+    let server = server();
+    let streams = open(&server.url(), "t", 1);
+    let requester = streams.requester("t").unwrap();
+    let reader = connections(&server, "streams-replies");
+
+    thread::scope(|s| {
+        let short = s.spawn(|| (0..5).for_each(|_| time_out(&requester, "short")));
+        wait_until("the first request", || stream_len(&server, "t", 0) > 0);
+        let long = s.spawn(|| ask(&requester, "long"));
+        short.join().unwrap();
+
+        let _engine = Kind::Ordered
+            .engine(&streams, "t", echo(&Seen::default()))
+            .start()
+            .unwrap();
+        assert_eq!(long.join().unwrap().unwrap(), "long");
+    });
+    assert_eq!(connections(&server, "streams-replies"), reader);
+    assert_eq!(reader.len(), 1);
+}
