@@ -114,7 +114,7 @@ impl RefusingProxy {
 }
 
 /// Forwards a command, delaying an empty read reply by its `BLOCK` time.
-fn pass_through(client: &mut Client, args: &[Vec<u8>]) -> StubResponse {
+pub fn pass_through(client: &mut Client, args: &[Vec<u8>]) -> StubResponse {
     let (wait, command) = strip_block(args);
     match (forward(client, &command), wait) {
         (Reply::Nil, Some(wait)) => StubResponse::Delay(wait, b"*-1\r\n".to_vec()),

@@ -1,6 +1,6 @@
 //! A request is not started after its caller has timed out.
 
-use std::thread;
+use std::{collections::BTreeSet, thread};
 
 use streamlane::{
     testing::{Direction, Fault, Relay, Reply},
@@ -9,9 +9,9 @@ use streamlane::{
 
 use super::*;
 use crate::support::{
-    harness::StubResponse,
+    harness::{Stub, StubResponse},
     instance::metric,
-    proxy::{forward, intercepting_proxy, is_command},
+    proxy::{forward, is_command, pass_through},
 };
 
 #[test]
@@ -119,21 +119,36 @@ fn request_that_is_delayed_on_its_way_gains_no_time() {
     assert_eq!(seen.all(), ["first", "last"]);
 }
 
+/// Returns a proxy that adds `offset` seconds to the times that requesters and reply handlers read.
+fn proxy_with_clock(server: &PrivateServer, offset: i64) -> Stub {
+    let mut client = server.client().unwrap();
+    let mut shifted = BTreeSet::new();
+
+    let script = move |args: &[Vec<u8>], connection| {
+        if is_command(args, "HELLO") || is_command(args, "CLIENT") {
+            if args.iter().any(|arg| arg.starts_with(b"streams-repl")) {
+                shifted.insert(connection);
+            }
+            return StubResponse::Default;
+        }
+        if !shifted.contains(&connection) || !is_command(args, "TIME") && !is_command(args, "EVAL")
+        {
+            return pass_through(&mut client, args);
+        }
+
+        let mut time = forward(&mut client, args).items().to_vec();
+        let seconds: i64 = time[0].text().parse().unwrap();
+        time[0] = Reply::bulk((seconds + offset).to_string());
+        StubResponse::Reply(Reply::Array(time))
+    };
+    Stub::start(script).unwrap()
+}
+
 #[test]
 fn clock_of_the_server_can_differ_from_that_of_the_clients() {
     for offset in [-3600, 3600] {
         let server = server();
-        let proxy = intercepting_proxy(&server, move |args, client| {
-            let is_renewal = is_command(args, "EVAL") && args[3].starts_with(b"re:rp:");
-            if !is_renewal && !is_command(args, "TIME") {
-                return None;
-            }
-
-            let mut time = forward(client, args).items().to_vec();
-            let seconds: i64 = time[0].text().parse().unwrap();
-            time[0] = Reply::Bulk((seconds + offset).to_string().into());
-            Some(StubResponse::Reply(Reply::Array(time)))
-        });
+        let proxy = proxy_with_clock(&server, offset);
 
         let (streams, seen) = (open(&proxy.url(), "t", 1), Seen::default());
         let requester = streams.requester("t").unwrap();
@@ -145,6 +160,18 @@ fn clock_of_the_server_can_differ_from_that_of_the_clients() {
         let _engine = engine.start().unwrap();
         assert_eq!(ask(&requester, "new").unwrap(), "new");
         assert_eq!(seen.all(), ["new"], "{offset}");
+
+        let (id, fields) = entries(&server, "t", 0).pop().unwrap();
+        let start_us: i64 = fields
+            .last()
+            .unwrap()
+            .rsplit(' ')
+            .next()
+            .unwrap()
+            .parse()
+            .unwrap();
+        let stored_ms = id.parse::<StreamId>().unwrap().ms().cast_signed();
+        assert!(((start_us / 1000 - stored_ms) / 1000 - offset).abs() < 60);
     }
 }
 

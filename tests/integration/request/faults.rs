@@ -144,6 +144,13 @@ fn commit_on_the_primary<'s>(
 ) -> (Consumer, thread::ScopedJoinHandle<'s, Result<String>>) {
     let engine = start_counter(streams);
     assert_eq!(ask(requester, "").unwrap(), "1");
+    wait_until("the replica in sync", || {
+        streams
+            .health()
+            .replicas
+            .iter()
+            .any(|primary| primary.in_sync == 1)
+    });
     engine.pause();
     wait_for_state(&engine, 0, consumer::LaneState::Paused);
 
