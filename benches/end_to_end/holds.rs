@@ -19,9 +19,11 @@ use streamlane::{
 use crate::{
     Bench, BenchResult, KEY, TIMEOUT, TYPE,
     baseline::{RawConnection, command, partition},
+    bulk::{self, Method},
     drain,
     machine::now_ns,
     options::Options,
+    persistence::BETWEEN_REWRITES,
     report::{Case, compare},
     setup, timers,
 };
@@ -67,6 +69,34 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         &["ms"],
         cases.into(),
     )
+}
+
+/// Measures the holds of [`bulk`] writes. They include the write to the AOF.
+pub(crate) fn measure_bulk(bench: &Bench) -> BenchResult<()> {
+    let workloads = bulk::workloads();
+    let mut cases = Vec::new();
+    for workload in &workloads {
+        for (name, method) in [
+            ("enqueue", Method::Enqueue),
+            ("send_batch", Method::SendBatch),
+        ] {
+            cases.push(Case::new(
+                format!("{}, {name}", workload.label),
+                move || {
+                    let stage = Stage::start(bench)?;
+                    BETWEEN_REWRITES.apply(&stage.server)?;
+                    let streams = workload.open(Settings::default().url(stage.server.tcp_url()))?;
+
+                    let duration = bench.options.event_second / 20;
+                    let hold = stage
+                        .longest_hold(|| workload.write(&streams, method, duration).map(drop))?;
+                    Ok(vec![hold.as_secs_f64() * 1e3])
+                },
+            ));
+        }
+    }
+    let title = "bulk: longest wait of a second client";
+    compare(&bench.options, title, &["ms"], cases)
 }
 
 fn nothing(stage: &Stage<'_>) -> BenchResult<Duration> {

@@ -13,6 +13,7 @@
 mod backlog;
 mod baseline;
 mod buffered;
+mod bulk;
 mod cluster;
 mod contention;
 mod drain;
@@ -40,6 +41,7 @@ mod publish;
 mod renewals;
 mod replicas;
 mod report;
+mod requests;
 mod round_trips;
 mod save;
 mod scale;
@@ -82,6 +84,8 @@ const GROUPS: &[fn(&Bench) -> BenchResult<()>] = &[
     buffered::measure,
     backlog::measure,
     packed::measure,
+    bulk::measure,
+    holds::measure_bulk,
     contention::measure,
     round_trips::measure,
     round_trips::measure_failures,
@@ -94,6 +98,7 @@ const GROUPS: &[fn(&Bench) -> BenchResult<()>] = &[
     transactions::measure,
     timers::measure,
     latency::measure,
+    requests::measure,
     outage::measure,
     holds::measure,
     latest::measure,

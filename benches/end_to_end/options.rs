@@ -31,8 +31,8 @@ With --only or --all:
 Groups for --only:
 
   publishing       'one publisher:' 'shared publisher:' buffered: enqueue: outage: 'full topics:' packed: durable:
-                   replicas:
-  consuming        drain: group: polling: JSON: read-ahead: lanes: large: workers: spin: 'slow jobs:'
+                   replicas: bulk:
+  consuming        drain: group: polling: JSON: read-ahead: lanes: large: workers: spin: 'slow jobs:' requests:
   state            transactions: wallet timers: positions: latest:
   operations       pauses: holds: persistence: 'round trips:' scale: fleet: idle: renewals: cluster:
 

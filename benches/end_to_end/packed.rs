@@ -1,7 +1,7 @@
 //! Compares the packed formats with a plain topic. All other settings are the defaults, except for backlog limits
-//! that let a topic without a consumer accept a whole round.
+//! that let a topic without a consumer accept a whole round. [`crate::bulk`] measures writing alone.
 
-use std::{hint::black_box, time::Duration};
+use std::hint::black_box;
 
 use streamlane::{
     Message, Record, Streams,
@@ -32,14 +32,12 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let ticks = ticks();
     let single = ["p50 us", "p99 us"];
     let drained = [&drain::COLUMNS[..], &["server bytes/msg"]].concat();
-    let tables: [(_, &[_], Round); 5] = [
-        ("batches of 500", &drain::COLUMNS, batches),
+    let tables: [(_, &[_], Round); 3] = [
         (
             "batches of 500, beside a consumer",
             &drain::COLUMNS,
             batches_with_consumer,
         ),
-        ("buffered", &drain::COLUMNS, buffered),
         ("one blocking publish", &single, blocking),
         ("drain", &drained, drain),
     ];
@@ -136,25 +134,6 @@ fn batches_with_consumer(
     });
     let _consumer = consumer.start()?;
     batches(bench, streams, topic, ticks)
-}
-
-fn buffered(
-    bench: &Bench,
-    streams: &Streams,
-    topic: &str,
-    ticks: &[Tick],
-) -> BenchResult<Vec<f64>> {
-    let mut publisher = streams.buffered(topic)?;
-    let records = records(ticks);
-    let call = || {
-        records.iter().try_for_each(|r| publisher.enqueue(r))?;
-        let is_stored = publisher.flush(Duration::from_secs(10)).is_clean();
-        if !is_stored {
-            return Err("messages were not stored".into());
-        }
-        Ok(())
-    };
-    Ok(throughput(&run_single(bench, TICKS, call)?))
 }
 
 fn blocking(
