@@ -16,6 +16,7 @@ use crate::{
 /// One invocation of each command that connects to a server.
 const SERVER_COMMANDS: &[&[&str]] = &[
     &["publish", "t", "--type", "T", "body"],
+    &["request", "t", "--type", "T", "body"],
     &["doctor"],
     &["status", "t", "c"],
     &["status", "t", "c", "--watch"],
@@ -115,6 +116,7 @@ fn missing_topic_exits_1_with_its_name() {
         "reset nowhere c --to end",
         "dead-letters list nowhere c",
         "publish nowhere --type T x",
+        "request nowhere --type T x",
     ] {
         let words: Vec<_> = args.split(' ').collect();
         let output = run(&server, &words);
@@ -261,7 +263,10 @@ fn invalid_arguments_exit_64() {
     for args in [
         &["nonsense"][..],
         &[],
+        &["request", "t", "body"],
+        &["request", "t", "--type", "T", "--raw", "--json"],
         &["publish", "t"],
+        &["publish", "t", "--type", "T", "--keyed", "body"],
         &["publish", "t", "--type", "T", "--lines", "body"],
         &["publish", "t", "--type", "T", "--header", "no-value"],
         &["reset", "t", "c"],

@@ -23,6 +23,7 @@ mod prompts;
 mod publishing;
 mod repairs;
 mod replicas;
+mod requests;
 mod runbooks;
 mod safeguards;
 mod scheduled;

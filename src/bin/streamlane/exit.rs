@@ -12,6 +12,9 @@ Exit status:
   1   a check failed, or the requested item was not found
   2   the server is unreachable or the operation failed
   3   aborted without confirmation
+  4   `request` only: the handler rejected the request
+  5   `request` only: the handler failed
+  6   `request` only: no reply, but the request may have been executed
   64  invalid arguments or settings
   130 interrupted by Ctrl-C; any partial results were printed";
 
@@ -48,6 +51,12 @@ pub(crate) enum CliError {
     Failed(String),
     /// A request failed because its cluster slot is migrating.
     Migrating(String),
+    /// A reply handler has rejected the request.
+    Rejected(String),
+    /// A reply handler has failed.
+    HandlerFailed(String),
+    /// No reply was printed, but a reply handler may have executed the request.
+    NoReply(String),
 }
 
 impl CliError {
@@ -82,6 +91,9 @@ impl CliError {
             Self::NotFound(_) => Exit::CheckFailed.code(),
             Self::Failed(_) | Self::Migrating(_) => ExitCode::from(2),
             Self::Unconfirmed(_) => ExitCode::from(3),
+            Self::Rejected(_) => ExitCode::from(4),
+            Self::HandlerFailed(_) => ExitCode::from(5),
+            Self::NoReply(_) => ExitCode::from(6),
             Self::Usage(_) => ExitCode::from(64),
         }
     }
@@ -94,6 +106,9 @@ impl fmt::Display for CliError {
             | Self::Unconfirmed(message)
             | Self::NotFound(message)
             | Self::Migrating(message)
+            | Self::Rejected(message)
+            | Self::HandlerFailed(message)
+            | Self::NoReply(message)
             | Self::Failed(message) => f.write_str(message),
         }
     }

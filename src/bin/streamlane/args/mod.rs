@@ -1,5 +1,7 @@
-//! Global options and connection setup. `time` parses durations, timestamps and positions.
+//! Global options and connection setup. `time` parses durations, timestamps and positions, and `message` has the
+//! arguments of the commands that send a message.
 
+pub(crate) mod message;
 pub(crate) mod time;
 
 use std::{

@@ -9,6 +9,7 @@ mod latest;
 mod pause;
 mod pending;
 mod publish;
+mod request;
 mod reset;
 mod scheduled;
 mod skip;
@@ -54,6 +55,7 @@ enum Command {
     #[command(subcommand)]
     Topics(topics::Topics),
     Publish(publish::Publish),
+    Request(request::Request),
     Tail(tail::Tail),
     Latest(latest::Latest),
     #[command(subcommand)]
@@ -95,6 +97,7 @@ impl Cli {
             Command::Trim(trim) => trim.run(global, out),
             Command::Consumers(consumers) => consumers.run(global, out),
             Command::Publish(publish) => publish.run(global, out),
+            Command::Request(request) => request.run(global, out),
             Command::Pause(pause) => pause.target.run(true, global, out),
             Command::Resume(resume) => resume.target.run(false, global, out),
             Command::Delayed(delayed) => delayed.run(global, out),

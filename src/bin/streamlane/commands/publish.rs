@@ -8,10 +8,14 @@ use std::{
 };
 
 use serde_json::json;
-use streamlane::{Outcome, Publisher, Record, Streams, publisher::DeliveryTime};
+use streamlane::{Outcome, Publisher, Record, publisher::DeliveryTime};
 
 use crate::{
-    args::{BuilderExt, GlobalArgs, parse_header, time::parse_duration},
+    args::{
+        BuilderExt, GlobalArgs,
+        message::{MessageArgs, TopicArgs},
+        time::parse_duration,
+    },
     exit::{CliError, Exit, Result},
     interrupt,
     output::{
@@ -20,7 +24,6 @@ use crate::{
         progress,
         stderr::print_err,
     },
-    topic_keys,
 };
 
 /// Lines published per round trip.
@@ -50,13 +53,6 @@ const INPUT_BUFFER_BYTES: usize = 1 << 20;
 #[command(verbatim_doc_comment)]
 #[allow(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct Publish {
-    /// Topic name
-    topic: String,
-
-    /// Message body (default, or -: standard input)
-    #[arg(conflicts_with_all = ["lines", "keyed"])]
-    body: Option<String>,
-
     /// Message type
     #[arg(
         long = "type",
@@ -65,32 +61,19 @@ pub(crate) struct Publish {
     )]
     message_type: Option<String>,
 
-    /// Message key; messages with the same key are handled in order
-    #[arg(long, allow_negative_numbers = true)]
-    key: Option<String>,
+    #[command(flatten)]
+    message: MessageArgs,
 
     /// Publish a deletion of --key, for a topic with `keep_latest`
     #[arg(long, requires = "key", conflicts_with_all = ["body", "message_type", "lines", "keyed", "from_json"])]
     delete: bool,
 
-    /// Add a header (repeatable)
-    #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]
-    headers: Vec<(String, String)>,
-
-    /// Correlation ID that links related messages
-    #[arg(long, value_name = "ID")]
-    correlation_id: Option<String>,
-
-    /// Publish to this partition instead of routing by key
-    #[arg(long, value_name = "N")]
-    partition: Option<u32>,
-
     /// Read one body per line
-    #[arg(long)]
+    #[arg(long, conflicts_with = "body")]
     lines: bool,
 
     /// Read one tab-separated key and body per line
-    #[arg(long, conflicts_with_all = ["lines", "key"])]
+    #[arg(long, conflicts_with_all = ["body", "lines", "key"])]
     keyed: bool,
 
     /// Read one message per line, as `tail --json` prints them; they get new IDs and are routed by key
@@ -101,22 +84,13 @@ pub(crate) struct Publish {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with_all = ["lines", "keyed"])]
     delay: Option<Duration>,
 
-    /// Wait until this many replicas have each message, instead of all that are in sync
-    #[arg(long, value_name = "N")]
-    wait_for_replicas: Option<u32>,
-
-    /// Wait until each message is flushed to disk (Redis 7.2 or later)
-    #[arg(long)]
-    wait_for_fsync: bool,
-
-    /// Create the topic if it does not exist
-    #[arg(long)]
-    create: bool,
+    #[command(flatten)]
+    topic: TopicArgs,
 }
 
 impl Publish {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
-        let publisher = self.publisher(global)?;
+        let publisher = self.topic.open(global)?.publisher(&self.topic.name)?;
         if self.lines || self.keyed || self.from_json {
             return self.publish_lines(&publisher, out);
         }
@@ -125,40 +99,14 @@ impl Publish {
         Ok(Exit::Success)
     }
 
-    /// Creates a publisher whose settings match the stored topic.
-    fn publisher(&self, global: &GlobalArgs) -> Result<Publisher> {
-        let mut streams = global.open()?;
-        let recorded = topic_keys::read(&streams, &self.topic, global.timeout)?;
-        if !self.create && !recorded.exists {
-            let error = CliError::no_topic(&self.topic);
-            return Err(CliError::NotFound(format!(
-                "{error}; pass --create to create it"
-            )));
-        }
-
-        let settings = streams.settings().clone();
-        let mut topic = settings.topic(&self.topic);
-        topic.wait_for_replicas = self.wait_for_replicas.or(topic.wait_for_replicas);
-        topic.wait_for_fsync |= self.wait_for_fsync;
-        topic.co_locate_partitions = recorded.co_located.unwrap_or(topic.co_locate_partitions);
-
-        // The name of a custom partitioner is enough for keyless messages and explicit partitions.
-        topic.partitioner_name = recorded.partitioner.unwrap_or(topic.partitioner_name);
-        if topic != settings.topic(&self.topic) {
-            streams = Streams::open(settings.with_topic(&self.topic, topic))?;
-        }
-        Ok(streams.publisher(&self.topic)?)
-    }
-
     fn publish_one(&self, publisher: &Publisher, out: &mut Output) -> Result<()> {
-        let mut body = Vec::new();
-        if let Some(text) = self.body.as_deref().filter(|text| *text != "-") {
-            body.extend_from_slice(text.as_bytes());
-        } else if !self.delete {
-            io::stdin().lock().read_to_end(&mut body)?;
-        }
+        let body = if self.delete {
+            Vec::new()
+        } else {
+            self.message.read_body()?
+        };
 
-        let message = self.message(&body, self.key.as_deref().unwrap_or_default().as_bytes());
+        let message = self.record(&body, self.message.key());
         let Some(delay) = self.delay else {
             let id = publisher.send(&message)?.id;
             return out.show(&json!({ "id": id.to_string() }), id);
@@ -170,20 +118,13 @@ impl Publish {
         out.show(&object, format_args!("{delayed}  due {due}"))
     }
 
-    fn message<'a>(&'a self, body: &'a [u8], key: &'a [u8]) -> Record<'a> {
-        let message = if self.delete {
+    fn record<'a>(&'a self, body: &'a [u8], key: &'a [u8]) -> Record<'a> {
+        let record = if self.delete {
             Record::deletion(key)
         } else {
             Record::new(self.message_type.as_deref().unwrap_or_default(), body)
         };
-        let mut message = message
-            .flag(!key.is_empty(), |m| m.key(key))
-            .option(self.correlation_id.as_ref(), Record::correlation_id)
-            .option(self.partition, Record::partition);
-        for (name, value) in &self.headers {
-            message = message.header(name, value);
-        }
-        message
+        self.message.apply(record, key)
     }
 
     fn publish_lines(&self, publisher: &Publisher, out: &mut Output) -> Result {
@@ -247,11 +188,10 @@ impl Publish {
     /// The error completes the sentence "line N".
     fn parse_line<'a>(&'a self, line: &'a [u8]) -> std::result::Result<Record<'a>, String> {
         if self.from_json {
-            return Ok(entry::from_json(line)?.option(self.partition, Record::partition));
+            return Ok(entry::from_json(line)?.option(self.message.partition, Record::partition));
         }
         if !self.keyed {
-            let key = self.key.as_deref().unwrap_or_default();
-            return Ok(self.message(line, key.as_bytes()));
+            return Ok(self.record(line, self.message.key()));
         }
 
         let Some(tab) = line.iter().position(|b| *b == b'\t') else {
@@ -261,7 +201,7 @@ impl Publish {
             ));
         };
 
-        Ok(self.message(&line[tab + 1..], &line[..tab]))
+        Ok(self.record(&line[tab + 1..], &line[..tab]))
     }
 }
 
@@ -314,6 +254,7 @@ fn read_lines(input: &mut BufReader<impl Read>) -> io::Result<Vec<Vec<u8>>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::args::parse_header;
 
     #[test]
     fn only_line_endings_are_stripped() {

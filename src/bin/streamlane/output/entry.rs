@@ -8,6 +8,7 @@ use streamlane::{
         entries::{PayloadState, StoredEntry},
     },
     message::Text,
+    request::Reply,
 };
 
 use crate::args::BuilderExt;
@@ -61,6 +62,19 @@ pub(crate) fn to_json(entry: &StoredEntry) -> Value {
     object["headers"] = headers_json(entry.headers());
     if entry.is_from_existing_stream() {
         object["fields"] = entry.fields().map(|(n, v)| pair(n, v)).collect();
+    }
+    object
+}
+
+pub(crate) fn reply_to_json(reply: &Reply) -> Value {
+    let mut object = json!({ "headers": headers_json(reply.headers()) });
+    for (name, value) in [
+        ("type", non_empty(reply.message_type())),
+        ("correlation_id", non_empty(reply.correlation_id())),
+        ("traceparent", reply.traceparent().and_then(non_empty)),
+        ("body", Some(reply.body())),
+    ] {
+        json::insert(&mut object, name, value);
     }
     object
 }
