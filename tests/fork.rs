@@ -10,6 +10,7 @@ use std::{
 use streamlane::{
     health::{HttpServer, Status},
     publisher::BufferedPublisher,
+    request::Requester,
     state::Outbox,
     testing::{PrivateServer, eventually},
     *,
@@ -45,6 +46,7 @@ struct Service {
     dedicated: Publisher,
     buffered: BufferedPublisher,
     outbox: Outbox,
+    requester: Requester,
     consumer: Consumer,
     #[cfg(feature = "http")]
     _http: HttpServer,
@@ -58,10 +60,11 @@ impl Service {
             dedicated: shared.dedicated(),
             buffered: streams.buffered(topic).unwrap(),
             outbox: streams.outbox(topic).unwrap(),
+            requester: streams.requester(topic).unwrap(),
             consumer: streams
                 .consumer(topic)
                 .name("c")
-                .handler(|_| Ok(()))
+                .reply_handler_factory(|_| |_| Ok(Record::new("", "done")))
                 .start()
                 .unwrap(),
             #[cfg(feature = "http")]
@@ -73,7 +76,7 @@ impl Service {
         service
     }
 
-    fn call_everything(&self) -> [Result<()>; 6] {
+    fn call_everything(&self) -> [Result<()>; 7] {
         let message = || Record::new("T", "x");
         [
             self.shared.publish("k", "T", "x").map(drop),
@@ -85,6 +88,7 @@ impl Service {
                 .send(&message())
                 .commit()
                 .map(drop),
+            self.requester.request(&message(), TIMEOUT).map(drop),
             self.streams.admin().topics(None, 10).map(drop),
         ]
     }

@@ -27,12 +27,15 @@ pub(super) fn next_id(ms: u64) -> StreamId {
     StreamId::new(ms, NEXT_SEQUENCE.fetch_add(1, Relaxed))
 }
 
+/// A real requester has the same limit.
+const MAX_REQUEST_TIMEOUT: Duration = Duration::from_hours(1);
+
 /// Returns the header of a new request, whose timeout counts from the message's timestamp.
 pub(super) fn request_header(timeout: Duration) -> RequestHeader {
     RequestHeader {
         stream: ReplyStreamName::new([0; _]),
         call: next_id(0).seq(),
-        timeout_us: u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX),
+        timeout_us: timeout.min(MAX_REQUEST_TIMEOUT).as_micros() as u64,
         start_us: None,
     }
 }

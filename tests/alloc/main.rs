@@ -82,6 +82,7 @@ const CASES: &[Case] = &[
     ("dedicated JSON batches", dedicated_json_batches),
     ("batches of typed records", typed_batches),
     ("packed publish", packed_publish),
+    ("requests and replies", requests),
     ("packed read", packed_read),
     ("batch read", batch_read),
     ("polled batches", polled_batches),
@@ -197,6 +198,7 @@ impl Fixture {
             .url(server.url())
             .with_topic("orders", topic())
             .with_topic("live", topic())
+            .with_topic("requests", topic())
             .with_topic("ticks", topic().format(EntryFormat::Packed))
             .with_topic("quotes", topic().format(EntryFormat::Packed))
             .with_topic("apart", claim_check_topic(Duration::from_hours(1)))
@@ -521,6 +523,37 @@ fn typed_batches(fixture: &Fixture) -> Vec<AllocCount> {
         assert!(results.iter().all(Result::is_ok));
     };
     on_publisher_threads(vec![Box::new(call)], BATCH)
+}
+
+// -- requests
+
+/// Measures the lanes, and two callers that take turns to read the replies.
+fn requests(fixture: &Fixture) -> Vec<AllocCount> {
+    #[derive(Deserialize)]
+    struct OrderId {
+        id: u64,
+    }
+
+    impl MessageType for OrderId {
+        const MESSAGE_TYPE: &'static str = "OrderPlaced";
+    }
+
+    let builder = fixture.streams.consumer("requests").name("replier");
+    let builder = builder.reply_handler(|order: OrderId, _| Ok(order.id));
+    let _consumer = builder.start().unwrap();
+    let requester = fixture.streams.requester("requests").unwrap();
+
+    let call = || -> Box<dyn FnMut(usize) + Send> {
+        let requester = requester.clone();
+        Box::new(move |n| {
+            let request = order().partition((n % PARTITIONS) as u32);
+            let reply = requester.request(&request, Duration::from_secs(20));
+            assert_eq!(reply.unwrap().json::<u64>().unwrap(), 4711);
+        })
+    };
+    let counts = on_publisher_threads_and(&["lane"], vec![call(), call()], 1);
+    assert_eq!(counts.len(), 2 + PARTITIONS, "{counts:?}");
+    counts
 }
 
 // -- reading

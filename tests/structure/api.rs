@@ -51,6 +51,12 @@ fn public_types_implement_expected_traits() {
     owned::<Publisher>();
     owned::<BufferedPublisher>();
 
+    owned::<request::Requester>();
+    owned::<request::Reply>();
+    owned::<handler::Rejection>();
+    owned::<testing::MemoryRequester>();
+    send_and_sync::<Box<dyn request::Request>>();
+
     owned::<Outbox>();
     owned::<EventStore>();
     owned::<state::KeyedState<std::rc::Rc<u8>>>();
@@ -262,6 +268,7 @@ fn results_are_small() {
 fn error_types_implement_std_traits() {
     is_error::<Error>();
     is_error::<DecodeError>();
+    is_error::<handler::Rejection>();
     is_display::<Error>();
     is_display::<Failure>();
     is_display::<StreamId>();
