@@ -126,7 +126,7 @@ fn main() -> support::Result {
     let prefix = format!("{{{}}}:", sandbox.topic);
     let streams = Streams::open(Settings::default().url(&sandbox.url).key_prefix(prefix))?;
 
-    let _engine = streams
+    let engine = streams
         .consumer("orders")
         .name("engine")
         .transactional_reply_handler(execute)
@@ -140,6 +140,7 @@ fn main() -> support::Result {
             scope.spawn(move || run_client(requester, account));
         }
     });
+    engine.drain(Duration::from_secs(30))?;
 
     let balances = streams.state_reader(BALANCES);
     for account in accounts {
