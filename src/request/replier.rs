@@ -16,7 +16,7 @@ use crate::{
     services::ConsumerEnv,
     state::HandlerTransaction,
     trace::{Traceparent, Tracing},
-    wire::{Entry, REQUEST_HEADER, ReplyEntry, ReplyStatus, RequestHeader},
+    wire::{Entry, FIRST_ID, REQUEST_HEADER, ReplyEntry, ReplyStatus, RequestHeader, StreamId},
 };
 
 /// A request can run on a reading of the clock of this age. Its drift is part of the bounds, but a jump is not.
@@ -24,6 +24,9 @@ const MAX_CLOCK_AGE: Duration = Duration::from_secs(10);
 
 /// A request expires only on a reading of this age, which limits the readings for a backlog to ten per second.
 const MAX_CLOCK_AGE_TO_EXPIRE: Duration = Duration::from_millis(100);
+
+/// Exceeds the time by which a new reading of the clock can postpone an expiry.
+const EXPIRY_MARGIN: Duration = Duration::from_millis(20);
 
 /// As much of an error as a dead letter keeps.
 const MAX_REASON_BYTES: usize = 1024;
@@ -88,8 +91,9 @@ impl Replier {
         };
 
         let (status, record) = to_reply(handle())?;
-        // A call that has seen a cancellation may have ended early, and is repeated.
-        if message.was_cancelled() {
+        // A call that has seen a cancellation may have ended early, and is repeated. A rejection also checks for one,
+        // because a retry or the partition's next owner may already be executing the request.
+        if message.was_cancelled() || status == ReplyStatus::Rejected {
             message.check_cancelled()?;
         }
 
@@ -131,30 +135,30 @@ impl Replier {
     }
 
     /// Sends a failure to the caller, unless the retry after `delay` is in time. `None` means that there is no retry.
+    ///
+    /// Returns the time after which a retry is skipped, or `None` if the message is not a request or the time is unknown.
     #[cold]
     pub(crate) fn report_failure(
         &self,
         message: &Message<'_>,
         failure: &Failure,
         delay: Option<Duration>,
-    ) {
-        let Ok(Some(request)) = RequestHeader::find(message.headers()) else {
-            return;
-        };
+    ) -> Option<Duration> {
+        let request = RequestHeader::find(message.headers()).ok()??;
         // An old reading is enough here, and the failure may be an outage.
-        let now = self.backend.now(message.id(), Duration::MAX).ok();
-        let Some(time_left) = now.and_then(|now| now.time_left(&request, message.id())) else {
-            return;
+        let now = self.backend.now(message.id(), Duration::MAX).ok()?;
+        let Some(time_left) = now.time_left(&request, first_id(message, &request)) else {
+            return Some(EXPIRY_MARGIN);
         };
-        if delay.is_some_and(|delay| delay < time_left) {
-            return;
-        }
 
-        let record = reason_record(unwind::safe_to_string(failure));
-        let _ = self.with_entry(message, &request, ReplyStatus::Failed, &record, |reply| {
-            self.send(message, &request, &reply, time_left);
-            Ok(())
-        });
+        if delay.is_none_or(|delay| delay >= time_left) {
+            let record = reason_record(unwind::safe_to_string(failure));
+            let _ = self.with_entry(message, &request, ReplyStatus::Failed, &record, |reply| {
+                self.send(message, &request, &reply, time_left);
+                Ok(())
+            });
+        }
+        Some(time_left.saturating_add(EXPIRY_MARGIN))
     }
 
     fn find_caller(&self, message: &Message<'_>) -> HandlerResult<Caller> {
@@ -166,7 +170,7 @@ impl Replier {
         for max_age in [MAX_CLOCK_AGE, MAX_CLOCK_AGE_TO_EXPIRE] {
             let now = self.backend.now(message.id(), max_age);
             let now = now.map_err(Failure::of_library)?;
-            if let Some(time_left) = now.time_left(&request, message.id()) {
+            if let Some(time_left) = now.time_left(&request, first_id(message, &request)) {
                 return Ok(Caller::Waits(request, time_left));
             }
         }
@@ -254,6 +258,17 @@ impl Replier {
     fn counts(&self) -> &ReplyCounts {
         self.env.counters.replies.get_or_init(ReplyCounts::default)
     }
+}
+
+/// Returns the ID from which a request without a start counts its timeout. A replay to all consumers has a new ID.
+fn first_id(message: &Message<'_>, request: &RequestHeader) -> StreamId {
+    if request.start_us.is_none()
+        && let Ok(Some(text)) = message.headers().get(FIRST_ID)
+        && let Some(id) = StreamId::parse(text)
+    {
+        return id;
+    }
+    message.id()
 }
 
 /// Turns a rejection into a reply. Other failures are left to the error policy.

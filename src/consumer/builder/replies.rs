@@ -6,12 +6,13 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::ConsumerBuilder;
 use crate::{
-    error::Outcome,
+    error::{Outcome, Result},
     handler::HandlerResult,
     message::{Message, MessageType},
     publisher::Record,
     request::ReplierSlot,
     state::HandlerTransaction,
+    wire::REQUEST_HEADER,
 };
 
 /// Handlers that reply to [requests](crate::guide::requests).
@@ -60,7 +61,7 @@ impl ConsumerBuilder {
             move |message| {
                 let value = handle(message.typed()?, message)?;
                 // A retry would execute the request again.
-                Ok(Record::json("", &value).map_err(|e| e.with_outcome(Outcome::Applied))?)
+                Ok(json_reply(message, &value).map_err(|e| e.with_outcome(Outcome::Applied))?)
             }
         })
     }
@@ -117,7 +118,7 @@ impl ConsumerBuilder {
         let replier = self.add_replier();
         self.transactional_handler(move |message, transaction| {
             replier.get().transact(message, transaction, |transaction| {
-                Ok(Record::json("", &handle(message, transaction)?)?)
+                Ok(json_reply(message, &handle(message, transaction)?)?)
             })
         })
     }
@@ -125,4 +126,12 @@ impl ConsumerBuilder {
     fn add_replier(&mut self) -> ReplierSlot {
         self.hooks.replier.get_or_insert_default().clone()
     }
+}
+
+/// Serializes `value` only for a request, because a value that is discarded must not fail its message.
+fn json_reply(message: &Message<'_>, value: &impl Serialize) -> Result<Record<'static>> {
+    if matches!(message.headers().get(REQUEST_HEADER), Ok(None)) {
+        return Ok(Record::new("", ""));
+    }
+    Record::json("", value)
 }

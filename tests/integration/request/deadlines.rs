@@ -214,3 +214,87 @@ fn short_calls_that_time_out_do_not_disturb_a_long_one() {
     assert_eq!(connections(&server, "streams-replies"), reader);
     assert_eq!(reader.len(), 1);
 }
+
+/// Publishes a request as a client in another language can: its timeout counts from its ID.
+fn publish_without_start(streams: &Streams, topic: &str, body: &str, timeout: Duration) {
+    let header = format!("{} 1 {}", "0".repeat(32), timeout.as_micros());
+    let request = Record::new("T", body).header("streamlane-request", header);
+    streams.publisher(topic).unwrap().send(&request).unwrap();
+}
+
+/// Under overload, the oldest request always expires during that wait, so no request would be executed.
+#[test]
+fn request_that_expires_while_it_waits_for_a_token_leaves_it_to_the_next() {
+    let server = server();
+    let (streams, seen) = (open(&server.url(), "t", 1), Seen::default());
+    for (body, timeout) in [("first", HOUR), ("expires", ms(2500)), ("next", ms(5900))] {
+        publish_without_start(&streams, "t", body, timeout);
+    }
+
+    let engine = Kind::Ordered.engine(&streams, "t", echo(&seen));
+    let _engine = engine.rate_limit(1, 3 * SECOND).start().unwrap();
+    wait_until("all three", || metric(&streams, "streams.consumed") == 3);
+    assert_eq!(seen.all(), ["first", "next"]);
+}
+
+#[test]
+fn replay_of_a_request_without_a_start_gains_no_time() {
+    let server = server();
+    thread::scope(|s| {
+        for (topic, is_to_all) in [("one", false), ("all", true)] {
+            let server = &server;
+            s.spawn(move || {
+                let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
+                let record = echo(&seen);
+                let fail = move |m: &Message<'_>| record(m).and(Err(LedgerDown.into()));
+                let _engine = Kind::Ordered.engine(&streams, topic, fail).start().unwrap();
+                publish_without_start(&streams, topic, "x", 2 * SECOND);
+                let letter = wait_for_dead_letters(&streams, topic, 1)[0].id;
+                thread::sleep(2 * SECOND);
+
+                let mut letters = dead_letter_admin(&streams, topic);
+                if is_to_all {
+                    letters = letters.to_all_consumers();
+                }
+                letters.replay(&[letter]).unwrap();
+                wait_until("the replay", || {
+                    seen.len() > 1 || metric(&streams, "streams.requests.expired") == 1
+                });
+                assert_eq!(seen.all(), ["x"], "{topic}");
+            });
+        }
+    });
+}
+
+#[test]
+fn partition_does_not_wait_for_a_retry_that_would_be_skipped() {
+    let server = server();
+    thread::scope(|s| {
+        for kind in Kind::ALL {
+            let server = &server;
+            s.spawn(move || {
+                let topic = &format!("{kind:?}");
+                let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
+                let record = echo(&seen);
+                let fail = move |m: &Message<'_>| match &*record(m)? {
+                    "deferred" => Err(LedgerDown).or_retry_after(HOUR),
+                    "slow" => {
+                        thread::sleep(SECOND);
+                        Err(LedgerDown.into())
+                    }
+                    body => Ok(body.into()),
+                };
+                let engine = kind.engine(&streams, topic, fail).retries(1);
+                let _engine = engine.retry_backoff_with(|_| HOUR).start().unwrap();
+                let requester = streams.requester(topic).unwrap();
+
+                ask(&requester, "first").unwrap();
+                for body in ["deferred", "slow"] {
+                    ask_within(&requester, body, SECOND).unwrap_err();
+                    assert_eq!(ask(&requester, "next").unwrap(), "next", "{kind:?}");
+                }
+                assert_eq!(seen.all(), ["first", "deferred", "next", "slow", "next"]);
+            });
+        }
+    });
+}

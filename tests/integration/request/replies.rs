@@ -352,3 +352,47 @@ fn rejection_discards_the_effects_of_only_its_transactional_call() {
     assert_eq!(streams.state_reader(TOTAL).get("k").unwrap(), Some(3));
     assert_eq!(stored_bodies(&server, "out", 0), ["1", "2"]);
 }
+
+#[test]
+fn value_for_an_ordinary_message_is_not_serialized() {
+    let server = server();
+    for topic in ["plain", "transactional"] {
+        let streams = open(&server.url(), topic, 1);
+        let engine = streams.consumer(topic).name("c");
+        let engine = match topic {
+            "plain" => engine.reply_handler(|Order(_), _| Ok(f64::NAN)),
+            _ => engine.transactional_reply_handler(|_, _| Ok(f64::NAN)),
+        };
+        let _engine = engine.start().unwrap();
+
+        let order = Record::typed(&Order(1)).unwrap();
+        streams.publisher(topic).unwrap().send(&order).unwrap();
+        let reply = streams
+            .requester(topic)
+            .unwrap()
+            .request(&order, WAIT_TIMEOUT);
+        assert_eq!(reply.unwrap_err().kind(), ErrorKind::Handler);
+        wait_until(topic, || metric(&streams, "streams.consumed") == 1);
+    }
+}
+
+#[test]
+fn rejection_of_an_abandoned_call_is_not_sent_because_its_retry_can_execute_the_request() {
+    let server = server();
+    let (streams, attempts) = (open(&server.url(), "t", 1), Seen::default());
+    let handle = move |m: &Message<'_>| {
+        attempts.push(m.attempt());
+        if m.attempt() == 1 {
+            attempts.wait_for(2);
+            return Err(Failure::reject("late"));
+        }
+        thread::sleep(ms(100));
+        Ok("executed".into())
+    };
+
+    let engine = Kind::WorkQueue.engine(&streams, "t", handle).concurrency(2);
+    let engine = engine.handler_timeout(ms(500)).retry_backoff(SOON);
+    let _engine = engine.start().unwrap();
+    let requester = streams.requester("t").unwrap();
+    assert_eq!(ask(&requester, "").unwrap(), "executed");
+}

@@ -166,3 +166,20 @@ fn missing_permission_fails_the_creation_and_names_the_rules() {
         case::assert_contains(&e.to_string(), &["+xread", "+pexpire", "~re:rp:{t}:*"]);
     }
 }
+
+#[test]
+fn stream_is_deleted_with_its_topic() {
+    let server = server();
+    let streams = open(&server.url(), "t", 1);
+    streams.publisher("t").unwrap();
+    let other = format!("re:rp:{{other}}:{NAME}");
+    for key in [&format!("re:rp:{{t}}:{NAME}"), &other] {
+        add_many(&server, key, 0..1);
+    }
+
+    let delete = streams.admin().delete("t");
+    let preview = delete.preview().unwrap();
+    assert!(preview.deleted.contains(&("replies to requests".into(), 1)));
+    delete.apply().unwrap();
+    assert_eq!(reply_streams(&server), [other]);
+}

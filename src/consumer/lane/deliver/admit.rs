@@ -130,6 +130,11 @@ impl Gates {
         {
             d.stop_timer();
             tokens.take(d.tracker, d.io, d.control)?;
+
+            // Under overload, the oldest request always expires during the wait, and would waste every token.
+            if has_expired(d, caller) {
+                tokens.put_back();
+            }
         }
         let now_ms = clock::coarse_ms();
         if applies!(!is_running(control, now_ms) || d.tracker.has_dropped_messages()) {

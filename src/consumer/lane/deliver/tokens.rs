@@ -86,6 +86,11 @@ impl Tokens {
         }
     }
 
+    /// Returns the token of the last [`take`](Self::take), which no call has used.
+    pub(super) fn put_back(&mut self) {
+        self.left += 1;
+    }
+
     /// Requests tokens. Returns the delay before the next request if none were granted.
     fn request(
         &mut self,
