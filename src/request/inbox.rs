@@ -141,9 +141,12 @@ impl Inbox {
         need: Need,
         deadline: Deadline,
     ) -> (MutexGuard<'a, State>, Result<()>) {
-        // Replies that are held back must not be trimmed, or be joined by others that the wait does not cover.
         let need = if state.calls.has_unconfirmed() {
+            // Replies that are held back must not be trimmed, or be joined by others that the wait does not cover.
             Need::Confirmation
+        } else if state.renewal_age().is_none() {
+            // A read would block the connection while new calls wait for the clock.
+            Need::Renewal
         } else {
             need
         };
@@ -163,7 +166,12 @@ impl Inbox {
         if let Err(e) = &result {
             state.calls.discard_unconfirmed();
             state.clock = None;
-            state.error = Some(e.clone());
+
+            // A reconnect that is still in progress must not hide the rejection that has caused it.
+            let is_connecting = e.kind() == ErrorKind::Connect && self.target().outage().is_none();
+            if !is_connecting || state.rejection().is_none() {
+                state.error = Some(e.clone());
+            }
         }
 
         if !reading.wake.is_empty() || result.is_err() || need == Need::Confirmation {
@@ -228,6 +236,17 @@ impl State {
         let settled = self.clock.filter(|clock| clock.is_settled);
         settled.map(|clock| clock.age(clock::boot_us()))
     }
+
+    /// Returns whether a request can be sent.
+    fn is_ready(&self) -> bool {
+        self.renewal_age().is_some_and(|age| age < MAX_RENEWAL_AGE)
+    }
+
+    /// Returns the last failure if it is an error reply of the server.
+    fn rejection(&self) -> Option<&Error> {
+        let error = self.error.as_ref();
+        error.filter(|e| e.kind() == ErrorKind::Server)
+    }
 }
 
 impl Reading {
@@ -276,7 +295,7 @@ struct Dispatch<'a>(&'a mut State, &'a mut Wakeups);
 impl Events for Dispatch<'_> {
     fn on_renewal(&mut self, server_us: u64, local_us: Range<u64>) {
         let Self(state, wake) = self;
-        if state.renewal_age().is_none_or(|age| age >= MAX_RENEWAL_AGE) {
+        if !state.is_ready() {
             state.calls.unpark_all(wake);
         }
         state.clock = Some(ServerClock::update(state.clock, server_us, local_us));
@@ -297,8 +316,7 @@ impl Call<'_> {
     pub(super) fn wait_until_ready(&self, deadline: Deadline) -> Result<ServerClock> {
         let target = self.inbox.target();
         let ready = |state: &mut State, failure: Option<Error>| {
-            let is_recent = state.renewal_age().is_some_and(|age| age < MAX_RENEWAL_AGE);
-            if is_recent {
+            if state.is_ready() {
                 return state.clock.map(Ok);
             }
 
@@ -306,11 +324,13 @@ impl Call<'_> {
             let is_final = |e: &Error| e.kind() == ErrorKind::Connect || !e.is_retryable();
             let is_reading = state.reading.is_none();
             let outage = || target.fast_failure(deadline).filter(|_| is_reading);
-            failure.filter(is_final).or_else(outage).map(Err)
+            let cause = failure.filter(is_final).and_then(|_| state.error.clone());
+            cause.or_else(outage).map(Err)
         };
 
-        let result = self.wait(Need::Renewal, deadline, ready);
-        result
+        let rejection = || self.inbox.state.lock().rejection().cloned().map(Err);
+        self.wait(Need::Renewal, deadline, ready)
+            .or_else(rejection)
             .unwrap_or_else(|| Err(self.timeout_error(deadline, "not sent")))
             .map_err(|e| e.with_outcome(Outcome::NotApplied))
     }
@@ -333,15 +353,14 @@ impl Call<'_> {
         let mut failure = None;
 
         let result = loop {
-            let has_failed = failure.is_some();
+            let is_connecting = failure.as_ref().map(Error::kind) == Some(ErrorKind::Connect);
             let result = check(&mut state, failure.take());
             if result.is_some() || deadline.remaining().is_zero() {
                 break result;
             }
 
             // During an outage, connecting can fail at once.
-            let is_connecting = state.error.as_ref().map(Error::kind) == Some(ErrorKind::Connect);
-            let time = if has_failed && is_connecting {
+            let time = if is_connecting {
                 deadline.remaining().min(MIN_BACKOFF)
             } else if let Some(reading) = state.reading.take() {
                 let step;
@@ -363,21 +382,23 @@ impl Call<'_> {
     /// Creates the error for a call that has reached its deadline. `summary` is the start of the message.
     #[cold]
     pub(super) fn timeout_error(&self, deadline: Deadline, summary: &str) -> Error {
-        let state = self.inbox.state.lock();
+        let mut state = self.inbox.state.lock();
         let ms = clock::ceil_ms(deadline.timeout());
         let error = |cause: &str| {
             let reason = format!("{summary} within {ms} ms{cause}");
             Error::new(ErrorKind::Timeout, "request", reason)
         };
 
-        if state.calls.is_unconfirmed(self.id) {
+        // A long wait for one commit also holds back the renewals, and so the other calls.
+        let is_ready = state.is_ready();
+        if state.calls.is_unconfirmed(self.id) || !is_ready && state.calls.has_unconfirmed() {
             return error(
                 ", because the handler's commit is not durable yet; check the replicas and the disk",
             );
         }
         match &state.error {
             Some(cause) => error("").with_source(cause.clone().with_outcome(Outcome::NotApplied)),
-            None if state.clock.is_none() => error("; check the server's latency"),
+            None if !is_ready => error("; check the server's latency"),
             None => error("; check that a consumer with a reply handler runs and keeps up"),
         }
     }

@@ -155,7 +155,10 @@ impl Requester {
 
     /// Returns a header whose deadline is not later than that of the call, however late the request is stored.
     fn prepare(&self, call: &Call<'_>, deadline: Deadline) -> Result<RequestHeader> {
-        let server = call.wait_until_ready(deadline)?;
+        // The publisher does not see this failure, so the health check would miss it.
+        let counts = &self.0.inbox.context.counts;
+        let ready = call.wait_until_ready(deadline);
+        let server = ready.inspect_err(|e| counts.record_error(e))?;
         let start_us = server.at(clock::boot_us()).earliest_us;
 
         let mut left = deadline.remaining();

@@ -4,6 +4,7 @@ use std::{thread, time::Instant};
 
 use streamlane::{
     config::TopicSettings,
+    health::Status,
     state::KeyedState,
     testing::{Aof, Relay},
     *,
@@ -132,6 +133,87 @@ fn waiting_call_survives_the_loss_of_its_connections() {
         gate.open();
         assert_eq!(call.join().unwrap().unwrap(), "x");
     });
+}
+
+#[test]
+fn waiting_call_does_not_delay_new_ones_after_a_reconnect() {
+    let faults: [fn(&PrivateServer); 2] = [
+        |s| drop(run_command(s, &["CLIENT", "KILL", "TYPE", "normal"])),
+        |s| {
+            let reader = connections(s, "streams-replies")[0].to_string();
+            run_command(s, &["CLIENT", "UNBLOCK", &reader, "ERROR"]);
+        },
+    ];
+
+    for fault in faults {
+        let server = server();
+        let streams = open(&server.url(), "t", 1);
+        let requester = streams.requester("t").unwrap();
+        let wait_for_read = |after: u64| {
+            wait_until("a blocked read", || {
+                let clients = command_text(&server, &["CLIENT", "LIST"]);
+                let is_blocked = |c: &str| c.contains("streams-replies") && c.contains("flags=b");
+                let is_new = |c: &str| !c.starts_with(&format!("id={after} "));
+                clients.lines().any(|c| is_blocked(c) && is_new(c))
+            });
+        };
+
+        thread::scope(|s| {
+            let waiting = s.spawn(|| ask(&requester, "waiting"));
+            wait_for_read(0);
+            let old = connections(&server, "streams-replies")[0];
+            fault(&server);
+            wait_for_read(old);
+
+            let new = ask_within(&requester, "new", ms(700));
+            let engine = Kind::Ordered.engine(&streams, "t", echo(&Seen::default()));
+            let _engine = engine.start().unwrap();
+            assert_eq!(waiting.join().unwrap().unwrap(), "waiting");
+            assert_fails(new, ErrorKind::Timeout, Outcome::Unknown);
+            assert_eq!(stored_bodies(&server, "t", 0), ["waiting", "new"]);
+        });
+    }
+}
+
+#[test]
+fn health_reports_requests_that_fail_for_their_reply_stream() {
+    let faults = [
+        ("CONFIG SET min-replicas-to-write", "1", "0", "NOREPLICAS"),
+        ("ACL SETUSER default", "-xread", "+xread", "+xread"),
+        ("ACL SETUSER default", "-pexpire", "+pexpire", "+pexpire"),
+    ];
+
+    for (command, start, end, cause) in faults {
+        let server = server();
+        let run = |last| {
+            let args: Vec<_> = command.split(' ').chain([last]).collect();
+            run_command(&server, &args);
+        };
+        let streams = open(&server.url(), "t", 1);
+        let requester = streams.requester("t").unwrap();
+        time_out(&requester, "no handler");
+        assert_eq!(streams.health().status, Status::Healthy);
+
+        let old = connections(&server, "streams-replies")[0];
+        run(start);
+        wait_until("a failed renewal", || {
+            !connections(&server, "streams-replies").contains(&old)
+        });
+        wait_until("the report", || {
+            let e = ask_within(&requester, "refused", ms(300)).unwrap_err();
+            assert_eq!(e.outcome(), Outcome::NotApplied, "{e}");
+            let health = streams.health().to_string();
+            health.contains("publishing to t is failing") && health.contains(cause)
+        });
+
+        run(end);
+        wait_until("a stored request", || {
+            drop(ask_within(&requester, "no handler", ms(50)));
+            stream_len(&server, "t", 0) > 1
+        });
+        time_out(&requester, "no handler");
+        assert_eq!(streams.health().status, Status::Healthy);
+    }
 }
 
 /// Starts a call, and returns once the primary has committed it and the replica has only the request.
