@@ -79,7 +79,7 @@ fn calls_end_in_time_during_an_outage_and_succeed_after_it() {
             ] {
                 let requester = &requester;
                 s.spawn(move || {
-                    (0..2).for_each(|_| drop(assert_fails_in_time(requester, body, timeout)))
+                    (0..2).for_each(|_| drop(assert_fails_in_time(requester, body, timeout)));
                 });
             }
         });
