@@ -18,7 +18,7 @@ section! {
         /// different value is ignored with a warning. `topics grow` adds partitions.
         partitions: Option<u32> = None, Opt(integer(1, 65_536)),
             set(n: u32) Some(n);
-        /// How messages are stored. `packed` is experimental, stores many messages per stream entry, and supports only
+        /// How messages are stored. `packed` stores many messages per stream entry, and supports only
         /// ordered consumers and live readers. Unset: the topic's recorded format, or `plain` for a new topic. An existing
         /// topic cannot change between plain and packed. In a packed topic, `max_backlog_bytes` counts compressed
         /// bytes, and `commit = "batch"` reads an entry several times unless `batch_size` is about 1000.
@@ -223,7 +223,7 @@ choices! {
         /// One message per stream entry. RedisEvents services read only this format.
         Plain = "plain",
         /// Up to 32 KiB of messages per stream entry, like Kafka's record batches. An entry is compressed with
-        /// LZ4 if that makes it smaller. **Experimental:** any release can [change it](crate::guide::stability).
+        /// LZ4 if that makes it smaller.
         Packed = "packed",
     }
 }
