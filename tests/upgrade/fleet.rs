@@ -13,7 +13,10 @@ use std::{
 use anyhow::{Context, ensure};
 use streamlane::{Streams, testing::PrivateServer};
 
-use crate::{instance::COUNTS, ledger::Ledger};
+use crate::{
+    instance::{COUNTS, TRANSACTIONAL},
+    ledger::Ledger,
+};
 
 const SIZE: usize = 3;
 
@@ -56,7 +59,7 @@ pub(crate) fn roll(old: &str, new: &str) -> anyhow::Result<()> {
     ledger.check()?;
 
     let counts = Streams::connect(&fleet.url)?.state_reader(COUNTS);
-    for name in ledger.published() {
+    for name in ledger.published(TRANSACTIONAL) {
         let count = counts.get(name)?.unwrap_or(0);
         ensure!(count == 1, "{name} took effect {count} times");
     }

@@ -3,17 +3,18 @@
 use std::{io, thread, time::Duration};
 
 use streamlane::{
-    HandlerResult, Message, OrAction, Publisher, Record, Settings, Streams,
-    config::{Delivery, TopicSettings},
+    Consumer, HandlerResult, Message, OrAction, Publisher, Record, Settings, Streams,
+    config::{Delivery, EntryFormat, TopicSettings},
     idempotency::Idempotency,
     publisher::DeliveryTime,
     state::KeyedState,
 };
 
 const TOPIC: &str = "orders";
+const PACKED_TOPIC: &str = "ticks";
 
 pub(crate) const ORDERED: &str = "ordered";
-const TRANSACTIONAL: &str = "transactional";
+pub(crate) const TRANSACTIONAL: &str = "transactional";
 pub(crate) const CONSUMERS: [(&str, Delivery); 4] = [
     (ORDERED, Delivery::Ordered),
     (TRANSACTIONAL, Delivery::Ordered),
@@ -24,6 +25,19 @@ pub(crate) const CONSUMERS: [(&str, Delivery); 4] = [
 pub(crate) const KINDS: [&str; 5] = ["plain", "large", "timer", "retry", "dead"];
 const LARGE_BYTES: usize = 2000;
 
+/// The ordered consumer of the packed topic.
+pub(crate) const UNPACKER: &str = "unpacker";
+
+/// The kinds of the packed topic, each with the number of messages per publish and the size of their bodies.
+pub(crate) const PACKED_KINDS: [(&str, usize, usize); 4] = [
+    ("single", 1, 0),
+    ("batch", 12, 100),
+    // Each of the two keys gets over 32 KiB, which needs several entries.
+    ("bulk", 16, 5000),
+    // A message above 32 KiB is never compressed.
+    ("huge", 1, 40_000),
+];
+
 /// How often each message has taken effect in the transactional consumer.
 pub(crate) const COUNTS: KeyedState<u64> = KeyedState::new("counts");
 
@@ -33,6 +47,7 @@ const DELAY: Duration = Duration::from_secs(3);
 pub(crate) fn run(url: &str, name: &str) -> anyhow::Result<()> {
     let topic = TopicSettings::default().partitions(6);
     let settings = Settings::default().url(url).instance_name(name);
+    let settings = settings.with_topic(PACKED_TOPIC, topic.clone().format(EntryFormat::Packed));
     let streams = Streams::open(settings.with_topic(TOPIC, topic.claim_check_above(1024)))?;
 
     let mut consumers = Vec::new();
@@ -55,12 +70,15 @@ pub(crate) fn run(url: &str, name: &str) -> anyhow::Result<()> {
         };
         consumers.push(builder.start()?);
     }
+    consumers.push(start_unpacker(&streams, name.to_owned())?);
 
     // The first line of the input ends the traffic, and the end of the input stops the instance.
     let publisher = streams.publisher(TOPIC)?;
+    let packed_publisher = streams.publisher(PACKED_TOPIC)?;
     let input = thread::spawn(|| io::stdin().read_line(&mut String::new()));
     for number in (0..).take_while(|_| !input.is_finished()) {
         publish(&publisher, name, number)?;
+        publish_packed(&packed_publisher, name, number)?;
         // A busy machine must be able to replay dead letters faster than they arrive.
         thread::sleep(Duration::from_millis(100));
     }
@@ -84,6 +102,47 @@ fn publish(publisher: &Publisher, instance: &str, number: usize) -> anyhow::Resu
     }
     println!("published {instance} {name}");
     Ok(())
+}
+
+fn publish_packed(publisher: &Publisher, instance: &str, round: usize) -> anyhow::Result<()> {
+    let (kind, count, size) = PACKED_KINDS[round % PACKED_KINDS.len()];
+    let name = |i| format!("{kind}/{instance}/{}", round * 100 + i);
+    let record = |i| {
+        let key = format!("{instance}/{}", (round + i % 2) % 7);
+        Record::new("Tick", format!("{:size$}", name(i))).key(key)
+    };
+
+    if count == 1 {
+        publisher.send(&record(0))?;
+    } else {
+        let records: Vec<_> = (0..count).map(record).collect();
+        for result in publisher.send_batch(&records) {
+            result?;
+        }
+    }
+    for i in 0..count {
+        println!("published {instance} {}", name(i));
+    }
+    Ok(())
+}
+
+/// Returns the body size of a message of the packed topic, or `None` for a message of the plain topic.
+pub(crate) fn packed_size(name: &str) -> Option<usize> {
+    let mut kinds = PACKED_KINDS.into_iter();
+    let (_, _, size) = kinds.find(|(kind, ..)| name.starts_with(kind))?;
+    Some(size.max(name.len()))
+}
+
+fn start_unpacker(streams: &Streams, instance: String) -> anyhow::Result<Consumer> {
+    let builder = streams.consumer(PACKED_TOPIC).name(UNPACKER);
+    let builder = builder.handler(move |m| {
+        let name = name_of(m);
+        if packed_size(&name) == Some(m.body().len()) {
+            println!("processed {instance} {name} {UNPACKER} {}", m.key());
+        }
+        Ok(())
+    });
+    Ok(builder.start()?)
 }
 
 fn name_of(m: &Message<'_>) -> String {

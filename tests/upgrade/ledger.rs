@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, bail, ensure};
 
-use crate::instance::{CONSUMERS, KINDS, ORDERED};
+use crate::instance::{CONSUMERS, KINDS, ORDERED, PACKED_KINDS, UNPACKER, packed_size};
 
 #[derive(Default)]
 pub(crate) struct Ledger<'a> {
@@ -14,8 +14,8 @@ pub(crate) struct Ledger<'a> {
     failures: BTreeMap<(&'a str, &'a str), &'a str>,
     /// The instances that processed a message, by consumer and message.
     calls: BTreeMap<(&'a str, &'a str), Vec<&'a str>>,
-    /// The numbers of the ordered consumer's plain messages, by key, in the order of their first calls.
-    order: BTreeMap<&'a str, Vec<u64>>,
+    /// The numbers of the messages that must stay in order, by consumer and key, in the order of their first calls.
+    order: BTreeMap<(&'a str, &'a str), Vec<u64>>,
 }
 
 impl<'a> Ledger<'a> {
@@ -30,9 +30,12 @@ impl<'a> Ledger<'a> {
                 ["processed", instance, name, consumer, key] => {
                     let calls = ledger.calls.entry((consumer, name)).or_default();
                     calls.push(instance);
-                    if calls.len() == 1 && consumer == ORDERED && name.starts_with("plain") {
+                    let is_ordered =
+                        consumer == UNPACKER || (consumer == ORDERED && name.starts_with("plain"));
+                    if calls.len() == 1 && is_ordered {
                         let (_, number) = name.rsplit_once('/').context("no number")?;
-                        ledger.order.entry(key).or_default().push(number.parse()?);
+                        let numbers = ledger.order.entry((consumer, key)).or_default();
+                        numbers.push(number.parse()?);
                     }
                 }
                 ["quiet", _] => {}
@@ -42,14 +45,16 @@ impl<'a> Ledger<'a> {
         Ok(ledger)
     }
 
-    pub(crate) fn published(&self) -> impl Iterator<Item = &'a str> {
-        self.publishers.keys().copied()
+    /// Returns the messages that were published to the topic of `consumer`.
+    pub(crate) fn published(&self, consumer: &str) -> impl Iterator<Item = &'a str> {
+        let names = self.publishers.keys().copied();
+        names.filter(move |name| packed_size(name).is_some() == (consumer == UNPACKER))
     }
 
     /// Returns each consumer and message without a successful call.
     pub(crate) fn missing(&self) -> Vec<(&'a str, &'a str)> {
-        let of_consumer = |(consumer, _)| self.published().map(move |name| (consumer, name));
-        let expected = CONSUMERS.into_iter().flat_map(of_consumer);
+        let of_consumer = |consumer| self.published(consumer).map(move |name| (consumer, name));
+        let expected = consumers().flat_map(of_consumer);
         expected.filter(|id| !self.calls.contains_key(id)).collect()
     }
 
@@ -58,19 +63,19 @@ impl<'a> Ledger<'a> {
         let missing = self.missing();
         let examples = &missing[..missing.len().min(10)];
         ensure!(missing.is_empty(), "{} lost: {examples:?}", missing.len());
-        for (key, numbers) in &self.order {
-            ensure!(numbers.is_sorted(), "{key} is out of order: {numbers:?}");
+        for (id, numbers) in &self.order {
+            ensure!(numbers.is_sorted(), "{id:?} is out of order: {numbers:?}");
         }
 
-        let published = self.publishers.len();
-        for (consumer, _) in CONSUMERS {
+        for consumer in consumers() {
+            let published = self.published(consumer).count();
             let calls = |name| self.calls[&(consumer, name)].len();
-            let repeated = self.published().map(calls).sum::<usize>() - published;
+            let repeated = self.published(consumer).map(calls).sum::<usize>() - published;
             println!("{consumer}: {published} messages, none lost, {repeated} repeated calls");
         }
 
         let handovers = self.handovers();
-        for kind in KINDS {
+        for kind in KINDS.into_iter().chain(PACKED_KINDS.map(|(kind, ..)| kind)) {
             for (from, to) in [("old", "new"), ("new", "old")] {
                 let is_covered = handovers.contains(&(kind, from, to));
                 ensure!(is_covered, "no {kind} message went from {from} to {to}");
@@ -89,4 +94,9 @@ impl<'a> Ledger<'a> {
         };
         self.calls.iter().filter_map(handover).collect()
     }
+}
+
+fn consumers<'a>() -> impl Iterator<Item = &'a str> {
+    let plain = CONSUMERS.into_iter().map(|(name, _)| name);
+    plain.chain([UNPACKER])
 }
