@@ -43,11 +43,11 @@ pub(crate) use self::{
     lane_id::LaneId,
     lane_stats::{
         ConsumerCounters, DURATION_BOUNDS, DeadLetterStats, ErrorAction, HistogramSnapshot,
-        LaneCounter, LaneEvents, LaneState, LaneStats, SIZE_BOUNDS, StateSnapshot,
+        LaneCounter, LaneEvents, LaneState, LaneStats, ReplyCounts, SIZE_BOUNDS, StateSnapshot,
     },
     loss::{Loss, report_loss},
     publish_stats::{PublishCounter, PublishCounts, PublishCountsByTopic},
-    request_stats::{ReplyCounts, RequestCounts},
+    request_stats::RequestCounts,
     snapshot::{ConsumerSnapshot, LaneSnapshot, MetricsSnapshot, TopicSnapshot},
     trim_stats::{PartitionTrims, TrimCounters},
 };

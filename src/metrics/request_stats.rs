@@ -1,4 +1,4 @@
-//! The counters of requests, on the side of the callers and on that of the handler.
+//! The counters of requesters.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
@@ -46,28 +46,6 @@ impl RequestCounts {
             timeouts: self.timeouts.load(Relaxed),
             rejected: self.rejected.load(Relaxed),
             failed: self.failed.load(Relaxed),
-        }
-    }
-}
-
-/// Of one consumer with a reply handler.
-#[derive(Debug, Default)]
-pub(crate) struct ReplyCounts {
-    pub(crate) expired: AtomicU64,
-    pub(crate) unsent: AtomicU64,
-}
-
-#[derive(Clone, Copy)]
-pub(crate) struct ReplySnapshot {
-    pub(crate) expired: u64,
-    pub(crate) unsent: u64,
-}
-
-impl ReplyCounts {
-    pub(crate) fn snapshot(&self) -> ReplySnapshot {
-        ReplySnapshot {
-            expired: self.expired.load(Relaxed),
-            unsent: self.unsent.load(Relaxed),
         }
     }
 }

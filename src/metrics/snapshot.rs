@@ -6,10 +6,10 @@ use super::{
     backlog::Backlog,
     cause::Cause,
     lane_id::LaneId,
-    lane_stats::{DeadLetterCounts, ErrorCount, HistogramSnapshot, LaneEvents},
+    lane_stats::{DeadLetterCounts, ErrorCount, HistogramSnapshot, LaneEvents, ReplySnapshot},
     partition_status::PartitionStatus,
     publish_stats::PublishStats,
-    request_stats::{ReplySnapshot, RequestSnapshot},
+    request_stats::RequestSnapshot,
     trim_stats::TrimStats,
 };
 use crate::net::ReplicaStatus;

@@ -176,7 +176,7 @@ mod tests {
     }
 
     fn take(calls: &mut Calls, call: u64) -> Option<String> {
-        let reply = calls.take_result(call)?.unwrap();
+        let reply = calls.take_result(call)?.expect("no call fails");
         Some(String::from_utf8_lossy(reply.body()).into())
     }
 

@@ -5,18 +5,20 @@
 //! - `errors`: counts failures by action and error type.
 //! - `events`: sums losses and dead letters over the lanes of a partition.
 //! - `histogram`: histograms with fixed buckets.
+//! - `replies`: counts expired requests and unsent replies.
 //! - `timed_call`: the deadline of a handler call.
 
 mod dead_letters;
 mod errors;
 mod events;
 mod histogram;
+mod replies;
 mod timed_call;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant, SystemTime},
@@ -28,6 +30,7 @@ pub(crate) use self::{
     errors::{ErrorAction, ErrorCount},
     events::LaneEvents,
     histogram::{AGE_BOUNDS, Bounds, DURATION_BOUNDS, Histogram, HistogramSnapshot, SIZE_BOUNDS},
+    replies::{ReplyCounts, ReplySnapshot},
 };
 use super::{Cause, Fault};
 use crate::{
@@ -98,7 +101,7 @@ pub(crate) struct ConsumerCounters {
     /// Calls that exceeded `handler_timeout` and still run, without a worker that waits for them.
     pub(crate) abandoned_calls: AtomicU32,
     /// Set if the consumer has a reply handler.
-    pub(crate) replies: std::sync::OnceLock<super::request_stats::ReplyCounts>,
+    pub(crate) replies: OnceLock<ReplyCounts>,
 }
 
 impl ConsumerCounters {
