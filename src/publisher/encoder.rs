@@ -54,12 +54,15 @@ pub(super) struct ScriptCall {
 }
 
 impl ScriptCall {
-    /// See [`Encoder::packed_args`].
-    pub(super) const PACKED: Self = Self {
-        script: &PUBLISH_PACKED,
-        keys: 1,
-        args: 4,
-    };
+    /// Returns the call that appends packed `entries`. It has [`Encoder::packed_args`], and then the count of each entry
+    /// and the name and value of its block.
+    pub(super) fn packed(entries: u8) -> Self {
+        Self {
+            script: &PUBLISH_PACKED,
+            keys: 1,
+            args: 1 + 3 * entries,
+        }
+    }
 }
 
 /// The command that appends a message whose body is stored inline.
@@ -343,7 +346,16 @@ impl Encoder {
     /// Returns whether [`Self::admit`] is known to succeed without a round trip.
     #[inline]
     pub(crate) fn is_admitted(&self, partition: u32) -> bool {
-        self.has_credit(partition) && self.unchecked.is_empty()
+        self.has_credit(partition) && (self.unchecked.is_empty() || self.has_passed(partition))
+    }
+
+    #[cold]
+    fn has_passed(&self, partition: u32) -> bool {
+        let slot = slot_of(self.stream(partition));
+        let check = &self.context.durability;
+        self.unchecked
+            .iter()
+            .all(|kind| check.has_passed(*kind, slot))
     }
 
     #[inline]
@@ -494,20 +506,19 @@ impl Encoder {
         resp::command(out, 2 * entry.pair_count());
         encode_fields(out, entry);
         resp::wrap_arg(out, start, |out| {
-            let ScriptCall { script, keys, args } = ScriptCall::PACKED;
+            let ScriptCall { script, keys, args } = ScriptCall::packed(1);
             script.begin(out, mode, keys.into(), usize::from(args) + 2 * tokens);
-            self.packed_args(out, partition, 1, packed::MESSAGES);
+            self.packed_args(out, partition);
+            resp::arg(out, b"1");
+            resp::arg(out, packed::MESSAGES);
         });
     }
 
-    /// Encodes the script arguments for a packed entry of `count` messages, up to and including the `name` of its
-    /// block.
-    pub(super) fn packed_args(&self, out: &mut Vec<u8>, partition: u32, count: u32, name: &[u8]) {
+    /// Encodes the key and arguments of [`ScriptCall::packed`] that precede the entries.
+    pub(super) fn packed_args(&self, out: &mut Vec<u8>, partition: u32) {
         let trims = self.limits.append_trim() != Trim::None;
         resp::arg(out, self.stream(partition));
         resp::arg_number(out, if trims { self.limits.max_len } else { 0 });
-        resp::arg_number(out, count.into());
-        resp::arg(out, name);
     }
 
     /// Encodes the part of an `XADD` that precedes its `pairs` fields.

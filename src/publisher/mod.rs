@@ -14,7 +14,7 @@
 
 // Publishers: `shared` (over the `multiplexer`) and `buffered`. All topics share
 // the `connections`. Blocking calls that are not multiplexed use a `topic_writer`. It and the buffered
-// sender run a `pipeline` on a `topic_connection`, and use `recovery` before they resend.
+// sender fill each `chunk`, run it in a `pipeline` on a `topic_connection`, and use `recovery` before they resend.
 // `recovery` runs a `search`. The callers of a multiplexer run one together, in `shared_search`.
 // `call_slots` limits the concurrent calls of a handle.
 // Input: `record` and `body`, validated by `context` and `marker`. `routing` selects the
@@ -27,6 +27,7 @@
 mod body;
 mod buffered;
 mod call_slots;
+mod chunk;
 mod claim_check;
 mod connections;
 mod context;

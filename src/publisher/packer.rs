@@ -1,10 +1,10 @@
-//! Groups the messages of a chunk into [packed entries](crate::wire::packed).
+//! Groups the messages of a chunk into [packed entries](crate::wire::packed), and those into one command per partition.
 
-use std::{fmt, mem, ops::Range};
+use std::{fmt, iter, mem, ops::Range};
 
 use lz4_flex::block::{CompressTable, compress_into_with_table, get_maximum_output_size};
 
-use super::encoder::{Encoder, encode_fields};
+use super::encoder::{Encoder, ScriptCall, encode_fields};
 use crate::wire::{
     Entry,
     packed::{LZ4, MAX_BLOCK_BYTES, MESSAGES},
@@ -17,9 +17,9 @@ const MAX_HEADER_BYTES: usize = 5;
 /// The place of a message in a chunk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slot {
-    /// The index of the entry. Entries are in the order of their first messages.
-    pub(super) entry: usize,
-    /// The index of the message in its entry.
+    /// The index of its command. Commands are in the order of their first messages.
+    pub(super) command: usize,
+    /// The index of the message in its command.
     pub(super) nth: u32,
 }
 
@@ -29,8 +29,9 @@ pub(super) struct Packer {
     /// Those from `len` only keep their buffers.
     entries: Vec<PackedEntry>,
     len: usize,
-    /// The latest entry of each partition.
-    latest: Vec<Option<usize>>,
+    commands: Vec<PackedCommand>,
+    /// By partition, the index of its command.
+    command_of: Vec<Option<usize>>,
     bytes: usize,
     /// One encoded message, or one compressed block.
     scratch: Vec<u8>,
@@ -39,20 +40,38 @@ pub(super) struct Packer {
 
 #[derive(Default)]
 struct PackedEntry {
-    partition: u32,
     count: u32,
     block: Vec<u8>,
+    /// The next entry of its partition.
+    next: Option<usize>,
+}
+
+/// The entries of one partition.
+struct PackedCommand {
+    partition: u32,
+    messages: u32,
+    first: usize,
+    last: usize,
 }
 
 impl Packer {
     /// Starts a chunk.
     pub(super) fn begin(&mut self, encoder: &Encoder) {
-        for entry in &mut self.entries[..self.len] {
-            self.latest[entry.partition as usize] = None;
-            entry.count = 0;
-            entry.block.clear();
+        self.clear();
+        self.command_of.resize(encoder.partitions() as usize, None);
+    }
+
+    fn clear(&mut self) {
+        for command in self.commands.drain(..) {
+            self.command_of[command.partition as usize] = None;
         }
-        self.latest.resize(encoder.partitions() as usize, None);
+        for entry in &mut self.entries[..self.len] {
+            entry.count = 0;
+            entry.next = None;
+            entry.block.clear();
+            release_if_large(&mut entry.block);
+        }
+        release_if_large(&mut self.scratch);
         self.len = 0;
         self.bytes = 0;
     }
@@ -73,63 +92,113 @@ impl Packer {
 
     /// Adds a message whose `pairs` fields are already encoded.
     pub(super) fn push_encoded(&mut self, partition: u32, pairs: usize, fields: &[u8]) -> Slot {
-        let latest = &mut self.latest[partition as usize];
         let size = MAX_HEADER_BYTES + fields.len();
-        let open = latest.filter(|i| self.entries[*i].block.len() + size <= MAX_BLOCK_BYTES);
-        let index = open.unwrap_or(self.len);
-        *latest = Some(index);
-        self.len = self.len.max(index + 1);
+        let index = self.command_with_room(partition, size);
+        let command = &mut self.commands[index];
+        let entry = &mut self.entries[command.last];
+
+        resp::command(&mut entry.block, 2 * pairs);
+        entry.block.extend_from_slice(fields);
+        entry.count += 1;
+        command.messages += 1;
+        self.bytes += size;
+
+        Slot {
+            command: index,
+            nth: command.messages - 1,
+        }
+    }
+
+    /// Returns the partition's command. Its last entry is empty, or has room for `size` bytes.
+    #[inline]
+    fn command_with_room(&mut self, partition: u32, size: usize) -> usize {
+        let known = self.command_of[partition as usize];
+        match known {
+            Some(index)
+                if self.entries[self.commands[index].last].block.len() + size
+                    <= MAX_BLOCK_BYTES =>
+            {
+                index
+            }
+            _ => self.add_entry(partition, known),
+        }
+    }
+
+    /// Starts an entry, and its command unless that is `known`. Returns the command.
+    #[inline(never)]
+    fn add_entry(&mut self, partition: u32, known: Option<usize>) -> usize {
+        let entry = self.len;
+        self.len += 1;
         if self.entries.len() < self.len {
             self.entries.push(PackedEntry::default());
         }
 
-        let entry = &mut self.entries[index];
-        resp::command(&mut entry.block, 2 * pairs);
-        entry.block.extend_from_slice(fields);
-        entry.partition = partition;
-        entry.count += 1;
-        self.bytes += size;
-
-        Slot {
-            entry: index,
-            nth: entry.count - 1,
+        if let Some(index) = known {
+            let previous = mem::replace(&mut self.commands[index].last, entry);
+            self.entries[previous].next = Some(entry);
+            return index;
         }
+
+        self.command_of[partition as usize] = Some(self.commands.len());
+        self.commands.push(PackedCommand {
+            partition,
+            messages: 0,
+            first: entry,
+            last: entry,
+        });
+        self.commands.len() - 1
     }
 
-    /// Encodes the script arguments of each entry, and passes its partition, message count and arguments to `each`.
+    /// Encodes and removes all commands. Passes the partition, message count, call and arguments of each to `each`.
     pub(super) fn finish(
         &mut self,
         encoder: &Encoder,
         out: &mut Vec<u8>,
-        mut each: impl FnMut(u32, u32, Range<usize>),
+        mut each: impl FnMut(u32, u32, ScriptCall, Range<usize>),
     ) {
-        for entry in &mut self.entries[..self.len] {
-            let mut name = MESSAGES;
-            let mut block = &entry.block[..];
-            if entry.block.len() <= MAX_BLOCK_BYTES {
-                self.scratch
-                    .resize(get_maximum_output_size(entry.block.len()), 0);
-                let table = self.table.get_or_insert_with(CompressTable::small);
-                if let Ok(len) = compress_into_with_table(&entry.block, &mut self.scratch, table)
-                    && len < entry.block.len()
-                {
-                    name = LZ4;
-                    block = &self.scratch[..len];
-                }
-            }
-
+        for command in &self.commands {
             let start = out.len();
-            encoder.packed_args(out, entry.partition, entry.count, name);
-            resp::arg(out, block);
-            each(entry.partition, entry.count, start..out.len());
+            encoder.packed_args(out, command.partition);
 
-            // Release the memory of a large message.
-            for buffer in [&mut entry.block, &mut self.scratch] {
-                if buffer.capacity() > 2 * MAX_BLOCK_BYTES {
-                    *buffer = Vec::new();
-                }
+            let mut entries = 0;
+            for index in iter::successors(Some(command.first), |i| self.entries[*i].next) {
+                let entry = &self.entries[index];
+                let table = self.table.get_or_insert_with(CompressTable::small);
+                let (name, block) = compress(&entry.block, &mut self.scratch, table);
+                resp::arg_number(out, entry.count.into());
+                resp::arg(out, name);
+                resp::arg(out, block);
+                entries += 1;
             }
+
+            let call = ScriptCall::packed(entries);
+            each(command.partition, command.messages, call, start..out.len());
         }
+        self.clear();
+    }
+}
+
+/// Returns the name and value of a block's field.
+fn compress<'a>(
+    block: &'a [u8],
+    scratch: &'a mut Vec<u8>,
+    table: &mut CompressTable,
+) -> (&'static [u8], &'a [u8]) {
+    if block.len() <= MAX_BLOCK_BYTES {
+        scratch.resize(scratch.len().max(get_maximum_output_size(block.len())), 0);
+        if let Ok(len) = compress_into_with_table(block, scratch, table)
+            && len < block.len()
+        {
+            return (LZ4, &scratch[..len]);
+        }
+    }
+    (MESSAGES, block)
+}
+
+/// Releases the memory of a large message.
+fn release_if_large(buffer: &mut Vec<u8>) {
+    if buffer.capacity() > 2 * MAX_BLOCK_BYTES {
+        *buffer = Vec::new();
     }
 }
 

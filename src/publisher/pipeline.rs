@@ -5,23 +5,25 @@
 //! - A command without a reply is [in doubt](Doubt). A failed cluster node affects only its own commands.
 //! - A stored message counts as durable only after a wait on the socket that wrote it. The first wait is sent with the chunk.
 //!   Several chunks can share one wait, as long as all their messages are stored.
+//! - The next chunk can be encoded while one is in flight. It is sent only after all earlier messages are stored, because
+//!   it would overtake one that is resent.
 //!
 //! Nothing here resends a command that may have been executed; see [`recovery`](super::recovery).
 
-use std::{ops::Range, ptr, time::Duration};
+use std::{mem, ptr, time::Duration};
 
 use super::{
+    chunk::{Chunk, Command, CommandKind, Place},
     dedupe::{self, PUBLISH_DEDUPED, PublishAck},
-    encoder::{AppendKind, Encoder, ScriptCall, encode_fields, protocol_error},
-    marker::Dedupe,
-    packer::{Packer, Slot},
+    encoder::{Encoder, ScriptCall, protocol_error},
+    packer::Slot,
     recovery::{Doubt, RoutedResult, SendResult},
     topic_connection::{
         FirstWait, Timeouts, TopicConnection, release_if_large, requires_reconnect,
     },
 };
 use crate::{
-    base::{Deadline, log},
+    base::{Deadline, clock, log},
     error::{Error, ErrorKind, Outcome, Result},
     net::{
         Interrupt, WriteSocket,
@@ -29,36 +31,34 @@ use crate::{
     },
     topic::Stamp,
     wire::{
-        Entry, StreamId, TOKEN,
+        StreamId, TOKEN,
         resp::{self, Cursor, Head, Reply},
     },
 };
-
-/// A batch is sent in chunks, each after the replies to the previous one, to bound memory on the client and server.
-pub(super) const CHUNK_BYTES: usize = 128 * 1024;
-const CHUNK_MESSAGES: usize = 512;
-/// With `keep_latest`, each message runs a script, and a chunk must not hold the server for longer.
-const LATEST_CHUNK_MESSAGES: usize = 48;
 
 /// After one cluster node has used up the timeout, the time for reading a reply of another node.
 /// It is short because it extends the caller's timeout.
 const OTHER_NODES_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The messages of one attempt. Call [`begin`](Self::begin), [admit](Self::admit) and push the messages of a chunk, and
-/// call [`run`](Self::run). To add another chunk, first [write](Self::write_ahead) the current one.
+/// Chunks grow only while a round trip is faster, so that they do not time out on a slow link.
+const MAX_ROUND_TRIP_TO_GROW_MS: u64 = 50;
+
+/// The messages of one attempt. Call [`begin`](Self::begin), [admit](Self::admit) and push messages to `next`, and call
+/// [`run`](Self::run). To fill `next` again during the round trip, call the three steps of `run` instead.
 #[derive(Debug, Default)]
 pub(super) struct Pipeline {
-    /// The partition of each message, and its command or the reason why it has none.
+    /// The chunk that is not sent yet.
+    pub(super) next: Chunk,
+    /// The fields of the chunks that were sent, and whose results are not collected yet.
     messages: Vec<(u32, Result<Slot>)>,
     commands: Vec<Command>,
-    /// The number of messages and commands in the earlier chunks, which are stored but not confirmed.
+    /// The number of messages and commands before the last of those chunks. They are stored but not confirmed.
     written_messages: usize,
     written_commands: usize,
-    /// The number of messages at which the current chunk is full.
-    max_messages: usize,
-    /// The arguments of the current chunk's commands.
+    /// The arguments of that chunk's commands.
     args: Vec<u8>,
-    packer: Packer,
+    /// Whether the last chunk since [`Self::begin`] was fast.
+    may_grow: bool,
     /// The transaction and index of each command, in the order of sending.
     order: Vec<PlannedCommand>,
     stamps: Vec<Stamp>,
@@ -73,27 +73,33 @@ pub(super) struct Pipeline {
     must_reconnect: bool,
 }
 
-#[derive(Debug)]
-struct Command {
-    partition: u32,
-    kind: CommandKind,
-    args: Range<usize>,
-    /// The number of messages, which is 1 unless the topic is packed.
-    messages: u32,
-    place: Place,
-    /// The reply. If there is an error too, the wait for durability has failed.
-    ack: Option<PublishAck>,
-    error: Option<Error>,
-    /// The socket on which the wait for durability can continue.
-    socket: Option<WriteSocket>,
+/// A chunk whose replies are not read yet.
+#[must_use]
+pub(super) struct InFlight {
+    timeouts: Timeouts,
+    /// Set if the first wait follows the chunk where it is needed.
+    wait_until: Option<Deadline>,
+    sent_ms: u64,
+    /// `None` if the chunk has no commands.
+    pass: Option<Pass>,
 }
 
-#[derive(Clone, Copy, Debug)]
-enum CommandKind {
-    /// The arguments are this many fields.
-    Xadd(usize),
-    /// The arguments end with the fields.
-    Script(ScriptCall),
+/// One request for the commands that have no result.
+struct Pass {
+    mode: SendMode,
+    has_wait: bool,
+    /// Set if it could not be written.
+    failure: Option<Error>,
+}
+
+/// A chunk whose commands each have a reply or an error.
+#[must_use]
+pub(super) struct Received {
+    /// Whether the primary has every message. If so, another chunk can be sent before [`Pipeline::finish`].
+    pub(super) is_stored: bool,
+    timeouts: Timeouts,
+    wait_until: Option<Deadline>,
+    first_wait: FirstWait,
 }
 
 /// A command in the order of sending, which is by transaction and then by index.
@@ -102,14 +108,6 @@ struct PlannedCommand {
     transaction: usize,
     /// The index in [`Pipeline::commands`].
     index: usize,
-}
-
-/// The place of an entry relative to the next one that has a token.
-#[derive(Clone, Copy, Debug, Default)]
-struct Place {
-    stamp: u32,
-    /// Zero for the entry with the token.
-    distance: u32,
 }
 
 /// What the replies to a chunk have shown about the server.
@@ -184,121 +182,52 @@ impl Pipeline {
             .clone()
     }
 
-    /// Starts the first chunk.
+    /// Like [`Self::admit`], but returns `false` instead of waiting or failing.
+    #[inline]
+    pub(super) fn try_admit(&mut self, encoder: &Encoder, partition: u32) -> bool {
+        match self.admissions.get(partition as usize) {
+            Some(Some(admission)) => admission.is_ok(),
+            _ => self.admit_if_known(encoder, partition),
+        }
+    }
+
+    fn admit_if_known(&mut self, encoder: &Encoder, partition: u32) -> bool {
+        if !encoder.is_admitted(partition) {
+            return false;
+        }
+        let len = self.admissions.len().max(encoder.partitions() as usize);
+        self.admissions.resize(len, None);
+        self.admissions[partition as usize] = Some(Ok(()));
+        true
+    }
+
+    /// Returns whether the partitions that were admitted to this batch still have credit.
+    pub(super) fn is_still_admitted(&self, encoder: &Encoder) -> bool {
+        let mut admissions = (0..).zip(&self.admissions);
+        admissions
+            .all(|(partition, admission)| admission.is_none() || encoder.is_admitted(partition))
+    }
+
+    /// Starts the first chunk, and discards any other.
     pub(super) fn begin(&mut self, encoder: &Encoder) {
-        self.written_messages = 0;
-        self.written_commands = 0;
-        self.must_reconnect = false;
+        self.clear_sent();
+        self.may_grow = false;
+        self.next.begin(encoder, false);
+    }
+
+    fn clear_sent(&mut self) {
+        self.messages.clear();
+        self.commands.clear();
         self.stamps.clear();
-        self.clear_chunk(encoder);
+        self.must_reconnect = false;
     }
 
-    /// Removes the messages that are not sent yet.
-    pub(super) fn clear_chunk(&mut self, encoder: &Encoder) {
-        self.messages.truncate(self.written_messages);
-        self.commands.truncate(self.written_commands);
-        self.args.clear();
-        self.packer.begin(encoder);
-        self.max_messages = self.written_messages
-            + match encoder.kind() {
-                AppendKind::Latest => LATEST_CHUNK_MESSAGES,
-                AppendKind::Xadd | AppendKind::Packed => CHUNK_MESSAGES,
-            };
-    }
-
-    /// Returns whether a message of `size` bytes must start a new chunk. Large messages are sent
-    /// alone, so that a disconnect caused by their size affects no others.
-    #[inline]
-    pub(super) fn is_full(&self, size: usize) -> bool {
-        let bytes = self.bytes();
-        self.messages.len() == self.max_messages
-            || bytes >= CHUNK_BYTES
-            || size >= CHUNK_BYTES && bytes > 0
-    }
-
-    #[inline]
-    pub(super) fn bytes(&self) -> usize {
-        self.args.len() + self.packer.bytes()
-    }
-
-    /// Returns the number of messages in all chunks, including rejected ones.
+    /// Returns the number of messages whose results are not collected yet, including those of `next`.
     pub(super) fn len(&self) -> usize {
-        self.messages.len()
+        self.messages.len() + self.next.len()
     }
 
-    /// Adds a message.
-    #[inline(always)]
-    pub(super) fn push(
-        &mut self,
-        encoder: &Encoder,
-        partition: u32,
-        entry: &Entry<'_>,
-        dedupe: Option<Dedupe<'_>>,
-    ) {
-        if encoder.kind() == AppendKind::Packed {
-            let slot = self.packer.push(partition, entry);
-            self.push_packed(partition, slot);
-            return;
-        }
-
-        let start = self.args.len();
-        let args = &mut self.args;
-        let kind = if let Some(dedupe) = dedupe {
-            CommandKind::Script(dedupe::encode(encoder, args, entry, dedupe, partition))
-        } else if encoder.claim_check().is_external(entry.body.len()) {
-            encoder.external_args(args, entry, partition);
-            CommandKind::Script(encoder.external_call(entry))
-        } else {
-            let kind = begin_inline(encoder, args, partition, entry.pair_count());
-            encode_fields(args, entry);
-            kind
-        };
-        self.push_message(partition, kind, start);
-    }
-
-    /// Adds a message whose `pairs` fields are already encoded.
-    #[inline]
-    pub(super) fn push_encoded(
-        &mut self,
-        encoder: &Encoder,
-        partition: u32,
-        pairs: usize,
-        fields: &[u8],
-    ) {
-        if encoder.kind() == AppendKind::Packed {
-            let slot = self.packer.push_encoded(partition, pairs, fields);
-            self.push_packed(partition, slot);
-            return;
-        }
-        let start = self.args.len();
-        let kind = begin_inline(encoder, &mut self.args, partition, pairs);
-        self.args.extend_from_slice(fields);
-        self.push_message(partition, kind, start);
-    }
-
-    /// Adds a message that has `slot` among the entries of the current chunk.
-    #[inline(always)]
-    fn push_packed(&mut self, partition: u32, mut slot: Slot) {
-        slot.entry += self.written_commands;
-        self.messages.push((partition, Ok(slot)));
-    }
-
-    /// Adds a message that has its own command, whose arguments begin at `start`.
-    #[inline(always)]
-    fn push_message(&mut self, partition: u32, kind: CommandKind, start: usize) {
-        let args = start..self.args.len();
-        let entry = self.commands.len();
-        self.messages.push((partition, Ok(Slot { entry, nth: 0 })));
-        self.commands.push(command(partition, kind, args, 1));
-    }
-
-    /// Adds a message that is not sent. Its result is `e`.
-    #[cold]
-    pub(super) fn push_rejected(&mut self, partition: u32, e: Error) {
-        self.messages.push((partition, Err(e)));
-    }
-
-    /// Sends the chunk, waits as the topic requires, and appends the partition and result of each message.
+    /// Sends `next`, waits as the topic requires, and appends the partition and result of each message.
     pub(super) fn run(
         &mut self,
         connection: &mut TopicConnection,
@@ -306,70 +235,99 @@ impl Pipeline {
         timeouts: Timeouts,
         results: &mut Vec<RoutedResult>,
     ) {
-        let until = timeouts.start_wait();
-        let first_wait = self.write(connection, encoder, timeouts, Some(until));
-
-        if first_wait.0.is_some() || connection.needs_wait() {
-            self.confirm(connection, encoder, first_wait, until, timeouts.call);
-        } else {
-            self.acknowledge(connection, encoder);
-        }
-        if self.must_reconnect {
-            connection.disconnect();
-        }
-
-        self.collect(results);
-        release_if_large(&mut self.args);
-        release_if_large(&mut self.out);
+        let in_flight = self.send(connection, encoder, timeouts, true);
+        let received = self.receive(in_flight, connection, encoder);
+        self.finish(received, connection, encoder, results);
     }
 
-    /// Sends the chunk without a wait, and starts the next one. Returns `false` unless every message was stored. The
-    /// next chunk must then stay empty, or it would overtake the others.
-    pub(super) fn write_ahead(
+    /// Writes `next`, and starts another chunk there. Without `starts_wait`, it can share the wait of a later one.
+    pub(super) fn send(
         &mut self,
         connection: &mut TopicConnection,
         encoder: &Encoder,
         timeouts: Timeouts,
-    ) -> bool {
-        self.write(connection, encoder, timeouts, None);
+        starts_wait: bool,
+    ) -> InFlight {
+        self.take_next(encoder);
 
-        let messages = &self.messages[self.written_messages..];
-        let commands = &self.commands[self.written_commands..];
-        let is_stored = messages.iter().all(|(_, slot)| slot.is_ok())
-            && commands.iter().all(|command| command.ack.is_some());
-
-        self.written_messages = self.messages.len();
-        self.written_commands = self.commands.len();
-        self.clear_chunk(encoder);
-        is_stored
-    }
-
-    /// Gives each command of the chunk a reply or an error. With `wait_until`, the first wait follows them if it is needed.
-    fn write(
-        &mut self,
-        connection: &mut TopicConnection,
-        encoder: &Encoder,
-        mut timeouts: Timeouts,
-        wait_until: Option<Deadline>,
-    ) -> FirstWait {
-        self.packer
-            .finish(encoder, &mut self.args, |partition, messages, args| {
-                let kind = CommandKind::Script(ScriptCall::PACKED);
-                self.commands.push(command(partition, kind, args, messages));
-            });
-
-        let mut mode = SendMode {
+        let wait_until = starts_wait.then(|| timeouts.start_wait());
+        let mode = SendMode {
             is_atomic: self.has_transactions != Some(false),
             has_scripts: true,
         };
+        InFlight {
+            timeouts,
+            wait_until,
+            sent_ms: clock::coarse_ms(),
+            pass: self.start_pass(connection, encoder, mode, wait_until, timeouts.reply),
+        }
+    }
+
+    fn take_next(&mut self, encoder: &Encoder) {
+        let next = &mut self.next;
+        next.seal(encoder);
+        self.written_messages = self.messages.len();
+        self.written_commands = self.commands.len();
+
+        if self.messages.is_empty() {
+            mem::swap(&mut self.messages, &mut next.messages);
+            mem::swap(&mut self.commands, &mut next.commands);
+        } else {
+            for slot in next.messages.iter_mut().flat_map(|(_, slot)| slot) {
+                slot.command += self.written_commands;
+            }
+            self.messages.append(&mut next.messages);
+            self.commands.append(&mut next.commands);
+        }
+        mem::swap(&mut self.args, &mut next.args);
+
+        next.begin(encoder, self.may_grow);
+    }
+
+    /// Writes the commands that have no result. Returns `None` if there are none.
+    fn start_pass(
+        &mut self,
+        connection: &mut TopicConnection,
+        encoder: &Encoder,
+        mode: SendMode,
+        wait_until: Option<Deadline>,
+        by: Deadline,
+    ) -> Option<Pass> {
+        if !self.plan(encoder, mode) {
+            return None;
+        }
+
+        self.encode(encoder, mode);
+        let has_wait = wait_until.is_some_and(|by| connection.append_wait(&mut self.out, by));
+        Some(Pass {
+            mode,
+            has_wait,
+            failure: self.write(connection, encoder, has_wait, by),
+        })
+    }
+
+    /// Gives each command of the chunk a reply or an error.
+    pub(super) fn receive(
+        &mut self,
+        in_flight: InFlight,
+        connection: &mut TopicConnection,
+        encoder: &Encoder,
+    ) -> Received {
+        let InFlight {
+            mut timeouts,
+            wait_until,
+            sent_ms,
+            mut pass,
+        } = in_flight;
         let mut first_wait = FirstWait::default();
 
         // A rejection that changes the mode leaves its commands without a result. Each change happens once.
-        while self.plan(encoder, mode) {
-            self.encode(encoder, mode);
-            let has_wait = wait_until.is_some_and(|by| connection.append_wait(&mut self.out, by));
-            let failure = self.send(connection, encoder, has_wait, timeouts.reply);
-
+        while let Some(Pass {
+            mode,
+            has_wait,
+            failure,
+        }) = pass.take()
+        {
             let mut replies = Replies {
                 failure,
                 connection,
@@ -393,19 +351,63 @@ impl Pipeline {
                 FirstWait::default()
             };
 
-            if next_mode == mode {
-                break;
+            if next_mode != mode {
+                pass = self.start_pass(connection, encoder, next_mode, wait_until, timeouts.reply);
             }
-            mode = next_mode;
         }
 
+        let mut is_stored = self.messages[self.written_messages..]
+            .iter()
+            .all(|(_, slot)| slot.is_ok());
         let commands = &self.commands[self.written_commands..];
         for run in commands.chunk_by(|a, b| a.partition == b.partition) {
             let messages = run.iter().map(|command| command.messages).sum();
             let bytes = run.iter().map(|command| command.args.len()).sum();
             encoder.debit_many(run[0].partition, messages, bytes);
+            is_stored &= run.iter().all(|command| command.ack.is_some());
         }
-        first_wait
+
+        self.may_grow = clock::coarse_ms() < sent_ms + MAX_ROUND_TRIP_TO_GROW_MS;
+        release_if_large(&mut self.args);
+        release_if_large(&mut self.out);
+        Received {
+            is_stored,
+            timeouts,
+            wait_until,
+            first_wait,
+        }
+    }
+
+    /// Waits as the topic requires, and appends the partition and result of each message that was sent. Returns whether
+    /// all have succeeded, so that `next` can follow on this connection.
+    pub(super) fn finish(
+        &mut self,
+        received: Received,
+        connection: &mut TopicConnection,
+        encoder: &Encoder,
+        results: &mut Vec<RoutedResult>,
+    ) -> bool {
+        let Received {
+            mut is_stored,
+            timeouts,
+            wait_until,
+            first_wait,
+        } = received;
+
+        if first_wait.0.is_some() || connection.needs_wait() {
+            let until = wait_until.unwrap_or_else(|| timeouts.start_wait());
+            self.confirm(connection, encoder, first_wait, until, timeouts.call);
+            is_stored &= self.commands.iter().all(|command| command.error.is_none());
+        } else {
+            self.acknowledge(connection, encoder);
+        }
+        if self.must_reconnect {
+            connection.disconnect();
+        }
+
+        self.collect(results);
+        self.clear_sent();
+        is_stored && connection.connection().is_ok()
     }
 
     /// Groups the commands that have no result into transactions, and assigns their stamps. Returns `false` if there
@@ -515,7 +517,7 @@ impl Pipeline {
     }
 
     /// Writes the encoded commands. On failure, closes the connection and returns the error.
-    fn send(
+    fn write(
         &self,
         connection: &mut TopicConnection,
         encoder: &Encoder,
@@ -624,9 +626,9 @@ impl Pipeline {
                 Ok(slot) => slot,
                 Err(e) => return RoutedResult::new(*partition, SendResult::Unsent(e.clone())),
             };
-            let command = &self.commands[slot.entry];
+            let command = &self.commands[slot.command];
 
-            // The ID of a packed entry is that of its last message.
+            // A packed command returns the ID of its last message.
             let later = command.messages - 1 - slot.nth;
             let ack = command.ack.map(|PublishAck { id, repeated }| PublishAck {
                 id: StreamId::new(id.ms(), id.seq().saturating_sub(later.into())),
@@ -644,7 +646,7 @@ impl Pipeline {
                     socket: command.socket,
                     ..Doubt::new(self.stamps[command.place.stamp as usize], e.clone())
                 })),
-                (None, None) => unreachable!("`run` gives each command a result"),
+                (None, None) => unreachable!("`receive` gives each command a result"),
             };
 
             RoutedResult::new(*partition, result)
@@ -676,35 +678,6 @@ impl Pipeline {
         reply
             .and_then(parse)
             .inspect_err(|e| connection.on_error(e))
-    }
-}
-
-/// Returns the command for a plain entry of `pairs` fields, and encodes its arguments before them.
-#[inline(always)]
-fn begin_inline(
-    encoder: &Encoder,
-    args: &mut Vec<u8>,
-    partition: u32,
-    pairs: usize,
-) -> CommandKind {
-    if encoder.kind() == AppendKind::Latest {
-        encoder.latest_args(args, partition);
-        return CommandKind::Script(encoder.latest_call(pairs));
-    }
-    CommandKind::Xadd(pairs)
-}
-
-#[inline(always)]
-fn command(partition: u32, kind: CommandKind, args: Range<usize>, messages: u32) -> Command {
-    Command {
-        partition,
-        kind,
-        args,
-        messages,
-        place: Place::default(),
-        ack: None,
-        error: None,
-        socket: None,
     }
 }
 

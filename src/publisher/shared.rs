@@ -234,7 +234,8 @@ impl Publisher {
     /// distributed round-robin. Buffer sizes are bounded regardless of the batch size. A partition
     /// that has any room in its backlog accepts all its messages.
     ///
-    /// Blocks for one round trip per 128 KiB or 512 messages, each with its own `publish_timeout`.
+    /// Blocks for one round trip per 128 KiB or 512 messages, each with its own `publish_timeout`. In a packed topic, a
+    /// round trip on a fast link carries up to three times as much.
     /// The messages of concurrent batches can interleave.
     #[must_use = "individual messages may have failed"]
     pub fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {

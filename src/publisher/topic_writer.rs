@@ -9,10 +9,11 @@ use std::{
 
 use super::{
     call_slots::CallSlot,
+    chunk::CHUNK_BYTES,
     context::{EncodeBuffers, PublishContext},
     dedupe::PublishAck,
     encoder::Encoder,
-    pipeline::{CHUNK_BYTES, Pipeline},
+    pipeline::Pipeline,
     record::Record,
     recovery::{RoutedResult, SendResult, resolve},
     topic_connection::{Timeouts, TopicConnection},
@@ -117,7 +118,7 @@ impl TopicWriter {
         encoder.admit(partition, deadline)?;
 
         pipeline.begin(&encoder);
-        pipeline.push(&encoder, partition, &entry, dedupe);
+        pipeline.next.push(&encoder, partition, &entry, dedupe);
         self.results.clear();
         self.run_pipeline(&encoder, deadline);
         Ok(self.results.swap_remove(0))
@@ -192,6 +193,9 @@ impl TopicWriter {
     ) {
         let first = results.len();
         self.begin_batch();
+        // The encoder of a chunk that was prepared during the last round trip.
+        let mut prepared: Option<Arc<Encoder>> = None;
+
         while !rest.is_empty() {
             let encoder = match self.repeat(deadline, |w| w.connection.ensure_ready(deadline)) {
                 Ok(encoder) => encoder,
@@ -201,23 +205,26 @@ impl TopicWriter {
                 }
             };
 
-            self.pipeline.begin(&encoder);
-            for record in rest {
-                if self.pipeline.is_full(record.size()) {
-                    break;
+            if !prepared
+                .take()
+                .is_some_and(|known| Arc::ptr_eq(&known, &encoder))
+            {
+                self.pipeline.begin(&encoder);
+                for record in rest {
+                    if self.pipeline.next.is_full(record.size()) {
+                        break;
+                    }
+                    self.push(&encoder, record, deadline);
                 }
-                self.push(&encoder, record, deadline);
             }
 
             let (chunk, later) = rest.split_at(self.pipeline.len());
             rest = later;
-            self.run_pipeline(&encoder, deadline);
+
             let mut outage = None;
-            if self
-                .results
-                .iter()
-                .any(|routed| routed.result.error().is_some())
-            {
+            if self.exchange(&encoder, later, deadline) {
+                prepared = (self.pipeline.len() > 0).then_some(encoder);
+            } else {
                 self.recover(chunk, deadline);
                 outage = self.block_failed_partitions(&encoder);
             }
@@ -240,6 +247,47 @@ impl TopicWriter {
         }
     }
 
+    /// Sends the chunk, and prepares the next one from `later` while the server works. Returns whether every message has
+    /// succeeded. If not, the next chunk must be discarded.
+    fn exchange(&mut self, encoder: &Encoder, later: &[Record<'_>], deadline: Deadline) -> bool {
+        let timeouts = timeouts(self.pipeline.next.bytes(), deadline);
+        let in_flight = self
+            .pipeline
+            .send(&mut self.connection, encoder, timeouts, true);
+
+        // The time counts towards the timeout of the chunk in flight.
+        if self.blocked.is_empty() && !deadline.is_short() {
+            self.prepare(encoder, later);
+        }
+
+        let received = self
+            .pipeline
+            .receive(in_flight, &mut self.connection, encoder);
+        self.pipeline
+            .finish(received, &mut self.connection, encoder, &mut self.results)
+    }
+
+    /// Fills the next chunk, up to the first message that would fail or need a wait.
+    fn prepare(&mut self, encoder: &Encoder, records: &[Record<'_>]) {
+        let pipeline = &mut self.pipeline;
+        for record in records {
+            if pipeline.next.is_full(record.size()) || record.dedupe_marker().is_some() {
+                break;
+            }
+
+            let Ok(entry) = encoder.context().entry(record, &mut self.encode_buffers) else {
+                break;
+            };
+            match encoder.route(record, || encoder.next_partition()) {
+                Ok(partition) if pipeline.try_admit(encoder, partition) => {
+                    pipeline.next.push(encoder, partition, &entry, None);
+                }
+                _ => break,
+            }
+        }
+        pipeline.next.seal(encoder);
+    }
+
     fn begin_batch(&mut self) {
         self.pipeline.begin_batch();
         self.results.clear(); // An earlier call may have panicked.
@@ -253,14 +301,14 @@ impl TopicWriter {
         let partition = match encoder.route(record, || encoder.next_partition()) {
             Ok(partition) => partition,
             Err(e) => {
-                self.pipeline.push_rejected(0, e);
+                self.pipeline.next.push_rejected(0, e);
                 return;
             }
         };
         if record.dedupe_marker().is_some()
             && let Err(e) = self.check_dedupe(encoder, partition, deadline)
         {
-            self.pipeline.push_rejected(partition, e);
+            self.pipeline.next.push_rejected(partition, e);
             return;
         }
 
@@ -272,11 +320,11 @@ impl TopicWriter {
                 return Err(e.clone());
             }
             self.pipeline.admit(encoder, partition, deadline, None)?;
-            self.pipeline.push(encoder, partition, &entry, dedupe);
+            self.pipeline.next.push(encoder, partition, &entry, dedupe);
             Ok(())
         });
         if let Err(e) = pushed {
-            self.pipeline.push_rejected(partition, e);
+            self.pipeline.next.push_rejected(partition, e);
         }
     }
 
@@ -307,7 +355,7 @@ impl TopicWriter {
 
     /// Sends the chunk and appends to `self.results`.
     fn run_pipeline(&mut self, encoder: &Encoder, deadline: Deadline) {
-        let timeouts = timeouts(self.pipeline.bytes(), deadline);
+        let timeouts = timeouts(self.pipeline.next.bytes(), deadline);
         self.pipeline
             .run(&mut self.connection, encoder, timeouts, &mut self.results);
     }

@@ -11,9 +11,9 @@ use crate::{
     base::clock,
     error::Result,
     publisher::{
+        chunk::Chunk,
         context::{EncodeBuffers, PublishContext},
         encoder::{Encoder, encode_fields},
-        pipeline::Pipeline,
         record::Record,
         recovery::Doubt,
     },
@@ -128,17 +128,17 @@ impl QueuedMessage {
 
     /// Adds the command that appends this message to `partition`.
     #[inline]
-    pub(super) fn push_to(&self, pipeline: &mut Pipeline, encoder: &Encoder, partition: u32) {
+    pub(super) fn push_to(&self, chunk: &mut Chunk, encoder: &Encoder, partition: u32) {
         if self.is_external(encoder) {
-            self.push_external_to(pipeline, encoder, partition);
+            self.push_external_to(chunk, encoder, partition);
         } else {
-            pipeline.push_encoded(encoder, partition, self.pairs, &self.fields);
+            chunk.push_encoded(encoder, partition, self.pairs, &self.fields);
         }
     }
 
     #[cold]
-    fn push_external_to(&self, pipeline: &mut Pipeline, encoder: &Encoder, partition: u32) {
-        pipeline.push(encoder, partition, &self.entry(), None);
+    fn push_external_to(&self, chunk: &mut Chunk, encoder: &Encoder, partition: u32) {
+        chunk.push(encoder, partition, &self.entry(), None);
     }
 
     /// Decodes the fields again.

@@ -1,5 +1,5 @@
-//! The sender thread. It completes each batch before taking the next, unless a partition is
-//! full or its cluster node is down, or a backlog lets several batches share a wait for replicas.
+//! The sender thread. It sends one chunk at a time. Under a backlog, it completes the previous chunk and encodes the next
+//! one while the server works. A partition that is full, or whose cluster node is down, does not hold up the others.
 //!
 //! The [`Pipeline`] and [`resolve`] determine the result of each message. This module decides whether and when to retry.
 
@@ -38,6 +38,9 @@ const FSYNC_WAIT: Duration = Duration::from_secs(2);
 
 /// Under a backlog, this many chunks share one wait. The replicas then apply a chunk while the primary stores the next.
 const MAX_CHUNKS_PER_WAIT: usize = 8;
+
+/// Under a backlog, the sender holds at most this many batches.
+const MAX_BATCHES: usize = 8;
 
 /// How often an idle sender checks the queue while a cluster node is unreachable.
 /// New messages for the other nodes wait up to this long.
@@ -181,6 +184,7 @@ impl BatchSender {
     /// others of their partition.
     fn send_chunk(&mut self) {
         let deadline = Deadline::after(self.timeout());
+        let mut started_ms = deadline.started_ms();
         let is_connected = match self.connection.ensure_ready(deadline) {
             Ok(encoder) => {
                 if self.deferred.is_active() {
@@ -202,12 +206,11 @@ impl BatchSender {
                     if self.shared.context.trace.has_spans() {
                         self.with_span(|sender| sender.exchange(&encoder));
                     } else {
-                        self.write_backlog(&encoder);
-                        self.exchange(&encoder);
+                        self.exchange_backlog(&encoder, &mut started_ms);
                     }
                 }
 
-                self.defer_failed_partitions(&encoder, deadline.started_ms());
+                self.defer_failed_partitions(&encoder, started_ms);
                 true
             }
             Err(e) if e.kind() == ErrorKind::Stopped => return,
@@ -284,8 +287,8 @@ impl BatchSender {
         let exempt_until_ms = self.shared.exempt_until_ms();
         let interrupt = Some(&*self.shared.interrupt);
         self.pipeline.begin_batch();
-        for message in &self.batch[self.pipeline.len()..] {
-            if self.pipeline.is_full(message.len()) {
+        for message in &self.batch {
+            if self.pipeline.next.is_full(message.len()) {
                 break;
             }
 
@@ -302,11 +305,11 @@ impl BatchSender {
                         Ok(())
                     };
                     match admitted {
-                        Ok(()) => message.push_to(&mut self.pipeline, encoder, partition),
-                        Err(e) => self.pipeline.push_rejected(partition, e),
+                        Ok(()) => message.push_to(&mut self.pipeline.next, encoder, partition),
+                        Err(e) => self.pipeline.next.push_rejected(partition, e),
                     }
                 }
-                Err(e) => self.pipeline.push_rejected(0, e),
+                Err(e) => self.pipeline.next.push_rejected(0, e),
             }
 
             if message.is_external(encoder) {
@@ -315,42 +318,101 @@ impl BatchSender {
         }
     }
 
-    /// While more messages are waiting, sends the chunk without its wait and encodes the next one.
-    fn write_backlog(&mut self, encoder: &Encoder) {
-        for _ in 1..MAX_CHUNKS_PER_WAIT {
-            if !self.connection.needs_wait() || self.deferred.is_active() || !self.take_backlog() {
-                return;
-            }
+    /// Sends the chunk, and further ones for as long as there is a backlog and all messages succeed. Leaves the results of
+    /// the last attempt, and sets `started_ms` to its start.
+    fn exchange_backlog(&mut self, encoder: &Encoder, started_ms: &mut u64) {
+        let mut unconfirmed_chunks = 0;
+        loop {
+            unconfirmed_chunks += 1;
+            let shares_wait = unconfirmed_chunks < MAX_CHUNKS_PER_WAIT
+                && self.connection.needs_wait()
+                && self.has_backlog();
 
             let timeouts = self.start_attempt(encoder);
-            if !self
-                .pipeline
-                .write_ahead(&mut self.connection, encoder, timeouts)
-            {
-                return;
+            let in_flight =
+                self.pipeline
+                    .send(&mut self.connection, encoder, timeouts, !shares_wait);
+
+            if !self.results.is_empty() {
+                self.complete(true);
+            }
+            if self.has_backlog() {
+                self.prepare_next(encoder);
             }
 
-            self.fill_pipeline(encoder, timeouts.reply);
-            if self.is_stopped() {
-                self.pipeline.clear_chunk(encoder);
+            let received = self
+                .pipeline
+                .receive(in_flight, &mut self.connection, encoder);
+            if shares_wait && received.is_stored && self.may_send_next(encoder) {
+                continue;
+            }
+
+            let has_succeeded =
+                self.pipeline
+                    .finish(received, &mut self.connection, encoder, &mut self.results);
+            if !has_succeeded || !self.may_send_next(encoder) {
                 return;
             }
+            unconfirmed_chunks = 0;
+            *started_ms = clock::coarse_ms();
         }
     }
 
-    /// Returns whether the batch has messages for another chunk. Adds some only if a whole batch is queued.
-    fn take_backlog(&mut self) -> bool {
-        let shared = &self.shared;
-        let max = shared.settings.batch_size as usize;
-        let len = self.batch.len();
-        if len == self.pipeline.len() && shared.queue.len() >= max {
-            shared
-                .accounting
-                .lock()
-                .take_into(&mut self.batch, len + max);
+    /// Returns whether there are messages for another chunk.
+    fn has_backlog(&self) -> bool {
+        let has_waiting = self.batch.len() > self.results.len() + self.pipeline.len();
+        !self.deferred.is_active() && (has_waiting || self.can_take_batch())
+    }
+
+    /// Returns whether a whole batch is queued, and the sender has room for it.
+    fn can_take_batch(&self) -> bool {
+        let size = self.shared.settings.batch_size as usize;
+        let held = self.batch.len() - self.results.len();
+        held + size <= MAX_BATCHES * size && self.shared.queue.len() >= size
+    }
+
+    /// Fills the next chunk. Takes a batch from the queue only when the chunk needs it, which bounds the memory.
+    fn prepare_next(&mut self, encoder: &Encoder) {
+        self.pipeline.begin_batch();
+
+        while self.push_waiting(encoder) && self.can_take_batch() {
+            let shared = &self.shared;
+            let max = self.batch.len() + shared.settings.batch_size as usize;
+            shared.accounting.lock().take_into(&mut self.batch, max);
             shared.completed.notify_all();
         }
-        self.batch.len() > self.pipeline.len()
+        self.pipeline.next.seal(encoder);
+    }
+
+    /// Like [`Self::fill_pipeline`], but ends the chunk before a message that would fail or need a wait. Returns whether
+    /// more can follow.
+    fn push_waiting(&mut self, encoder: &Encoder) -> bool {
+        let pipeline = &mut self.pipeline;
+
+        for message in &self.batch[pipeline.len()..] {
+            if pipeline.next.is_full(message.len()) {
+                return false;
+            }
+            match message.partition(encoder) {
+                Ok(partition) if pipeline.try_admit(encoder, partition) => {
+                    message.push_to(&mut pipeline.next, encoder, partition);
+                }
+                _ => return false,
+            }
+            if message.is_external(encoder) {
+                return false;
+            }
+        }
+        !pipeline.next.is_full(0)
+    }
+
+    /// Returns whether a chunk is prepared and still valid. The previous one may have used up a partition's credit.
+    fn may_send_next(&self, encoder: &Encoder) -> bool {
+        self.pipeline.next.len() > 0
+            && self.pipeline.is_still_admitted(encoder)
+            && !self.is_stopped()
+            && !encoder.is_stale()
+            && !self.shared.context.trace.has_spans()
     }
 
     fn start_attempt(&mut self, encoder: &Encoder) -> Timeouts {

@@ -1,11 +1,12 @@
 //! Tests of the `publisher` module.
 //!
 //! - Basics: `publishing`, `publisher_contract`, `partitioning`, `entry_ids`, `many_topics`, `round_trips`.
-//! - Features: `buffered`, `claim_check`, `dedupe`, `durability`, `payload_deletion`.
+//! - Features: `buffered`, `bulk`, `claim_check`, `dedupe`, `durability`, `payload_deletion`.
 //! - Encoding: `codecs`, `json`, `msgpack`.
 //! - Failures: `faults`, `outcomes`, `resending`, `shared`.
 
 mod buffered;
+mod bulk;
 mod claim_check;
 mod codecs;
 mod dedupe;

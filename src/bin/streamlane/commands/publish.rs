@@ -26,8 +26,8 @@ use crate::{
     },
 };
 
-/// Lines published per round trip.
-const BATCH_LINES: usize = 512;
+/// Lines per batch. It has several chunks, so that one is encoded while the server stores another.
+const BATCH_LINES: usize = 8192;
 const INPUT_BUFFER_BYTES: usize = 1 << 20;
 
 /// Publish one message, or one per line of standard input

@@ -1,0 +1,230 @@
+//! Encodes the messages of one round trip as commands, without I/O.
+
+use std::ops::Range;
+
+use super::{
+    dedupe::{self, PublishAck},
+    encoder::{AppendKind, Encoder, ScriptCall, encode_fields},
+    marker::Dedupe,
+    packer::{Packer, Slot},
+};
+use crate::{
+    error::{Error, Result},
+    net::WriteSocket,
+    wire::Entry,
+};
+
+/// A batch is sent in chunks, each after the replies to the previous one, to bound memory on the client and server.
+pub(super) const CHUNK_BYTES: usize = 128 * 1024;
+const CHUNK_MESSAGES: usize = 512;
+/// With `keep_latest`, each message runs a script, and a chunk must not hold the server for longer.
+const LATEST_CHUNK_MESSAGES: usize = 48;
+
+/// Under a backlog, a chunk of a packed topic can be this many times as large. That spreads the cost of its scripts,
+/// and holds the server about as long as a plain chunk.
+const PACKED_GROWTH: usize = 3;
+/// Each partition runs a script, so a chunk for more of them leaves no time to grow.
+const MAX_PARTITIONS_TO_GROW: u32 = 16;
+
+/// Call [`begin`](Self::begin), push messages until it [is full](Self::is_full), and then [`seal`](Self::seal) it.
+#[derive(Debug, Default)]
+pub(super) struct Chunk {
+    /// The partition of each message, and its command or the reason why it has none.
+    pub(super) messages: Vec<(u32, Result<Slot>)>,
+    pub(super) commands: Vec<Command>,
+    /// The arguments of the commands.
+    pub(super) args: Vec<u8>,
+    packer: Packer,
+    max_messages: usize,
+    max_bytes: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct Command {
+    pub(super) partition: u32,
+    pub(super) kind: CommandKind,
+    pub(super) args: Range<usize>,
+    /// The number of messages, which is 1 unless the topic is packed.
+    pub(super) messages: u32,
+    pub(super) place: Place,
+    /// The reply. If there is an error too, the wait for durability has failed.
+    pub(super) ack: Option<PublishAck>,
+    pub(super) error: Option<Error>,
+    /// The socket on which the wait for durability can continue.
+    pub(super) socket: Option<WriteSocket>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum CommandKind {
+    /// The arguments are this many fields.
+    Xadd(usize),
+    /// The arguments end with the fields.
+    Script(ScriptCall),
+}
+
+/// The place of an entry relative to the next one that has a token.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Place {
+    pub(super) stamp: u32,
+    /// Zero for the entry with the token.
+    pub(super) distance: u32,
+}
+
+impl Chunk {
+    /// Discards all messages. `may_grow` allows the larger limits of a backlog.
+    pub(super) fn begin(&mut self, encoder: &Encoder, may_grow: bool) {
+        self.messages.clear();
+        self.commands.clear();
+        self.args.clear();
+        self.packer.begin(encoder);
+
+        let grows = may_grow && encoder.partitions() <= MAX_PARTITIONS_TO_GROW;
+        (self.max_messages, self.max_bytes) = match encoder.kind() {
+            AppendKind::Packed if grows => {
+                (PACKED_GROWTH * CHUNK_MESSAGES, PACKED_GROWTH * CHUNK_BYTES)
+            }
+            AppendKind::Xadd | AppendKind::Packed => (CHUNK_MESSAGES, CHUNK_BYTES),
+            AppendKind::Latest => (LATEST_CHUNK_MESSAGES, CHUNK_BYTES),
+        };
+    }
+
+    /// Returns whether a message of `size` bytes must start a new chunk. Large messages are sent
+    /// alone, so that a disconnect caused by their size affects no others.
+    #[inline]
+    pub(super) fn is_full(&mut self, size: usize) -> bool {
+        let bytes = self.bytes();
+        if size >= CHUNK_BYTES {
+            self.max_bytes = CHUNK_BYTES;
+            if bytes > 0 {
+                return true;
+            }
+        }
+        self.messages.len() == self.max_messages || bytes >= self.max_bytes
+    }
+
+    #[inline]
+    pub(super) fn bytes(&self) -> usize {
+        self.args.len() + self.packer.bytes()
+    }
+
+    /// Returns the number of messages, including rejected ones.
+    pub(super) fn len(&self) -> usize {
+        self.messages.len()
+    }
+
+    /// Adds a message.
+    #[inline(always)]
+    pub(super) fn push(
+        &mut self,
+        encoder: &Encoder,
+        partition: u32,
+        entry: &Entry<'_>,
+        dedupe: Option<Dedupe<'_>>,
+    ) {
+        if encoder.kind() == AppendKind::Packed {
+            let slot = self.packer.push(partition, entry);
+            self.messages.push((partition, Ok(slot)));
+            return;
+        }
+
+        let start = self.args.len();
+        let args = &mut self.args;
+        let kind = if let Some(dedupe) = dedupe {
+            CommandKind::Script(dedupe::encode(encoder, args, entry, dedupe, partition))
+        } else if encoder.claim_check().is_external(entry.body.len()) {
+            encoder.external_args(args, entry, partition);
+            CommandKind::Script(encoder.external_call(entry))
+        } else {
+            let kind = begin_inline(encoder, args, partition, entry.pair_count());
+            encode_fields(args, entry);
+            kind
+        };
+        self.push_message(partition, kind, start);
+    }
+
+    /// Adds a message whose `pairs` fields are already encoded.
+    #[inline]
+    pub(super) fn push_encoded(
+        &mut self,
+        encoder: &Encoder,
+        partition: u32,
+        pairs: usize,
+        fields: &[u8],
+    ) {
+        if encoder.kind() == AppendKind::Packed {
+            let slot = self.packer.push_encoded(partition, pairs, fields);
+            self.messages.push((partition, Ok(slot)));
+            return;
+        }
+        let start = self.args.len();
+        let kind = begin_inline(encoder, &mut self.args, partition, pairs);
+        self.args.extend_from_slice(fields);
+        self.push_message(partition, kind, start);
+    }
+
+    /// Adds a message that has its own command, whose arguments begin at `start`.
+    #[inline(always)]
+    fn push_message(&mut self, partition: u32, kind: CommandKind, start: usize) {
+        let args = start..self.args.len();
+        let index = self.commands.len();
+        self.messages.push((
+            partition,
+            Ok(Slot {
+                command: index,
+                nth: 0,
+            }),
+        ));
+        self.commands.push(command(partition, kind, args, 1));
+    }
+
+    /// Adds a message that is not sent. Its result is `e`.
+    #[cold]
+    pub(super) fn push_rejected(&mut self, partition: u32, e: Error) {
+        self.messages.push((partition, Err(e)));
+    }
+
+    /// Compresses the messages of a packed topic, and adds their commands. No message may follow.
+    pub(super) fn seal(&mut self, encoder: &Encoder) {
+        self.packer.finish(
+            encoder,
+            &mut self.args,
+            |partition, messages, call, args| {
+                self.commands.push(command(
+                    partition,
+                    CommandKind::Script(call),
+                    args,
+                    messages,
+                ));
+            },
+        );
+    }
+}
+
+/// Returns the command for a plain entry of `pairs` fields, and encodes its arguments before them.
+#[inline(always)]
+fn begin_inline(
+    encoder: &Encoder,
+    args: &mut Vec<u8>,
+    partition: u32,
+    pairs: usize,
+) -> CommandKind {
+    if encoder.kind() == AppendKind::Latest {
+        encoder.latest_args(args, partition);
+        return CommandKind::Script(encoder.latest_call(pairs));
+    }
+    CommandKind::Xadd(pairs)
+}
+
+#[inline(always)]
+fn command(partition: u32, kind: CommandKind, args: Range<usize>, messages: u32) -> Command {
+    Command {
+        partition,
+        kind,
+        args,
+        messages,
+        place: Place::default(),
+        ack: None,
+        error: None,
+        socket: None,
+    }
+}
