@@ -9,15 +9,11 @@ use super::{
 use crate::{
     base::{Deadline, MIN_SILENCE, clock, lock::Mutex},
     error::Result,
-    net::{Connection, Repeat, scripts::scripts},
+    net::{Connection, Repeat},
     services::{ConsumerEnv, Context},
-    state::{Command, HandlerTransaction, PrefixClient},
+    state::{HandlerTransaction, PendingReply, PrefixClient},
     wire::{ReplyEntry, ReplyStreamName, StreamId, resp},
 };
-
-scripts! {
-    ADD_REPLY = "add_reply", [];
-}
 
 /// Redis, or the test consumer.
 pub(crate) trait ReplyBackend: Send + Sync {
@@ -124,9 +120,7 @@ impl ReplyBackend for RedisBackend {
         reply: &ReplyEntry<'_>,
         transaction: &mut HandlerTransaction<'_>,
     ) -> Result<()> {
-        let call = Command::new("EVAL").arg(ADD_REPLY.text).arg(1);
-        let mut call = call.key(self.client.key(to.as_bytes()));
-        reply.each_arg(|arg| call.push(arg));
-        transaction.backend().command(&call)
+        let reply = PendingReply::new(self.client.key(to.as_bytes()), reply);
+        transaction.backend().reply(reply)
     }
 }

@@ -8,6 +8,7 @@ use super::{
     exec_reply::protocol_error,
     keyed_state::StateKey,
     load_plan::ValueSize,
+    pending_reply::PendingReply,
     rejection::Rejection,
     script_check::ScriptCheck,
     state_cache::{StateCache, StateValue},
@@ -95,6 +96,8 @@ struct Effects {
     with_timers: Vec<StreamId>,
     /// The commands that the commit has encoded for `timers`.
     updates: Vec<QueueUpdate>,
+    replies: Vec<PendingReply>,
+    reply_bytes: usize,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -129,6 +132,8 @@ impl Effects {
         self.timer_bytes = 0;
         self.with_timers.clear();
         self.updates.clear();
+        self.replies.clear();
+        self.reply_bytes = 0;
     }
 
     fn add_timer(&mut self, change: DelayChange) {
@@ -280,7 +285,11 @@ impl BatchTransaction {
     }
 
     pub(crate) fn completed_bytes(&self) -> usize {
-        self.completed.encoded.len() + self.completed.timer_bytes + self.state.written_bytes()
+        let effects = &self.completed;
+        effects.encoded.len()
+            + effects.timer_bytes
+            + effects.reply_bytes
+            + self.state.written_bytes()
     }
 
     /// Runs a read and adds it as a condition, without a commit.
@@ -310,6 +319,17 @@ impl BatchTransaction {
             current.keys.push(ANY_KEY);
         }
         Ok(())
+    }
+
+    pub(crate) fn add_reply(&mut self, reply: PendingReply) -> Result<()> {
+        self.check_slot(&reply.stream)?;
+        self.current.replies.push(reply);
+        Ok(())
+    }
+
+    /// Removes the replies to the completed messages. Pass their commands to the next [`commit`](Self::commit).
+    pub(crate) fn take_replies(&mut self) -> Vec<PendingReply> {
+        mem::take(&mut self.completed.replies)
     }
 
     /// Loads a value of keyed state unless it is cached. The same round trip can load that state for the first
@@ -537,6 +557,11 @@ impl BatchTransaction {
             for change in current.timers.drain(..) {
                 completed.add_timer(change);
             }
+            if let Some(mut reply) = current.replies.pop() {
+                reply.message = message;
+                completed.reply_bytes += reply.size();
+                completed.replies.push(reply);
+            }
         }
         current.clear_writes();
     }
@@ -556,6 +581,7 @@ impl BatchTransaction {
         self.completed.reads.is_empty()
             && self.completed.origins.is_empty()
             && self.completed.timers.is_empty()
+            && self.completed.replies.is_empty()
             && self.state.is_empty()
     }
 
@@ -575,7 +601,7 @@ impl BatchTransaction {
             .extend(conditions.into_iter().chain(unchanged));
         writes.extend_from_slice(before);
 
-        let result = self.check_size(bytes, &writes).and_then(|()| {
+        let result = self.check_size(bytes, &[&writes, after]).and_then(|()| {
             self.accepted_bytes = self.accepted_bytes.max(bytes);
             self.execute(&writes, after)
         });
@@ -590,7 +616,7 @@ impl BatchTransaction {
 
     /// Queues an unusually large transaction on a separate connection, and never executes it. Redis closes a
     /// connection that exceeds its limits, which would lose the mark and hide the cause.
-    pub(crate) fn check_size(&self, bytes: usize, writes: &[Command]) -> Result<()> {
+    pub(crate) fn check_size(&self, bytes: usize, writes: &[&[Command]]) -> Result<()> {
         if bytes <= self.accepted_bytes {
             return Ok(());
         }
@@ -603,7 +629,7 @@ impl BatchTransaction {
     }
 
     #[cold]
-    fn run_size_trial(&self, bytes: usize, writes: &[Command]) -> Result<()> {
+    fn run_size_trial(&self, bytes: usize, writes: &[&[Command]]) -> Result<()> {
         let deadline = self.deadline();
         let effects = &self.completed;
         let mut c = self
@@ -613,11 +639,12 @@ impl BatchTransaction {
         begin(&mut c, &[], &[], deadline)?.holds?;
 
         let encode = |out: &mut Vec<u8>| {
-            for command in writes {
+            let writes = writes.iter().copied().flatten();
+            for command in writes.clone() {
                 command.encode(out);
             }
             out.extend_from_slice(&effects.encoded);
-            writes.len() + effects.origins.len()
+            writes.count() + effects.origins.len()
         };
         match c.exchange(deadline, encode, |_, reply| reply.check()) {
             Err(e) if e.kind() == ErrorKind::Io || e.reply_contains("Protocol error") => {

@@ -7,6 +7,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{
     command::{Command, Reply},
     keyed_state::{KeyedState, StateKey, encode_state},
+    pending_reply::PendingReply,
     state_cache::StateValue,
 };
 use crate::{
@@ -30,6 +31,11 @@ pub(crate) trait TransactionBackend {
         when: DeliveryTime,
     ) -> Result<()>;
     fn cancel_named(&mut self, topic: &str, name: &str) -> Result<()>;
+
+    /// Adds the reply to the current message. The test consumer records its replies elsewhere.
+    fn reply(&mut self, _: PendingReply) -> Result<()> {
+        Ok(())
+    }
 
     /// Discards the effects of the current message so far. Its reads remain conditions of the commit.
     fn discard_writes(&mut self) -> Result<()>;

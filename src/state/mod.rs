@@ -31,6 +31,7 @@ mod keyed_state;
 mod latest_reader;
 mod load_plan;
 mod outbox;
+mod pending_reply;
 mod prefix_client;
 mod rejection;
 mod script_check;
@@ -42,6 +43,7 @@ pub(crate) use self::{
     handler_transaction::TransactionBackend,
     keyed_state::StateKey,
     outbox::conflict_backoff,
+    pending_reply::PendingReply,
     prefix_client::PrefixClient,
     rejection::Rejection,
     state_cache::StateValue,

@@ -20,7 +20,8 @@ use crate::{
     },
     publisher::Encoder,
     state::{
-        BatchResult, BatchTransaction, Command, Condition, Rejection, Reply, TransactionScope,
+        BatchResult, BatchTransaction, Command, Condition, PendingReply, Rejection, Reply,
+        TransactionScope,
     },
     wire::{StreamId, decimal, hash_of},
 };
@@ -408,18 +409,40 @@ impl MarkStore {
     ) -> Result<Option<Reply>> {
         let detect = self.detect_errors(None);
         let unnamed = format!("Redis rejected a command of a message from {first} to {last}");
+        let mut withheld = self
+            .transaction()
+            .map(BatchTransaction::take_replies)
+            .unwrap_or_default();
         let after = letters
             .into_iter()
-            .chain([self.detect_errors(Some((&unnamed, first)))]);
-        let confirmed = match self.execute(mark, conditions, &[detect], after.collect()) {
+            .chain([self.detect_errors(Some((&unnamed, first)))])
+            .chain(withheld.iter().map(|reply| reply.in_commit(&self.key)))
+            .collect();
+
+        let mut result = self.execute(mark, conditions, &[detect], after);
+        if !withheld.is_empty()
+            && let Ok(BatchResult::Committed(replies) | BatchResult::PartlyFailed(replies, ..)) =
+                &mut result
+        {
+            let end = replies.len() - 1;
+            let mut added = replies.drain(end - withheld.len()..end);
+            withheld.retain(|_| added.next() != Some(Reply::Int(0)));
+        }
+
+        let confirmed = match result {
             // The replies are those of the dead letters, if there are any, of `detect`, and of the write of the mark.
             Ok(BatchResult::Committed(replies)) => match &replies[..] {
                 [Reply::Failed(reply), _, _] => {
-                    self.store_error(control, &describe_dead_letters(reply, (first, last)), &[]);
+                    let reason = describe_dead_letters(reply, (first, last));
+                    self.store_error(control, &reason, &[], withheld);
                     Ok(Some(Reply::Nil))
                 }
-                [letters, detected, _] => self.finish(detected).map(|()| Some(letters.clone())),
-                _ => self.finish(&replies[0]).map(|()| Some(Reply::Nil)),
+                [letters, detected, _] => self
+                    .finish(detected, withheld)
+                    .map(|()| Some(letters.clone())),
+                _ => self
+                    .finish(&replies[0], withheld)
+                    .map(|()| Some(Reply::Nil)),
             },
             // A changed mark is also a conflict, but then the lane must claim it again instead of retrying.
             Ok(BatchResult::Conflict) => self.check().map(|()| None),
@@ -428,7 +451,7 @@ impl MarkStore {
                 if let [Reply::Failed(reply), _, _] = &replies[..] {
                     reason = format!("{reason}; {}", describe_dead_letters(reply, (first, last)));
                 }
-                self.store_error(control, &reason, &rejections);
+                self.store_error(control, &reason, &rejections, withheld);
                 Ok(Some(Reply::Nil))
             }
             Err(e) if !e.is_retryable() && !BatchTransaction::is_broken_by(&e) => return Err(e),
@@ -449,13 +472,30 @@ impl MarkStore {
         }
     }
 
-    fn finish(&mut self, detected: &Reply) -> Result<()> {
+    fn finish(&mut self, detected: &Reply, withheld: Vec<PendingReply>) -> Result<()> {
         if *detected == Reply::Int(1) {
             // The error was inside a script, which has handled it.
             let clear = self.clear_command();
             self.transaction()?.call(&clear)?;
         }
+        self.send_replies(withheld, &[])?;
         self.transaction()?.wait_until_durable()
+    }
+
+    /// Appends the replies that a commit has withheld. Blocks for a round trip each. Fails if the connection breaks.
+    fn send_replies(
+        &mut self,
+        withheld: Vec<PendingReply>,
+        rejections: &[Rejection],
+    ) -> Result<()> {
+        for reply in withheld {
+            match self.transaction()?.call(&reply.after_commit(rejections)) {
+                Err(e) if BatchTransaction::is_broken_by(&e) => return Err(e),
+                // The caller has chosen the key, which can have another type.
+                _ => {}
+            }
+        }
+        Ok(())
     }
 
     fn execute(
@@ -485,14 +525,22 @@ impl MarkStore {
         self.checked_ms = clock::coarse_ms();
     }
 
-    /// Stops the partition, also under its next owners.
+    /// Stops the partition, also under its next owners, and sends the `withheld` replies.
     #[cold]
-    fn store_error(&mut self, control: &Control, reason: &str, rejections: &[Rejection]) {
+    fn store_error(
+        &mut self,
+        control: &Control,
+        reason: &str,
+        rejections: &[Rejection],
+        withheld: Vec<PendingReply>,
+    ) {
         let lines: Vec<_> = rejections.iter().map(Rejection::to_string).collect();
         let set = Command::new("HSET").key(&self.key).arg("error").arg(reason);
         let set = set.arg("rejected").arg(lines.join("\n"));
         if let Err(e) = self.transaction().and_then(|t| t.call(&set)) {
             log::debug!("cannot store why the partition stops: {e}");
+        } else if let Err(e) = self.send_replies(withheld, rejections) {
+            log::debug!("cannot send the replies of a partial commit: {e}");
         }
         self.stop_for_repair(control, &Escaped(reason).to_string());
     }

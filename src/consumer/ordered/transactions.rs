@@ -31,8 +31,8 @@ use crate::{
     publisher::{DeliveryTime, MIN_SERVER_LIMIT, Record},
     services::{Reservation, Reservations},
     state::{
-        BatchTransaction, Command, Condition, Reply, StateKey, StateValue, TransactionBackend,
-        TransactionScope, conflict_backoff,
+        BatchTransaction, Command, Condition, PendingReply, Reply, StateKey, StateValue,
+        TransactionBackend, TransactionScope, conflict_backoff,
     },
     wire::StreamId,
 };
@@ -434,7 +434,7 @@ impl Attempt<'_> {
     /// Fails if the server would close the connection because of the size of `read`.
     fn check_read(&mut self, read: &Command) -> Result<()> {
         let bytes = read.args().map(<[u8]>::len).sum();
-        self.with_transaction(|t| t.check_size(bytes, slice::from_ref(read)))
+        self.with_transaction(|t| t.check_size(bytes, &[slice::from_ref(read)]))
     }
 
     /// Runs a call of the handler. Ends the attempt after an error that is not specific to the message.
@@ -521,6 +521,10 @@ impl TransactionBackend for Attempt<'_> {
 
     fn cancel_named(&mut self, topic: &str, name: &str) -> Result<()> {
         self.with_transaction(|t| t.cancel_named(topic, name))
+    }
+
+    fn reply(&mut self, reply: PendingReply) -> Result<()> {
+        self.with_transaction(|t| t.add_reply(reply))
     }
 
     fn discard_writes(&mut self) -> Result<()> {
