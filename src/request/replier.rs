@@ -90,7 +90,15 @@ impl Replier {
             Caller::TimedOut => return self.skip(message),
         };
 
+        // A slow reading of the clock can use up the timeout, and a pool then retries the request.
+        if message.is_overdue() {
+            message.check_cancelled()?;
+        }
+
         let (status, record) = to_reply(handle())?;
+        // A slow reply must not make a pool abandon the call and repeat it.
+        message.end_timeout(&self.env);
+
         // A call that has seen a cancellation may have ended early, and is repeated. A rejection also checks for one,
         // because a retry or the partition's next owner may already be executing the request.
         if message.was_cancelled() || status == ReplyStatus::Rejected {

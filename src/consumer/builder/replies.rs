@@ -28,6 +28,7 @@ impl ConsumerBuilder {
     ///
     /// Sending the reply blocks the lane for one round trip. During an outage, it blocks for the rest of the caller's
     /// timeout plus up to a second, and for at most `publish_timeout`. A reply that cannot be sent is logged.
+    /// Sending does not count towards `handler_timeout`.
     ///
     /// After a crash, a request that has not expired can be executed again. A
     /// [`transactional_reply_handler`](Self::transactional_reply_handler) prevents that. [`start`](Self::start) fails

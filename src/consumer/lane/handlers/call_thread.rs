@@ -9,7 +9,7 @@ use std::{
     sync::{
         Arc,
         atomic::Ordering::Relaxed,
-        mpsc::{self, Sender},
+        mpsc::{self, RecvTimeoutError, Sender},
     },
     time::Duration,
 };
@@ -133,7 +133,9 @@ fn call(
         }
     };
     loop {
-        if let Ok(call) = returned.recv_timeout(timeout) {
+        let received = returned.recv_timeout(timeout);
+        let is_running = matches!(received, Err(RecvTimeoutError::Timeout));
+        if let Ok(call) = received {
             CALL_THREAD.set(Some(thread));
             batch.truncate(call.len);
             mark(call.done);
@@ -143,6 +145,12 @@ fn call(
             *idle = call.result.is_ok().then_some(call.handler);
             let panicked = |cause| Err(Failure::panicked("handler", cause));
             return call.result.unwrap_or_else(panicked);
+        }
+
+        // A reply handler has ended its timer, and is sending the reply. The worker's own timer must not report that.
+        if is_running && stats.call_timer.overdue_call().is_none() {
+            batch.context.start_timeout(batch.entries()[0].id);
+            continue;
         }
 
         // At the limit, the worker keeps waiting.
