@@ -1,7 +1,11 @@
 //! The RedisEvents header encoding: alternating names and values, each as `<length>:<bytes>`. For
 //! example, `6:source3:web` is one header.
 
-use std::{fmt, iter::FusedIterator};
+use std::{
+    fmt,
+    hash::{Hash, Hasher},
+    iter::FusedIterator,
+};
 
 use super::{decimal, entry::DecodeError};
 use crate::error::{Error, ErrorKind};
@@ -13,6 +17,9 @@ const MAX_PACKED: usize = 8192;
 
 /// The header that lowers the retry limit for one message.
 const MAX_RETRIES_HEADER: &str = "streamlane-max-retries";
+
+/// The header that makes a message a request.
+pub(crate) const REQUEST_HEADER: &str = "streamlane-request";
 
 /// Buffer size for the value of [`MAX_RETRIES_HEADER`].
 pub(crate) const MAX_RETRIES_LEN: usize = decimal::MAX_DIGITS;
@@ -81,19 +88,40 @@ fn limit_error(before: usize, size: usize) -> Error {
 /// their encoded bytes are equal.
 ///
 /// `Debug` prints `name=value; name=value`, including the values.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[derive(Clone, Copy, Default)]
 pub struct Headers<'a> {
     block: &'a [u8],
+    skips_request: bool,
 }
 
 impl<'a> Headers<'a> {
     pub(crate) const fn new(block: &'a [u8]) -> Self {
-        Self { block }
+        Self {
+            block,
+            skips_request: false,
+        }
+    }
+
+    /// Returns a view whose iterator skips [`REQUEST_HEADER`].
+    pub(crate) const fn skip_request(self) -> Self {
+        Self {
+            skips_request: true,
+            ..self
+        }
+    }
+
+    const fn stored(self) -> HeaderIter<'a> {
+        Self::new(self.block).iter()
     }
 
     /// Iterates over names and values in stored order. Stops after the first error.
+    ///
+    /// For [`Message::headers`](crate::Message::headers), it skips `streamlane-request`. The other methods include it.
     pub const fn iter(self) -> HeaderIter<'a> {
-        HeaderIter { rest: self.block }
+        HeaderIter {
+            rest: self.block,
+            skips_request: self.skips_request,
+        }
     }
 
     /// Returns the value of the first header named `name`, compared bytewise.
@@ -103,7 +131,7 @@ impl<'a> Headers<'a> {
     /// Returns [`DecodeError::Headers`] if the encoding is invalid up to the first match. Later
     /// headers are not validated.
     pub fn get(self, name: &str) -> Result<Option<&'a [u8]>, DecodeError> {
-        for header in self {
+        for header in self.stored() {
             let (found, value) = header?;
             if found == name.as_bytes() {
                 return Ok(Some(value));
@@ -125,7 +153,7 @@ impl<'a> Headers<'a> {
     ///
     /// Returns [`DecodeError::Headers`] if the encoding is invalid.
     pub fn len(self) -> Result<usize, DecodeError> {
-        self.iter().try_fold(0, |n, header| header.map(|_| n + 1))
+        self.stored().try_fold(0, |n, header| header.map(|_| n + 1))
     }
 
     /// Returns `true` if there are no headers. An invalid block counts as non-empty.
@@ -143,6 +171,20 @@ impl<'a> Headers<'a> {
     }
 }
 
+impl PartialEq for Headers<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        self.block == other.block
+    }
+}
+
+impl Eq for Headers<'_> {}
+
+impl Hash for Headers<'_> {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.block.hash(state);
+    }
+}
+
 impl<'a> IntoIterator for Headers<'a> {
     type Item = Result<(&'a [u8], &'a [u8]), DecodeError>;
     type IntoIter = HeaderIter<'a>;
@@ -154,7 +196,7 @@ impl<'a> IntoIterator for Headers<'a> {
 
 impl fmt::Debug for Headers<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (i, header) in self.iter().enumerate() {
+        for (i, header) in self.stored().enumerate() {
             let separator = if i == 0 { "" } else { "; " };
             match header {
                 Ok((name, value)) => {
@@ -173,22 +215,28 @@ impl fmt::Debug for Headers<'_> {
 #[derive(Clone, Debug)]
 pub struct HeaderIter<'a> {
     rest: &'a [u8],
+    skips_request: bool,
 }
 
 impl<'a> Iterator for HeaderIter<'a> {
     type Item = Result<(&'a [u8], &'a [u8]), DecodeError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.rest.is_empty() {
-            return None;
+        loop {
+            if self.rest.is_empty() {
+                return None;
+            }
+            let block = std::mem::take(&mut self.rest); // An error leaves `rest` empty.
+            let header = unpack_one(block).and_then(|(name, rest)| {
+                let (value, rest) = unpack_one(rest)?;
+                self.rest = rest;
+                Some((name, value))
+            });
+            match header {
+                Some((name, _)) if self.skips_request && name == REQUEST_HEADER.as_bytes() => {}
+                _ => return Some(header.ok_or(DecodeError::Headers)),
+            }
         }
-        let block = std::mem::take(&mut self.rest); // An error leaves `rest` empty.
-        let header = unpack_one(block).and_then(|(name, rest)| {
-            let (value, rest) = unpack_one(rest)?;
-            self.rest = rest;
-            Some((name, value))
-        });
-        Some(header.ok_or(DecodeError::Headers))
     }
 }
 

@@ -57,6 +57,7 @@ pub(crate) use self::{
     dead_letter::{DeadLetterMetadata, FIRST_ID, MAX_FIELDS, PAYLOAD_MISSING, ParsedDeadLetter},
     entry::{Entry, Field, REFERENCE, TOKEN},
     existing::{ExistingStreams, FieldMap, invalid_stream_keys},
+    headers::REQUEST_HEADER,
     headers::{MAX_RETRIES_LEN, max_retries, pack, pack_one},
     id::MAX_ID_BYTES,
     identity::{InstanceId, client_name, host_name, pod_name},
@@ -73,9 +74,7 @@ pub(crate) use self::{
         indexed_payload_id,
     },
     position_value::{MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker},
-    request::{
-        MAX_REQUEST_BYTES, REQUEST_HEADER, ReplyEntry, ReplyStatus, ReplyStreamName, RequestHeader,
-    },
+    request::{MAX_REQUEST_BYTES, ReplyEntry, ReplyStatus, ReplyStreamName, RequestHeader},
 };
 
 /// Writes `bytes` as lowercase hex digits at the start of `out`.

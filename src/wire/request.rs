@@ -3,13 +3,10 @@
 use super::{
     decimal,
     entry::Entry,
-    headers::Headers,
+    headers::{Headers, REQUEST_HEADER},
     id::StreamId,
     resp::{self, Cursor},
 };
-
-/// The name of a [`RequestHeader`].
-pub(crate) const REQUEST_HEADER: &str = "streamlane-request";
 
 /// The buffer size for [`RequestHeader::encode`].
 pub(crate) const MAX_REQUEST_BYTES: usize = NAME_BYTES + 3 * (1 + decimal::MAX_DIGITS);

@@ -281,7 +281,7 @@ fn headers_correlation_id_and_trace_cross_in_both_directions() {
 
     let consumer = engine.consumer("t").name("c").reply_handler_factory(|_| {
         |m: &Message<'_>| {
-            let headers = m.headers().iter().skip(1).map(Result::unwrap);
+            let headers = m.headers().iter().map(Result::unwrap);
             let reply = Record::new("Seen", m.traceparent().unwrap().to_string());
             Ok(headers
                 .fold(reply, |r, (name, value)| r.header(name, value))
@@ -305,10 +305,7 @@ fn headers_correlation_id_and_trace_cross_in_both_directions() {
         (reply.message_type(), reply.correlation_id()),
         (b"Seen"[..].into(), b"order-1"[..].into())
     );
-    assert_eq!(
-        format!("{:?}", reply.headers()),
-        "a=v; b=v; streamlane-request=v; d=v; e=v"
-    );
+    assert_eq!(format!("{:?}", reply.headers()), "a=v; b=v; d=v; e=v");
 
     engine.trace_with(move || Some(trace(3))).unwrap();
     let reply = requester.request(&request, WAIT_TIMEOUT).unwrap();
