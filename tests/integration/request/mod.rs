@@ -4,6 +4,7 @@ mod deadlines;
 mod faults;
 mod replies;
 mod reply_streams;
+mod side_effects;
 
 use std::time::Duration;
 
