@@ -4,9 +4,10 @@
 //! `STREAMLANE_WRITE=1`, the test adds the file of this version if it is missing. **Never replace the file of a published
 //! release:** if it fails, so would an upgrade.
 //!
-//! `latest` has its own snapshots, of a topic with `keep_latest`.
+//! `latest`, `packed` and `requests` have their own snapshots.
 
 mod latest;
+mod packed;
 mod record;
 mod requests;
 mod service;
