@@ -107,6 +107,12 @@ impl Chunk {
         self.args.len() + self.packer.bytes()
     }
 
+    /// Returns the size that selects the timeout. Growth does not count, so that it leaves time for a resend.
+    pub(super) fn bytes_without_growth(&self) -> usize {
+        let has_grown = self.max_messages > CHUNK_MESSAGES && self.len() > 1;
+        self.bytes() / if has_grown { PACKED_GROWTH } else { 1 }
+    }
+
     /// Returns the number of messages, including rejected ones.
     pub(super) fn len(&self) -> usize {
         self.messages.len()

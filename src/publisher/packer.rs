@@ -13,6 +13,8 @@ use crate::wire::{
 
 /// The longest header of a message in a block: `*12\r\n`.
 const MAX_HEADER_BYTES: usize = 5;
+/// Bounds the arguments of a script. A full chunk has fewer entries, but a resend adds the messages that were not admitted.
+const MAX_COMMAND_ENTRIES: u8 = 32;
 
 /// The place of a message in a chunk.
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +32,7 @@ pub(super) struct Packer {
     entries: Vec<PackedEntry>,
     len: usize,
     commands: Vec<PackedCommand>,
-    /// By partition, the index of its command.
+    /// By partition, the index of its last command.
     command_of: Vec<Option<usize>>,
     bytes: usize,
     /// One encoded message, or one compressed block.
@@ -46,10 +48,11 @@ struct PackedEntry {
     next: Option<usize>,
 }
 
-/// The entries of one partition.
+/// Consecutive entries of one partition.
 struct PackedCommand {
     partition: u32,
     messages: u32,
+    entries: u8,
     first: usize,
     last: usize,
 }
@@ -124,7 +127,7 @@ impl Packer {
         }
     }
 
-    /// Starts an entry, and its command unless that is `known`. Returns the command.
+    /// Starts an entry, and its command unless the `known` one has room. Returns the command.
     #[inline(never)]
     fn add_entry(&mut self, partition: u32, known: Option<usize>) -> usize {
         let entry = self.len;
@@ -133,7 +136,8 @@ impl Packer {
             self.entries.push(PackedEntry::default());
         }
 
-        if let Some(index) = known {
+        if let Some(index) = known.filter(|i| self.commands[*i].entries < MAX_COMMAND_ENTRIES) {
+            self.commands[index].entries += 1;
             let previous = mem::replace(&mut self.commands[index].last, entry);
             self.entries[previous].next = Some(entry);
             return index;
@@ -143,6 +147,7 @@ impl Packer {
         self.commands.push(PackedCommand {
             partition,
             messages: 0,
+            entries: 1,
             first: entry,
             last: entry,
         });
@@ -160,7 +165,6 @@ impl Packer {
             let start = out.len();
             encoder.packed_args(out, command.partition);
 
-            let mut entries = 0;
             for index in iter::successors(Some(command.first), |i| self.entries[*i].next) {
                 let entry = &self.entries[index];
                 let table = self.table.get_or_insert_with(CompressTable::small);
@@ -168,10 +172,9 @@ impl Packer {
                 resp::arg_number(out, entry.count.into());
                 resp::arg(out, name);
                 resp::arg(out, block);
-                entries += 1;
             }
 
-            let call = ScriptCall::packed(entries);
+            let call = ScriptCall::packed(command.entries);
             each(command.partition, command.messages, call, start..out.len());
         }
         self.clear();

@@ -16,7 +16,7 @@ local ms = packed_ms(state)
 local offset = state['entries-added']
 local added = offset
 for i = 2, last, 3 do added = added + ARGV[i] end
-if keep > 0 then trim_packed(stream, state, added - keep) end
+if keep > 0 then trim_packed(stream, state, added - keep, nil, (last + 1) / 3) end
 
 local id
 for i = 2, last, 3 do

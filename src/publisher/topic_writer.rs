@@ -250,7 +250,7 @@ impl TopicWriter {
     /// Sends the chunk, and prepares the next one from `later` while the server works. Returns whether every message has
     /// succeeded. If not, the next chunk must be discarded.
     fn exchange(&mut self, encoder: &Encoder, later: &[Record<'_>], deadline: Deadline) -> bool {
-        let timeouts = timeouts(self.pipeline.next.bytes(), deadline);
+        let timeouts = timeouts(self.pipeline.next.bytes_without_growth(), deadline);
         let in_flight = self
             .pipeline
             .send(&mut self.connection, encoder, timeouts, true);

@@ -19,7 +19,8 @@ use streamlane::{
 
 use crate::support::{
     cluster::move_slowly,
-    harness::PrivateCluster,
+    harness::{PrivateCluster, StubResponse},
+    proxy::{forward, has_arg, intercepting_proxy},
     replication::{Replicated, host_list},
     *,
 };
@@ -510,6 +511,20 @@ fn publishes_share_the_deletion_of_many_large_entries() {
         let steps = fixture.trim_steps(|| drop(fixture.publish(0..3, 1)));
         assert_eq!(steps, expected);
         assert_eq!(fixture.lengths(), (11, 11));
+    }
+}
+
+#[test]
+fn batch_deletes_as_many_single_messages_as_it_adds() {
+    for (size, count) in [(1000, 1200), (4000, 400), (20_000, 100)] {
+        let dropping = of_format(Packed).when_full(WhenFull::DropOldest);
+        let fixture = Fixture::new(dropping.max_len(count.into()));
+        fixture.append_old(count, &[size]);
+
+        let records = vec![Record::new("T", "x".repeat(size as usize)); count as usize];
+        let publisher = fixture.streams.publisher(&fixture.topic).unwrap();
+        assert!(publisher.send_batch(&records).iter().all(Result::is_ok));
+        assert_eq!(fixture.lengths().0, u64::from(count), "{size} bytes");
     }
 }
 
@@ -1070,6 +1085,95 @@ fn spread_topic_keeps_its_order_while_a_slot_moves_and_a_node_is_paused() {
     let seen = seen.all();
     assert_eq!(seen.len(), 3600);
     assert_eq!(seen.iter().find(|(n, body)| n != body), None);
+}
+
+/// Returns `count` messages of `size` bytes that cannot be compressed.
+fn random_records(count: usize, size: usize) -> Vec<Record<'static>> {
+    let mut state = 1_u64;
+    let mut byte = || {
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1);
+        state.to_be_bytes()[0]
+    };
+    let record = |_| Record::new("T", (0..size).map(|_| byte()).collect::<Vec<_>>());
+    (0..count).map(record).collect()
+}
+
+/// Asserts that each message has succeeded, and has its index as its offset.
+fn assert_consecutive(acks: Vec<Result<publisher::PublishAck>>) {
+    for (offset, ack) in (1..).zip(acks) {
+        assert_eq!(ack.unwrap().id.seq(), offset);
+    }
+}
+
+#[test]
+fn batch_of_many_entries_is_sent_when_its_node_is_back() {
+    let cluster = PrivateCluster::start(3, 0).unwrap();
+    let topic = of_format(Packed).partitions(6).co_locate_partitions(false);
+    let settings = Settings::default().url(cluster.url());
+    let settings = settings.with_topic("t", topic.max_backlog(100));
+    let streams = Streams::open(settings.publish_timeout(TOO_LONG)).unwrap();
+    let publisher = streams.publisher("t").unwrap();
+
+    let home = cluster.owner("re:m:{t}").unwrap();
+    let owner = |p| cluster.owner(&format!("re:s:t:{p}")).unwrap();
+    let partition = (0..6).find(|p| owner(*p).port() != home.port()).unwrap();
+    let node = owner(partition);
+    let other = Record::new("T", "").partition((partition + 1) % 6);
+    publisher.send(&other).unwrap();
+    node.stop().unwrap();
+
+    // A failed batch uses up the credit. The next one is not admitted, so its messages add no bytes to their chunk.
+    let records = vec![Record::new("T", "x".repeat(20_000)).partition(partition); 300];
+    let impatient = publisher.clone().with_timeout(SHORT);
+    assert!(impatient.send_batch(&records[..5])[0].is_err());
+
+    thread::scope(|scope| {
+        let acks = scope.spawn(|| publisher.send_batch(&records));
+        thread::sleep(SHORT);
+        node.restart().unwrap();
+        assert_consecutive(acks.join().unwrap());
+    });
+
+    let entries = run_command(node, &["XLEN", &format!("re:s:t:{partition}")]);
+    assert_eq!(entries.text(), "300");
+}
+
+#[test]
+fn grown_chunk_is_resent_if_its_connection_becomes_silent() {
+    let fixture = Fixture::new(of_format(Packed));
+    let mut has_dropped = false;
+    let proxy = intercepting_proxy(&fixture.server, move |args, _| {
+        let drops = !has_dropped && args.iter().map(Vec::len).sum::<usize>() > 300_000;
+        has_dropped |= drops;
+        drops.then_some(StubResponse::Nothing)
+    });
+
+    let settings = Settings::default().url(proxy.url());
+    let streams = Streams::open(settings.publish_timeout(4 * SECOND)).unwrap();
+    let publisher = streams.publisher(&fixture.topic).unwrap();
+    assert_consecutive(publisher.send_batch(&random_records(200, 10_000)));
+    assert_eq!(fixture.lengths().0, 200);
+}
+
+#[test]
+fn lost_reply_is_resolved_after_the_first_entries_of_its_command_are_trimmed() {
+    let fixture = Fixture::new(of_format(Packed));
+    let key = fixture.key.clone();
+    let proxy = intercepting_proxy(&fixture.server, move |args, client| {
+        if !has_arg(args, "lz4") || matches!(forward(client, args), testing::Reply::Error(_)) {
+            return None;
+        }
+        client.command(&["XTRIM", &key, "MAXLEN", "1"]).unwrap();
+        Some(StubResponse::Close)
+    });
+
+    let streams = Streams::connect(proxy.url()).unwrap();
+    let publisher = streams.publisher(&fixture.topic).unwrap();
+    let records = vec![Record::new("T", "x".repeat(10_000)); 12];
+    assert_consecutive(publisher.send_batch(&records));
+    assert_eq!(fixture.lengths(), (3, 1));
 }
 
 #[test]

@@ -12,17 +12,19 @@ end
 -- The millisecond of an offset is unknown, so each step deletes the entries of one millisecond, and copies
 -- the next entry. A call takes 16 steps, or up to 128 within `MAX_BYTES`, which take about a millisecond.
 -- Fewer would not keep up with a publisher of small entries. The next call deletes the rest.
-local function trim_packed(stream, state, upto, before)
+-- `scale` multiplies these limits. A publisher passes the number of entries that it adds.
+local function trim_packed(stream, state, upto, before, scale)
+  scale = scale or 1
   local first = state['first-entry']
   local entries = 0
   local bytes = 0
-  for step = 1, 128 do
+  for step = 1, 128 * scale do
     if not first or upto < 1 then break end
     for _, text in ipairs(first[2]) do bytes = bytes + #text end
 
     -- The other entries of a millisecond are not read. Each counts as a full stream node.
     local unread = entries - (step - 1)
-    if step > 16 and bytes + 4096 * unread > MAX_BYTES then break end
+    if step > 16 * scale and bytes + 4096 * unread > MAX_BYTES * scale then break end
 
     local bound = string.format('%s-%.0f', string.match(first[1], '^%d+'), upto + 1)
     if before and id_less(before, bound) then bound = before end
