@@ -139,6 +139,7 @@ macro_rules! pages {
 [operations#dashboard]: crate::guide::operations#dashboard
 [operations#logs]: crate::guide::operations#logs
 [other languages#java-clients]: crate::guide::other_languages#java-clients
+[other languages#requests]: crate::guide::other_languages#requests
 [performance#durable-publishing]: crate::guide::performance#durable-publishing
 [performance#other-results]: crate::guide::performance#other-results
 [performance#packed-topics]: crate::guide::performance#packed-topics
