@@ -95,7 +95,8 @@ struct Pass {
 /// A chunk whose commands each have a reply or an error.
 #[must_use]
 pub(super) struct Received {
-    /// Whether the primary has every message. If so, another chunk can be sent before [`Pipeline::finish`].
+    /// Whether the primary has every message, and the connection is reusable. If so, another chunk can be sent before
+    /// [`Pipeline::finish`].
     pub(super) is_stored: bool,
     timeouts: Timeouts,
     wait_until: Option<Deadline>,
@@ -371,7 +372,7 @@ impl Pipeline {
         release_if_large(&mut self.args);
         release_if_large(&mut self.out);
         Received {
-            is_stored,
+            is_stored: is_stored && is_reusable(connection),
             timeouts,
             wait_until,
             first_wait,
@@ -407,7 +408,7 @@ impl Pipeline {
 
         self.collect(results);
         self.clear_sent();
-        is_stored && connection.connection().is_ok()
+        is_stored && is_reusable(connection)
     }
 
     /// Groups the commands that have no result into transactions, and assigns their stamps. Returns `false` if there
@@ -679,6 +680,11 @@ impl Pipeline {
             .and_then(parse)
             .inspect_err(|e| connection.on_error(e))
     }
+}
+
+/// Returns whether the connection is open and has no unsolicited data, which the next chunk would read as its replies.
+fn is_reusable(connection: &TopicConnection) -> bool {
+    connection.connection().is_ok_and(|c| !c.has_unread_data())
 }
 
 /// Reads the replies to the commands of a chunk.

@@ -17,6 +17,7 @@ use crate::{
     metrics::PublishCounter,
     net::STOP,
     publisher::{
+        chunk::CHUNK_BYTES,
         encoder::Encoder,
         pipeline::Pipeline,
         recovery::{RoutedResult, SendResult, resolve},
@@ -41,6 +42,9 @@ const MAX_CHUNKS_PER_WAIT: usize = 8;
 
 /// Under a backlog, the sender holds at most this many batches.
 const MAX_BATCHES: usize = 8;
+
+/// Only a chunk with a large message exceeds this size. Its write can block for long, so earlier messages complete first.
+const LARGE_CHUNK_BYTES: usize = 4 * CHUNK_BYTES;
 
 /// How often an idle sender checks the queue while a cluster node is unreachable.
 /// New messages for the other nodes wait up to this long.
@@ -352,6 +356,9 @@ impl BatchSender {
                     .finish(received, &mut self.connection, encoder, &mut self.results);
             if !has_succeeded || !self.may_send_next(encoder) {
                 return;
+            }
+            if self.pipeline.next.bytes() > LARGE_CHUNK_BYTES {
+                self.complete(true);
             }
             unconfirmed_chunks = 0;
             *started_ms = clock::coarse_ms();
