@@ -118,33 +118,31 @@ struct SendMode {
     has_scripts: bool,
 }
 
-impl Command {
-    fn script(&self) -> Option<*const Script> {
-        match self.kind {
-            CommandKind::Xadd(_) => None,
-            CommandKind::Script(call) => Some(call.script),
-        }
+fn script_of(command: &Command) -> Option<*const Script> {
+    match command.kind {
+        CommandKind::Xadd(_) => None,
+        CommandKind::Script(call) => Some(call.script),
     }
+}
 
-    fn is_deduplicated(&self) -> bool {
-        self.script() == Some(&raw const PUBLISH_DEDUPED)
-    }
+fn is_deduplicated(command: &Command) -> bool {
+    script_of(command) == Some(&raw const PUBLISH_DEDUPED)
+}
 
-    /// Parses the reply and counts the messages.
-    #[inline(always)]
-    fn set_reply(&mut self, encoder: &Encoder, head: Head, text: &[u8]) -> Result<()> {
-        let ack = if self.is_deduplicated() {
-            dedupe::parse_reply(encoder, head, text, self.partition)?
-        } else {
-            PublishAck::new(encoder.parse_id(head, text, self.partition, self.messages)?)
-        };
-        encoder
-            .context()
-            .trace
-            .record_stored(self.partition, ack.id);
-        self.ack = Some(ack);
-        Ok(())
-    }
+/// Parses the reply and counts the messages.
+#[inline(always)]
+fn set_reply(command: &mut Command, encoder: &Encoder, head: Head, text: &[u8]) -> Result<()> {
+    let ack = if is_deduplicated(command) {
+        dedupe::parse_reply(encoder, head, text, command.partition)?
+    } else {
+        PublishAck::new(encoder.parse_id(head, text, command.partition, command.messages)?)
+    };
+    encoder
+        .context()
+        .trace
+        .record_stored(command.partition, ack.id);
+    command.ack = Some(ack);
+    Ok(())
 }
 
 impl Pipeline {
@@ -472,10 +470,10 @@ impl Pipeline {
             }
 
             // A retry after `NOSCRIPT` keeps the order only if all commands of the transaction fail together.
-            let script_of = |planned: &PlannedCommand| self.commands[planned.index].script();
-            let script = script_of(&transaction[0]);
+            let script_at = |planned: &PlannedCommand| script_of(&self.commands[planned.index]);
+            let script = script_at(&transaction[0]);
             let has_one_script =
-                script.is_some() && transaction.iter().all(|p| script_of(p) == script);
+                script.is_some() && transaction.iter().all(|p| script_at(p) == script);
             let is_indivisible = is_single || self.has_transactions == Some(true);
             let may_fail = mode.is_atomic && is_indivisible && has_one_script;
 
@@ -642,7 +640,7 @@ impl Pipeline {
                 }
                 (ack, Some(e)) => SendResult::InDoubt(Box::new(Doubt {
                     distance: command.place.distance + later,
-                    is_deduplicated: command.is_deduplicated(),
+                    is_deduplicated: is_deduplicated(command),
                     ack,
                     socket: command.socket,
                     ..Doubt::new(self.stamps[command.place.stamp as usize], e.clone())
@@ -820,7 +818,7 @@ impl Replies<'_> {
 
     fn read_command(&mut self, command: &mut Command) {
         let encoder = self.encoder;
-        match self.read(|reply| command.set_reply(encoder, reply.head(), reply.contents())) {
+        match self.read(|reply| set_reply(command, encoder, reply.head(), reply.contents())) {
             Ok(()) => command.socket = self.write_socket(),
             Err(e) if self.mode.has_scripts && is_missing_script(&e) => {
                 self.next_mode.has_scripts = false;
@@ -888,7 +886,7 @@ fn parse_exec_reply(
             return Err(invalid());
         };
         let command = &mut commands[planned.index];
-        if let Err(e) = command.set_reply(encoder, head, text.of(reply.bytes())) {
+        if let Err(e) = set_reply(command, encoder, head, text.of(reply.bytes())) {
             command.error = Some(encoder.add_context(e, command.partition));
         }
     }

@@ -340,7 +340,8 @@ impl BatchSender {
             if !self.results.is_empty() {
                 self.complete(true);
             }
-            if self.has_backlog() {
+            // After a failed write, messages stay in the queue, where `reclaim` and `drop_oldest` can remove them.
+            if self.has_backlog() && self.connection.connection().is_ok() {
                 self.prepare_next(encoder);
             }
 

@@ -10,6 +10,7 @@ use std::{
 };
 
 use streamlane::{
+    admin::entries::StoredEntry,
     config::{BufferedPublisherSettings, EntryFormat, TopicSettings},
     publisher::Partitioner,
     testing::{self, Client, Direction, PrivateServer, Relay},
@@ -164,7 +165,7 @@ fn prepared_chunk_does_not_overtake_one_that_fails() {
                 chunks.load(SeqCst) > 3,
                 "{case}: no chunk follows the fault"
             );
-            assert_stored(&Streams::connect(&server.url()).unwrap(), &ids, &case);
+            assert_stored(&Streams::connect(server.url()).unwrap(), &ids, &case);
         }
     });
 }
@@ -304,8 +305,8 @@ fn unsolicited_reply_is_not_matched_to_the_next_chunk() {
             }
         };
 
-        let stored = stored_messages(&Streams::connect(&server.url()).unwrap(), "t", 0).unwrap();
-        let stored: Vec<_> = stored.iter().map(|m| m.id()).collect();
+        let stored = stored_messages(&Streams::connect(server.url()).unwrap(), "t", 0).unwrap();
+        let stored: Vec<_> = stored.iter().map(StoredEntry::id).collect();
         assert_eq!(ids, stored, "{api:?}");
     }
 }
