@@ -78,7 +78,8 @@ impl Chunk {
         self.args.clear();
         self.packer.begin(encoder);
 
-        let grows = may_grow && encoder.partitions() <= MAX_PARTITIONS_TO_GROW;
+        // Trimming for a larger chunk can hold the server for too long.
+        let grows = may_grow && encoder.partitions() <= MAX_PARTITIONS_TO_GROW && !encoder.trims();
         (self.max_messages, self.max_bytes) = match encoder.kind() {
             AppendKind::Packed if grows => {
                 (PACKED_GROWTH * CHUNK_MESSAGES, PACKED_GROWTH * CHUNK_BYTES)

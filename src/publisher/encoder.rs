@@ -516,9 +516,13 @@ impl Encoder {
 
     /// Encodes the key and arguments of [`ScriptCall::packed`] that precede the entries.
     pub(super) fn packed_args(&self, out: &mut Vec<u8>, partition: u32) {
-        let trims = self.limits.append_trim() != Trim::None;
         resp::arg(out, self.stream(partition));
-        resp::arg_number(out, if trims { self.limits.max_len } else { 0 });
+        resp::arg_number(out, if self.trims() { self.limits.max_len } else { 0 });
+    }
+
+    /// Returns whether an append also deletes the oldest messages.
+    pub(super) fn trims(&self) -> bool {
+        self.limits.append_trim() != Trim::None
     }
 
     /// Encodes the part of an `XADD` that precedes its `pairs` fields.

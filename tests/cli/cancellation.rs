@@ -147,7 +147,7 @@ fn ctrl_c_finishes_a_batch_of_lines_and_ends_a_wait_for_input() {
 
 #[test]
 fn ctrl_c_reports_the_published_lines_if_more_input_is_ready() {
-    const BATCH: usize = 8192;
+    const BATCH: usize = 2048;
 
     // The second batch takes long to read and parse. The proxy holds it until the signal is sent.
     let json = |body, padding| {

@@ -26,8 +26,9 @@ use crate::{
     },
 };
 
-/// Lines per batch. It has several chunks, so that one is encoded while the server stores another.
-const BATCH_LINES: usize = 8192;
+/// Lines per batch. It has several chunks, so that one is encoded while the server stores another. A partition can exceed
+/// its backlog limit by one batch.
+const BATCH_LINES: usize = 2048;
 const INPUT_BUFFER_BYTES: usize = 1 << 20;
 
 /// Publish one message, or one per line of standard input
