@@ -140,9 +140,9 @@ macro_rules! pages {
 [operations#logs]: crate::guide::operations#logs
 [other languages#java-clients]: crate::guide::other_languages#java-clients
 [other languages#requests]: crate::guide::other_languages#requests
+[performance#bulk-writes]: crate::guide::performance#bulk-writes
 [performance#durable-publishing]: crate::guide::performance#durable-publishing
 [performance#other-results]: crate::guide::performance#other-results
-[performance#packed-topics]: crate::guide::performance#packed-topics
 [performance#persistence]: crate::guide::performance#persistence
 [performance#running-the-benchmarks]: crate::guide::performance#running-the-benchmarks
 [performance#the-latest-message-per-key]: crate::guide::performance#the-latest-message-per-key
