@@ -21,15 +21,16 @@ mod requester;
 mod server_clock;
 
 pub(crate) use self::{
-    backend::{RedisBackend, ReplyBackend},
+    backend::RedisBackend,
     replier::{Replier, ReplierSlot},
+};
+#[cfg(feature = "testing")]
+pub(crate) use self::{
+    backend::ReplyBackend,
+    requester::{check_request, no_reply_error},
+    server_clock::TimeRange,
 };
 pub use self::{
     reply::Reply,
     requester::{Request, Requester},
-};
-#[cfg(feature = "testing")]
-pub(crate) use self::{
-    requester::{check_request, no_reply_error},
-    server_clock::TimeRange,
 };
