@@ -14,9 +14,9 @@ section! {
         /// arrive during a write form the next batch.
         linger: Option<Duration> = None, Opt(duration(Duration::ZERO, HOUR)),
             set(time: Duration) Some(time);
-        /// Maximum number of messages queued in memory, including their bodies. The sender holds `batch_size` more, and
-        /// under a backlog also the messages that it is sending, at most eight times `batch_size` in all. While a partition is full or its cluster node is unreachable, up to
-        /// about twice this number are held.
+        /// Maximum number of messages queued in memory, including their bodies. The sender holds up to `batch_size` more.
+        /// Under a backlog, it holds up to eight batches, if they fit into a tenth of this number or it waits for replicas.
+        /// While a partition is full or its cluster node is unreachable, up to about twice this number are held.
         buffer_size: u32 = 100_000, integer(1, 10_000_000);
         /// The action when the buffer is full. If true, the oldest queued message is dropped. If
         /// false, the caller blocks for up to `publish_timeout`.

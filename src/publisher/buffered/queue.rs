@@ -64,15 +64,27 @@ pub(super) enum OverflowPolicy {
     DropOldest,
 }
 
+/// Returns how many messages the sender can hold under a backlog. They are out of reach of `drop_oldest` and `reclaim`, so
+/// a small buffer allows only one batch, unless several must share a wait for replicas.
+pub(super) fn max_held(settings: &BufferedPublisherSettings, shares_waits: bool) -> usize {
+    let batch = settings.batch_size as usize;
+    let most = 8 * batch;
+
+    if shares_waits {
+        most
+    } else {
+        (settings.buffer_size as usize / 10).clamp(batch, most)
+    }
+}
+
 impl SharedQueue {
     pub(super) fn new(context: PublishContext, settings: BufferedPublisherSettings) -> Self {
         let capacity = settings.buffer_size as usize;
-        let batch = settings.batch_size as usize;
         let (queue, messages) = bounded(capacity);
         let interrupt = Arc::<Interrupt>::default();
 
         Self {
-            pool: BufferPool::new(capacity + batch + SPARE_BUFFERS),
+            pool: BufferPool::new(capacity + max_held(&settings, false) + SPARE_BUFFERS),
             notifier: Notifier::new(Arc::clone(&interrupt)),
             accounting: Mutex::new(Accounting::new(messages)),
             completed: Condvar::new(),

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use super::{
     accounting::{CompletedRange, Completion},
     deferred::DeferredMessages,
-    queue::SharedQueue,
+    queue::{SharedQueue, max_held},
     queued_message::{BoxedMessage, QueuedMessage},
 };
 use crate::{
@@ -39,9 +39,6 @@ const FSYNC_WAIT: Duration = Duration::from_secs(2);
 
 /// Under a backlog, this many chunks share one wait. The replicas then apply a chunk while the primary stores the next.
 const MAX_CHUNKS_PER_WAIT: usize = 8;
-
-/// Under a backlog, the sender holds at most this many batches.
-const MAX_BATCHES: usize = 8;
 
 /// Only a chunk with a large message exceeds this size. Its write can block for long, so earlier messages complete first.
 const LARGE_CHUNK_BYTES: usize = 4 * CHUNK_BYTES;
@@ -367,16 +364,17 @@ impl BatchSender {
     }
 
     /// Returns whether there are messages for another chunk.
-    fn has_backlog(&self) -> bool {
+    fn has_backlog(&mut self) -> bool {
         let has_waiting = self.batch.len() > self.results.len() + self.pipeline.len();
         !self.deferred.is_active() && (has_waiting || self.can_take_batch())
     }
 
     /// Returns whether a whole batch is queued, and the sender has room for it.
-    fn can_take_batch(&self) -> bool {
+    fn can_take_batch(&mut self) -> bool {
         let size = self.shared.settings.batch_size as usize;
         let held = self.batch.len() - self.results.len();
-        held + size <= MAX_BATCHES * size && self.shared.queue.len() >= size
+        let max = max_held(&self.shared.settings, self.connection.needs_wait());
+        held + size <= max && self.shared.queue.len() >= size
     }
 
     /// Fills the next chunk. Takes a batch from the queue only when the chunk needs it, which bounds the memory.
