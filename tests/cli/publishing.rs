@@ -271,7 +271,7 @@ fn publishing_lines_to_a_full_topic_names_the_lines_that_are_missing() {
     let output = run_with(
         &server,
         &["publish", "t", "--type", "T", "--lines"],
-        "x\n".repeat(600).as_bytes(),
+        "x\n".repeat(3000).as_bytes(), // More than one batch.
     );
     let stored = ids(&server, "re:s:{t}:0");
     assert_eq!(
