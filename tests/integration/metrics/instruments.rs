@@ -528,6 +528,39 @@ fn replicas(peaks: &mut Peaks) {
     peaks.wait_for_nonzero(&streams, &["streams.replicas.in_sync"]);
 }
 
+fn requests(peaks: &mut Peaks) {
+    let server = server();
+    let topic = "m-requests";
+    let streams = open(&server.url(), topic, 1);
+    let requester = streams.requester(topic).unwrap();
+    let ask = |body, timeout| requester.request(&Record::new("T", body), timeout);
+
+    // The first of these expires, and the second cannot be replied to.
+    let name = "0123456789abcdef0123456789abcdef";
+    set_wrong_type(&server, &format!("re:rp:{{{topic}}}:{name}"));
+    let publisher = streams.publisher(topic).unwrap();
+    for timeout_us in [1, 600_000_000] {
+        let header = format!("{name} 1 {timeout_us}");
+        let request = Record::new("T", "").header("streamlane-request", header);
+        publisher.send(&request).unwrap();
+    }
+    ask("", SHORT).unwrap_err();
+
+    let builder = streams.consumer(topic).name("c");
+    let builder = builder.reply_handler_factory(|_| {
+        |m| match m.body() {
+            b"reject" => Err(Failure::reject("no funds")),
+            b"park" => Err(LedgerDown).or_dead_letter(),
+            _ => Ok(Record::new("T", "")),
+        }
+    });
+    let _consumer = builder.start().unwrap();
+    for body in ["reject", "park"] {
+        ask(body, WAIT_TIMEOUT).unwrap_err();
+    }
+    peaks.observe(&streams.metrics());
+}
+
 #[test]
 fn every_metric_becomes_nonzero() {
     let mut peaks = Peaks::default();
@@ -539,6 +572,7 @@ fn every_metric_becomes_nonzero() {
     gaps(&mut peaks);
     trimming(&mut peaks);
     replicas(&mut peaks);
+    requests(&mut peaks);
     let names = Metrics::instruments().map(|i| i.name);
     let unseen: Vec<_> = names.filter(|name| !peaks.is_seen(name)).collect();
     assert!(unseen.is_empty(), "{unseen:?}");
