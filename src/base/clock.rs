@@ -58,9 +58,16 @@ pub(crate) fn boot_ms() -> u64 {
 }
 
 /// Like [`boot_ms`], in microseconds.
+#[cfg(not(all(test, loom)))]
 pub(crate) fn boot_us() -> u64 {
-    let t = rustix::time::clock_gettime(super::os::BOOT_CLOCK);
+    let t = clock_gettime(super::os::BOOT_CLOCK);
     t.tv_sec.cast_unsigned() * 1_000_000 + t.tv_nsec.cast_unsigned() / 1000
+}
+
+/// Constant under loom, like [`now`].
+#[cfg(all(test, loom))]
+pub(crate) fn boot_us() -> u64 {
+    precise_us()
 }
 
 /// Constant under loom, like [`now`].
