@@ -226,6 +226,16 @@ impl DeadLetter {
         self.field(b"k")
     }
 
+    /// Returns the correlation ID, if present.
+    pub fn correlation_id(&self) -> Option<&[u8]> {
+        self.field(b"c")
+    }
+
+    /// Returns the publisher's W3C trace context, if present.
+    pub fn traceparent(&self) -> Option<&[u8]> {
+        self.field(b"p")
+    }
+
     /// Returns `true` if the topic consists of [existing streams](crate::guide::existing_streams). Returns `false`
     /// once the topic is deleted.
     pub fn is_from_existing_stream(&self) -> bool {
@@ -399,10 +409,32 @@ impl DeadLetters {
     /// Fails if Redis is unreachable or returns an error, or if an entry is not a valid dead
     /// letter.
     pub fn page(&self, from: Option<StreamId>, limit: usize) -> Result<Page<DeadLetter>> {
+        self.read_page(from, limit, Order::OldestFirst)
+    }
+
+    /// Like [`page`](Self::page), but returns the newest dead letters first.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`page`](Self::page).
+    pub fn page_newest_first(
+        &self,
+        from: Option<StreamId>,
+        limit: usize,
+    ) -> Result<Page<DeadLetter>> {
+        self.read_page(from, limit, Order::NewestFirst)
+    }
+
+    fn read_page(
+        &self,
+        from: Option<StreamId>,
+        limit: usize,
+        order: Order,
+    ) -> Result<Page<DeadLetter>> {
         self.operation.run("list dead letters", |client| {
             let mut entries = Vec::new();
             let mut bytes = 0;
-            let mut cursor = self.cursor(client, from)?;
+            let mut cursor = self.cursor(client, from, order)?;
             let next = loop {
                 match cursor.next(client)? {
                     Some(letter) if entries.len() < limit && bytes < MAX_PAGE_BYTES => {
@@ -426,9 +458,8 @@ impl DeadLetters {
     ///
     /// Same as [`page`](Self::page).
     pub fn get(&self, id: StreamId) -> Result<Option<DeadLetter>> {
-        self.operation.run("show a dead letter", |client| {
-            Ok(self.read(client, id, id, 1)?.pop())
-        })
+        self.operation
+            .run("show a dead letter", |client| self.read_one(client, id))
     }
 
     /// Counts the matching dead letters.
@@ -454,7 +485,7 @@ impl DeadLetters {
                 }
             }
 
-            let mut cursor = self.cursor(client, None)?;
+            let mut cursor = self.cursor(client, None, Order::OldestFirst)?;
             let mut n = 0;
             while cursor.next(client)?.is_some() {
                 n += 1;
@@ -493,7 +524,7 @@ impl DeadLetters {
     pub fn delete_all(&self) -> Result<u64> {
         let mut n = 0;
         let result = self.operation.run("delete dead letters", |client| {
-            let mut cursor = self.cursor(client, None)?;
+            let mut cursor = self.cursor(client, None, Order::OldestFirst)?;
             let mut ids = Vec::with_capacity(DELETE_CHUNK);
             loop {
                 let letter = cursor.next(client)?;
@@ -561,7 +592,7 @@ impl DeadLetters {
                 if !client.context.report_progress(done.total()) {
                     break;
                 }
-                match self.read(client, *id, *id, 1)?.pop() {
+                match self.read_one(client, *id)? {
                     Some(letter) => done.add(self.replay_counted(client, &letter, budget)?),
                     None => done.not_found.push(*id),
                 }
@@ -591,7 +622,7 @@ impl DeadLetters {
         }
 
         self.run_replays("replay dead letters", |client, budget| {
-            let mut cursor = self.cursor(client, None)?;
+            let mut cursor = self.cursor(client, None, Order::OldestFirst)?;
             let interval = Duration::from_secs(1) / per_second;
             let pause = Interrupt::default();
             let mut due = clock::now();
@@ -641,28 +672,41 @@ impl DeadLetters {
         &self,
         client: &mut TopicClient<'_>,
         from: Option<StreamId>,
+        order: Order,
     ) -> Result<DeadLetterCursor<'_>> {
         let (first, end) = self.filter.range();
+        let (first, end) = match (from, order) {
+            (None, _) => (first, end),
+            (Some(from), Order::OldestFirst) => (first.max(from), end),
+            (Some(from), Order::NewestFirst) => (first, end.min(from)),
+        };
         let last = client.run(&commands::last_id(self.stream_key()))?;
         Ok(DeadLetterCursor {
             query: self,
-            from: from.max(Some(first)),
-            end: last.min(Some(end)),
+            range: last.map(|last| (first, end.min(last))),
+            order,
             count: INITIAL_COUNT,
             buffered: Vec::new().into_iter(),
         })
+    }
+
+    fn read_one(&self, client: &mut TopicClient<'_>, id: StreamId) -> Result<Option<DeadLetter>> {
+        Ok(self.read(client, (id, id), Order::OldestFirst, 1)?.pop())
     }
 
     /// Reads dead letters and their replay records, ignoring filters.
     fn read(
         &self,
         client: &mut TopicClient<'_>,
-        min: StreamId,
-        max: StreamId,
+        (min, max): (StreamId, StreamId),
+        order: Order,
         count: usize,
     ) -> Result<Vec<DeadLetter>> {
         let (stream, records) = self.keys();
-        let entries = client.run(&commands::xrange(&stream, min, max, count))?;
+        let entries = client.run(&match order {
+            Order::OldestFirst => commands::xrange(&stream, min, max, count),
+            Order::NewestFirst => commands::xrevrange(&stream, max, min, count),
+        })?;
         if entries.is_empty() {
             return Ok(Vec::new());
         }
@@ -714,14 +758,19 @@ fn replayed_id(record: &[u8]) -> Option<StreamId> {
     StreamId::parse(record.split(|b| *b == b' ').nth(1)?)
 }
 
-/// A paging cursor over the matching dead letters, oldest first.
+#[derive(Clone, Copy)]
+enum Order {
+    OldestFirst,
+    NewestFirst,
+}
+
+/// A paging cursor over the matching dead letters.
 struct DeadLetterCursor<'a> {
     query: &'a DeadLetters,
-    /// The start of the next read, or `None` at the end.
-    from: Option<StreamId>,
-    /// The last ID to read, or `None` if the stream is empty.
-    end: Option<StreamId>,
-    /// The `COUNT` of the next `XRANGE`.
+    /// The lowest and the highest ID that are still to be read, or `None` at the end.
+    range: Option<(StreamId, StreamId)>,
+    order: Order,
+    /// The `COUNT` of the next read.
     count: usize,
     buffered: std::vec::IntoIter<DeadLetter>,
 }
@@ -732,13 +781,17 @@ impl DeadLetterCursor<'_> {
             if let Some(letter) = self.buffered.find(|l| self.query.filter.matches(l)) {
                 return Ok(Some(letter));
             }
-            let Some((from, end)) = self.from.zip(self.end).filter(|(from, end)| from <= end)
-            else {
+            let Some((min, max)) = self.range.filter(|(min, max)| min <= max) else {
                 return Ok(None);
             };
 
-            let letters = self.query.read(client, from, end, self.count)?;
-            self.from = letters.get(self.count - 1).map(|last| last.id.next());
+            let letters = self
+                .query
+                .read(client, (min, max), self.order, self.count)?;
+            self.range = letters.get(self.count - 1).map(|last| match self.order {
+                Order::OldestFirst => (last.id.next(), max),
+                Order::NewestFirst => (min, last.id.before()),
+            });
             let sizes = letters
                 .iter()
                 .map(|l| fields_size(&l.fields) + l.error.len());
