@@ -120,6 +120,72 @@ impl Browser {
         self.wait_for("!window.isPrevious && document.readyState == 'complete'");
     }
 
+    /// Presses Tab or Enter.
+    pub(super) fn press(&mut self, key: &str) {
+        let (code, text) = if key == "Tab" { (9, "") } else { (13, "\r") };
+        for kind in ["keyDown", "keyUp"] {
+            let event =
+                json!({ "type": kind, "key": key, "windowsVirtualKeyCode": code, "text": text });
+            self.call("Input.dispatchKeyEvent", &event);
+        }
+    }
+
+    /// Presses Tab until an element that matches the CSS selector has the focus.
+    #[track_caller]
+    pub(super) fn tab_to(&mut self, selector: &str) {
+        let has_focus = format!("document.activeElement.matches({selector:?})");
+        let is_reached = (0..200).any(|_| {
+            self.press("Tab");
+            self.eval(&has_focus) == true
+        });
+        assert!(
+            is_reached,
+            "{selector}: {}",
+            self.eval("document.body.innerText")
+        );
+    }
+
+    /// Follows a link with the keyboard.
+    #[track_caller]
+    pub(super) fn follow(&mut self, selector: &str) {
+        self.tab_to(selector);
+        self.eval("window.isPrevious = true");
+        self.press("Enter");
+        self.wait_for("!window.isPrevious && document.readyState == 'complete'");
+    }
+
+    pub(super) fn type_text(&mut self, text: &str) {
+        self.call("Input.insertText", &json!({ "text": text }));
+    }
+
+    /// Presses a copy button with the keyboard, and returns the text that a paste inserts.
+    #[track_caller]
+    pub(super) fn copy(&mut self, selector: &str) -> String {
+        self.tab_to(selector);
+        self.press("Enter");
+        self.wait_for("document.activeElement.hasAttribute('data-copied')");
+
+        self.eval("(window.field = document.body.appendChild(document.createElement('textarea'))).focus()");
+        self.call(
+            "Input.dispatchKeyEvent",
+            &json!({ "type": "keyDown", "commands": ["paste"] }),
+        );
+        self.wait_for("field.value != ''");
+        self.eval("field.remove(); field.value")
+            .as_str()
+            .unwrap()
+            .into()
+    }
+
+    /// Waits until the page shows the text.
+    #[track_caller]
+    pub(super) fn wait_for_text(&mut self, text: &str) {
+        self.wait_for(&format!(
+            "document.body.innerText.includes({})",
+            json!(text)
+        ));
+    }
+
     pub(super) fn emulate(&mut self, width: u32, scheme: &str) {
         let size =
             json!({ "width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false });

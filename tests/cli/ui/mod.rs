@@ -1,6 +1,9 @@
 //! The web dashboard. `incidents` checks the problems that it shows, and `browser` controls Chromium.
 
 mod browser;
+mod interaction;
+mod items;
+mod lists;
 mod metrics;
 
 use std::{
@@ -156,6 +159,10 @@ fn requests_need_a_known_host_the_token_and_valid_parameters() {
         assert_eq!(&response[9..12], status, "{line:.80} {headers}: {response}");
         assert!(response.contains("content-security-policy: default-src 'none';"));
         assert!(response.contains("nosniff") && !response.contains("unsafe-"));
+        assert!(
+            status == "200" || response.contains("\">Back to the "),
+            "{response}"
+        );
     };
     for (host, password, status) in [
         ("ops.example:80", TOKEN, "200"),
@@ -198,6 +205,10 @@ fn requests_need_a_known_host_the_token_and_valid_parameters() {
         ("?topic=lost&list=messages&partition=4294967296", "400"),
         ("?topic=lost&list=messages&partition=4294967295", "200"),
         ("?topic=lost&list=messages&partition=0&from=%3Cb%3E", "400"),
+        ("?topic=lost&list=messages&id=1-0", "400"),
+        ("?topic=lost&list=messages&partition=0&id=1-0", "404"),
+        ("?topic=lost&list=delayed&id=%3Cb%3E&download=0", "404"),
+        ("?topic=lost&list=delayed&download=0", "400"),
     ] {
         check(&local, &format!("GET /{query}"), "Host: localhost", status);
     }
@@ -215,6 +226,7 @@ fn stage_hostile_data(server: &PrivateServer) -> Vec<Consumer> {
     let publisher = streams.publisher(topic).unwrap();
     let body = [HOSTILE.as_bytes(), &vec![0xff; 100_000]].concat();
     let record = Record::new(HOSTILE, &body).key(HOSTILE);
+    let record = record.header(HOSTILE, HOSTILE).correlation_id(HOSTILE);
     publisher.send(&record).unwrap();
     publisher
         .schedule(&record, DeliveryTime::After(hour))
@@ -268,8 +280,13 @@ fn stored_data_is_shown_only_as_text_on_every_page() {
     let mut visited = 0;
     while let Some(query) = queries.get(visited) {
         let page = ui.get(query);
+        let max_len = if query.contains("&id=") {
+            600_000
+        } else {
+            50_000
+        };
         assert!(
-            page.starts_with("HTTP/1.1 200") && page.len() < 50_000,
+            page.starts_with("HTTP/1.1 200") && page.len() < max_len,
             "{query}: {page:.2000}"
         );
 
@@ -277,14 +294,15 @@ fn stored_data_is_shown_only_as_text_on_every_page() {
             assert!(!page.contains(raw), "{query}: {page}");
         }
 
-        for link in links(&page, "<a ") {
-            if !queries.contains(&link) {
+        for link in links(&page, " ") {
+            if !queries.contains(&link) && !link.contains("&download=") && link.contains('=') {
                 queries.push(link);
             }
         }
         visited += 1;
     }
 
+    assert_eq!(queries.iter().filter(|q| q.contains("&id=")).count(), 4);
     assert!(
         HOSTILE_PAGES
             .iter()
@@ -301,6 +319,10 @@ fn lists_show_every_message_once() {
         ("?topic=lost&list=messages&partition=0", "re:s:{lost}:0"),
         (
             "?topic=lost&consumer=billing&list=dead-letters",
+            DEAD_LETTERS,
+        ),
+        (
+            "?topic=lost&consumer=billing&first=oldest&list=dead-letters",
             DEAD_LETTERS,
         ),
     ] {
@@ -331,7 +353,7 @@ fn search(ui: &Dashboard, list: &str, find: &str) -> Vec<Vec<String>> {
         let page = ui.wait_for(&query, " found ");
         next = links(&page, "rel=\"next\" ").pop();
         let extent = if next.is_some() {
-            "Searched as far as"
+            "Continue the search"
         } else {
             "Searched to the end"
         };
@@ -356,8 +378,8 @@ fn search_finds_each_match_once_in_bounded_steps() {
     )
     .stdout(0);
 
-    // One page reads 5,000 messages of each partition. The key `7-7` also has the form of an ID.
-    let fill = "for n = 1, 5100 do redis.call('XADD', KEYS[1], n..'-0', 'b', '', 't', 'T', 'k', n == 9 and '7-7' or 'a') end \
+    // One step reads 10,000 messages. The key `7-7` also has the form of an ID.
+    let fill = "for n = 1, 10100 do redis.call('XADD', KEYS[1], n..'-0', 'b', '', 't', 'T', 'k', n == 9 and '7-7' or 'a') end \
                 for n = 1, 25 do redis.call('XADD', KEYS[2], n..'-1', 'b', '', 't', 'T', 'k', n == 3 and '7-7' or 'b') end";
     let keys = ["re:s:{orders}:0", "re:s:{orders}:1"];
     server
@@ -366,7 +388,11 @@ fn search_finds_each_match_once_in_bounded_steps() {
 
     let ui = Dashboard::start(&server);
     let messages = "?topic=orders&partition=0&list=messages";
-    assert_eq!(search(&ui, messages, "7-7"), [&[][..], &["9-0", "3-1"]]);
+    let steps = search(&ui, messages, "7-7");
+    assert!(
+        steps[0].is_empty() && steps.concat() == ["9-0", "3-1"],
+        "{steps:?}"
+    );
     assert_eq!(search(&ui, messages, "2-0")[0], ["2-0"]);
     assert_eq!(search(&ui, messages, "+2-1")[0], ["2-1"]);
 
@@ -376,12 +402,13 @@ fn search_finds_each_match_once_in_bounded_steps() {
         many.collect::<Vec<_>>()
     );
 
-    let list = "?topic=lost&consumer=billing&list=dead-letters";
-    ui.wait_for(list, "--dry-run");
+    let list = "?topic=lost&consumer=billing&first=oldest&list=dead-letters";
     let letters = ids(&server, DEAD_LETTERS);
     let originals = ids(&server, "re:s:{lost}:0");
     let of_key: Vec<_> = letters.iter().skip(3).step_by(10).cloned().collect();
     assert_eq!(search(&ui, list, "k3"), [&of_key[..20], &of_key[20..]]);
+    let newest_first = search(&ui, &list.replace("&first=oldest", ""), "k3").concat();
+    assert!(newest_first.iter().rev().eq(&of_key));
     assert_eq!(search(&ui, list, "k").concat(), [""; 0]);
 
     for id in [&letters[249], &originals[249]] {

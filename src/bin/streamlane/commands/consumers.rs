@@ -14,7 +14,9 @@ use crate::{
     exit::{Exit, Result},
     output::{
         Output,
-        format::{format_count, format_duration, format_id, format_time, with_commas},
+        format::{
+            format_count, format_dead_letters, format_duration, format_id, format_time, with_commas,
+        },
         json, progress,
         stderr::print_err,
         table::Table,
@@ -155,7 +157,7 @@ impl List {
                 format_count(c.lag())
             })
             .right("pending", |c| with_commas(c.pending()))
-            .right("dead letters", |c| with_commas(c.dead_letters))
+            .right("dead letters", |c| format_dead_letters(&[c]))
             .left("last commit", |c| {
                 c.last_seen.map_or("?".into(), format_time)
             });

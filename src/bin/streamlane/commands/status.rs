@@ -15,7 +15,7 @@ use crate::{
     exit::{CliError, Result},
     output::{
         Output,
-        format::{format_duration, format_id, format_time, with_commas},
+        format::{format_dead_letters, format_duration, format_id, format_time, with_commas},
         json,
         stderr::print_err,
         table::Table,
@@ -335,7 +335,7 @@ pub(super) fn summary(progress: &ConsumerProgress) -> String {
         "{} member(s), lag {}, dead letters {}",
         progress.members.len(),
         total_lag(progress),
-        with_commas(progress.dead_letters)
+        format_dead_letters(&[progress])
     );
     if progress.kind == ConsumerKind::Group {
         let more = format!(

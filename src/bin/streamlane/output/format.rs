@@ -7,7 +7,10 @@ use jiff::Timestamp;
 use streamlane::{
     __private::Escaped,
     StreamId,
-    admin::topics::{LatestDescription, TopicDescription},
+    admin::{
+        consumers::ConsumerProgress,
+        topics::{LatestDescription, TopicDescription},
+    },
 };
 
 /// Formats a number with thousands separators.
@@ -35,6 +38,24 @@ pub(crate) fn format_latest(latest: &LatestDescription) -> String {
         with_commas(latest.keys),
         format_bytes(latest.memory)
     )
+}
+
+/// Formats how many dead letters of these consumers have not been replayed, as in `3 (+75 replayed)`.
+pub(crate) fn format_dead_letters(consumers: &[&ConsumerProgress]) -> String {
+    let (mut stored, mut unreplayed, mut bound) = (0, 0, "");
+    for consumer in consumers {
+        stored += consumer.dead_letters;
+        unreplayed += consumer.unreplayed_dead_letters.unwrap_or_else(|| {
+            bound = "at most ";
+            consumer.dead_letters
+        });
+    }
+
+    let count = format!("{bound}{}", with_commas(unreplayed));
+    match stored.saturating_sub(unreplayed) {
+        0 => count,
+        replayed => format!("{count} (+{} replayed)", with_commas(replayed)),
+    }
 }
 
 /// Formats a size that may be unknown, as in `1.50 MiB`.

@@ -1,15 +1,23 @@
-//! Checks the host, token and method of a request.
+//! Checks the size, host, token and method of a request.
 
-use std::net::{IpAddr, SocketAddr};
+use std::{
+    io::{self, Read},
+    net::{IpAddr, SocketAddr},
+};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use oxhttp::model::{Method, Request, StatusCode, header::AUTHORIZATION};
+use oxhttp::model::{
+    Body, HeaderValue, Method, Request, StatusCode,
+    header::{AUTHORIZATION, CONNECTION},
+};
 use sha2::{Digest, Sha256};
 
 use crate::exit::{CliError, Result};
 
 const TOKEN_VARIABLE: &str = "STREAMLANE_UI_TOKEN";
 const MIN_TOKEN_BYTES: usize = 16;
+/// No request needs a body.
+const MAX_BODY_BYTES: u64 = 64 << 10;
 
 /// The reason that a request is not served.
 pub(super) type Rejection = (StatusCode, &'static str);
@@ -42,7 +50,9 @@ impl Access {
         })
     }
 
-    pub(super) fn check<B>(&self, request: &Request<B>) -> std::result::Result<(), Rejection> {
+    pub(super) fn check(&self, request: &mut Request<Body>) -> std::result::Result<(), Rejection> {
+        discard_body(request)?;
+
         // The server copies the `Host` header into the URI.
         if !request.uri().host().is_some_and(|host| self.allows(host)) {
             let text = "Unknown Host header. Add it with --allow-host; a proxy must forward it.";
@@ -69,6 +79,32 @@ impl Access {
         host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
             || names.any(|name| name.eq_ignore_ascii_case(host))
     }
+}
+
+/// Fails if the body is too large or incomplete. Otherwise the server would read a body of any size before it responds.
+fn discard_body(request: &mut Request<Body>) -> std::result::Result<(), Rejection> {
+    let body = std::mem::replace(request.body_mut(), Body::empty());
+    let len = match body.len() {
+        Some(len) if len > MAX_BODY_BYTES => Ok(len),
+        _ => io::copy(&mut body.take(MAX_BODY_BYTES + 1), &mut io::sink()),
+    };
+    let rejection = match len {
+        Ok(..=MAX_BODY_BYTES) => return Ok(()),
+        Ok(_) => (
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "The body of a request is limited to 64 KiB. The dashboard needs none.",
+        ),
+        Err(_) => (
+            StatusCode::BAD_REQUEST,
+            "The body of the request is incomplete.",
+        ),
+    };
+
+    // The server then closes the connection, and does not take the rest of the body for a request.
+    request
+        .headers_mut()
+        .insert(CONNECTION, HeaderValue::from_static("close"));
+    Err(rejection)
 }
 
 /// Uses basic authentication, because browsers send cookies to every port of a host.

@@ -1,262 +1,185 @@
-//! Reads and searches pages of messages on demand, at a rate that does not depend on the number of viewers.
+//! Reads one page of a list, or one step of a search.
 
-use std::{
-    cmp::Reverse,
-    collections::HashMap,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{cmp::Reverse, collections::BinaryHeap, time::Duration};
 
-use parking_lot::Mutex;
 use streamlane::{
     StreamId,
-    admin::{Admin, dead_letters::DeadLetter, entries::StoredEntry, scheduled::ScheduledEntry},
+    admin::{Admin, entries::StoredEntry},
 };
 
 use super::{
-    monitor::INTERVAL,
-    route::{List, MAX_OFFSET, Scope},
+    route::{List, MAX_OFFSET, Order, Scope},
+    rows::Row,
 };
-use crate::{
-    clock,
-    output::{
-        entry,
-        format::{escape, truncate},
-    },
-    suggestion::command_line,
-};
+use crate::clock;
 
-const PAGE_LEN: usize = 20;
-/// The number of messages or dead letters that one page of a search reads.
+pub(super) const PAGE_LEN: usize = 20;
+/// The number of messages or dead letters after which a step of a search ends.
 const MAX_SEARCHED: usize = 10_000;
-const MAX_TEXT_CHARS: usize = 2000;
-/// The minimum time between two reads, for all viewers together.
-const READ_INTERVAL: Duration = Duration::from_millis(250);
-/// Limits the wait for the reads of other viewers, so that requests do not pile up behind a slow server.
-const MAX_WAIT: Duration = Duration::from_secs(5);
+/// Ends a step early if the messages are large or the link is slow, because other viewers wait for it.
+const MAX_STEP_TIME: Duration = Duration::from_secs(1);
 
-/// One message, as text of bounded length.
-pub(super) struct Row {
-    pub(super) id: String,
-    pub(super) at: Option<SystemTime>,
-    pub(super) message_type: String,
-    pub(super) key: String,
-    pub(super) body: String,
-    pub(super) note: String,
-    pub(super) error: Option<String>,
-    pub(super) command: Option<String>,
-}
-
+#[derive(Default)]
 pub(super) struct Page {
     pub(super) items: Vec<Row>,
     pub(super) next: Option<List>,
-    /// The key or ID that was searched for, or empty.
-    pub(super) find: String,
+    /// The number of items that a search has compared. The next step does not count them again.
+    pub(super) searched: u64,
+    /// Whether a search has found an item by its ID.
+    pub(super) has_id_match: bool,
 }
 
-/// A page of rows or an error message.
-pub(super) type Rows = Result<Page, String>;
-
-/// The recent pages and their expiry times.
-type Cache = HashMap<(Scope, List, String), (u64, Arc<Rows>)>;
-
-#[derive(Default)]
-pub(super) struct Lists {
-    cache: Mutex<Cache>,
-    /// The earliest time of the next read. Locked during a read.
-    next_read_ns: Mutex<u64>,
-}
-
-impl Lists {
-    /// Returns `None` if other reads took too long.
-    pub(super) fn get(
-        &self,
-        admin: &Admin,
-        scope: &Scope,
-        list: List,
-        find: &str,
-    ) -> Option<Arc<Rows>> {
-        let key = (scope.clone(), list, find.to_owned());
-        let cached = || {
-            let mut cache = self.cache.lock();
-            cache.retain(|_, (expires_ns, _)| *expires_ns > clock::now_ns());
-            cache.get(&key).map(|(_, rows)| Arc::clone(rows))
-        };
-        if let Some(rows) = cached() {
-            return Some(rows);
-        }
-
-        let mut next_read_ns = self.next_read_ns.try_lock_for(MAX_WAIT)?;
-        // Another viewer may have read the page in the meantime.
-        if let Some(rows) = cached() {
-            return Some(rows);
-        }
-
-        let wait_ns = next_read_ns.saturating_sub(clock::now_ns());
-        clock::sleep(Duration::from_nanos(wait_ns));
-        let rows = Arc::new(read(admin, scope, list, find).map_err(|e| e.to_string()));
-
-        let after = |time: Duration| clock::now_ns() + time.as_nanos() as u64;
-        *next_read_ns = after(READ_INTERVAL);
-        self.cache
-            .lock()
-            .insert(key, (after(INTERVAL), Arc::clone(&rows)));
-        Some(rows)
-    }
-}
-
-fn read(admin: &Admin, scope: &Scope, list: List, find: &str) -> streamlane::Result<Page> {
-    let (topic, consumer) = match scope {
-        Scope::All => ("", ""),
-        Scope::Topic(topic) => (&**topic, ""),
-        Scope::Consumer(topic, consumer) => (&**topic, &**consumer),
-    };
-    let reachable = |offset: Option<u64>| offset.filter(|n| *n <= MAX_OFFSET).map(Some);
-    let (items, next) = match list {
-        List::Messages(partition, from) => {
-            let (items, next) = if find.is_empty() {
-                let entries = admin.entries(topic, partition).newest_first();
-                let page = entries.page(from, PAGE_LEN)?;
-                (page.items.iter().map(message).collect(), page.next)
-            } else {
-                find_messages(admin, topic, from, find)?
-            };
-            (items, next.map(|id| List::Messages(partition, Some(id))))
-        }
-        List::DeadLetters(from) => {
-            // The key filter of the query would read without a limit.
-            let limit = if find.is_empty() {
-                PAGE_LEN
-            } else {
-                MAX_SEARCHED
-            };
-            let page = admin.dead_letters(topic, consumer).page(from, limit)?;
-            let has_id = |id| find.trim().parse().ok() == Some(id);
-            let mut matches = page.items.iter().filter(|l| {
-                find.is_empty()
-                    || l.key() == Some(find.as_bytes())
-                    || [l.id, l.first_id, l.last_id].into_iter().any(has_id)
-            });
-
-            let row = |letter| dead_letter(letter, topic, consumer);
-            let items = matches.by_ref().take(PAGE_LEN).map(row).collect();
-            let next = matches.next().map(|letter| letter.id).or(page.next);
-            (items, next.map(|id| List::DeadLetters(Some(id))))
-        }
-        List::Delayed(from) => {
-            let page = admin.delayed(topic).page(from, PAGE_LEN)?;
-            let row = |entry| scheduled(entry, "delayed run {T}", topic, "");
-            let next = reachable(page.next).map(List::Delayed);
-            (page.items.iter().map(row).collect(), next)
-        }
-        List::Retries(from) => {
-            let page = admin.retries(topic, consumer).page(from, PAGE_LEN)?;
-            let row = |entry| scheduled(entry, "retries run {T} {C}", topic, consumer);
-            let next = reachable(page.next).map(List::Retries);
-            (page.items.iter().map(row).collect(), next)
-        }
-    };
-
-    let find = find.into();
-    Ok(Page { items, next, find })
-}
-
-/// Searches all partitions backwards from one ID. Also returns the highest ID that was not searched in all of them.
-fn find_messages(
+/// Reads the items with the key or ID `find`, or all items if it is empty.
+pub(super) fn read(
     admin: &Admin,
-    topic: &str,
+    scope: &Scope,
+    list: List,
+    find: &str,
+) -> streamlane::Result<Page> {
+    let (topic, consumer) = scope.names();
+    let (schedule, from, at): (_, _, fn(_) -> _) = match list {
+        List::Messages(only, from) => return read_messages(admin, topic, only, from, find),
+        List::DeadLetters(order, from) => {
+            return read_dead_letters(admin, scope, order, from, find);
+        }
+        List::Delayed(from) => (admin.delayed(topic), from, List::Delayed),
+        List::Retries(from) => (admin.retries(topic, consumer), from, List::Retries),
+    };
+
+    let page = schedule.page(from, PAGE_LEN)?;
+    Ok(Page {
+        items: page
+            .items
+            .iter()
+            .map(|e| Row::scheduled(e, scope))
+            .collect(),
+        next: page.next.filter(|n| *n <= MAX_OFFSET).map(|n| at(Some(n))),
+        ..Page::default()
+    })
+}
+
+fn read_dead_letters(
+    admin: &Admin,
+    scope: &Scope,
+    order: Order,
     from: Option<StreamId>,
     find: &str,
-) -> streamlane::Result<(Vec<Row>, Option<StreamId>)> {
-    let partitions = admin.describe(topic)?.map_or(0, |d| d.partitions.len());
-    let mut by_id = Vec::new();
-    let mut by_key = Vec::new();
-    let mut next = None;
-    for partition in 0..partitions as u32 {
-        let entries = admin.entries(topic, partition).newest_first();
-        let page = entries.page(from, MAX_SEARCHED / partitions)?;
-        let mut matches = page.items.iter().filter(|entry| entry.key() == find);
-        let rows = matches.by_ref().take(PAGE_LEN);
-        by_key.extend(rows.map(|entry| (entry.id(), message(entry))));
-        next = next.max(matches.next().map(StoredEntry::id).or(page.next));
-        if let (None, Ok(id)) = (from, find.trim().parse()) {
-            let page = entries.since(id).until(id).page(None, 1)?;
-            by_id.extend(page.items.iter().map(message));
+) -> streamlane::Result<Page> {
+    let (topic, consumer) = scope.names();
+    let query = admin.dead_letters(topic, consumer);
+
+    // The key filter of the query would read without a limit.
+    let limit = if find.is_empty() {
+        PAGE_LEN
+    } else {
+        MAX_SEARCHED
+    };
+    let letters = match order {
+        Order::NewestFirst => query.page_newest_first(from, limit)?,
+        Order::OldestFirst => query.page(from, limit)?,
+    };
+
+    let id = find.trim().parse().ok();
+    let mut page = Page::default();
+    let mut next = letters.next;
+    for letter in &letters.items {
+        let has_id =
+            id.is_some_and(|id| [letter.id, letter.first_id, letter.last_id].contains(&id));
+        if find.is_empty() || has_id || letter.key() == Some(find.as_bytes()) {
+            if page.items.len() == PAGE_LEN {
+                next = Some(letter.id);
+                break;
+            }
+            page.items.push(Row::dead_letter(letter, scope, &query));
+        }
+        page.searched += 1;
+    }
+
+    page.next = next.map(|id| List::DeadLetters(order, Some(id)));
+    Ok(page)
+}
+
+/// Merges the partitions backwards from one ID, by always reading the partition with the highest unread ID.
+///
+/// The next page starts at an ID, so a page includes the messages of other partitions that share its last ID.
+fn read_messages(
+    admin: &Admin,
+    topic: &str,
+    only: Option<u32>,
+    from: Option<StreamId>,
+    find: &str,
+) -> streamlane::Result<Page> {
+    let ends_ns = clock::now_ns() + MAX_STEP_TIME.as_nanos() as u64;
+    let partitions = admin.describe(topic)?.map_or(Vec::new(), |d| d.partitions);
+    let id = find.trim().parse().ok().filter(|_| from.is_none());
+
+    let mut items = Vec::new();
+    let mut unread = BinaryHeap::new();
+    for p in &partitions {
+        let is_selected = only.is_none_or(|only| only == p.partition);
+        let Some(last) = p.last.filter(|_| is_selected) else {
+            continue;
+        };
+
+        unread.push((last.min(from.unwrap_or(last)), p.partition));
+        if let Some(id) = id.filter(|id| p.first <= Some(*id) && *id <= last) {
+            let entries = admin.entries(topic, p.partition).since(id).until(id);
+            items.extend(entries.page(None, 1)?.items.iter().map(Row::message));
         }
     }
 
-    by_key.retain(|(id, _)| Some(*id) > next);
-    by_key.sort_by_key(|(id, _)| Reverse(*id));
-    by_id.extend(by_key.into_iter().map(|(_, row)| row));
-    Ok((by_id, next))
-}
-
-fn text(bytes: impl AsRef<[u8]>) -> String {
-    let bytes = bytes.as_ref();
-    // A character has at most four bytes.
-    let start = &bytes[..bytes.len().min(4 * MAX_TEXT_CHARS + 1)];
-    truncate(&escape(start), MAX_TEXT_CHARS)
-}
-
-fn message(entry: &StoredEntry) -> Row {
-    Row {
-        id: entry.id().to_string(),
-        at: entry.id().checked_timestamp(),
-        message_type: text(entry.message_type()),
-        key: text(entry.key()),
-        body: text(entry::body_text(entry)),
-        note: format!("partition {}", entry.partition()),
-        error: None,
-        command: None,
-    }
-}
-
-fn scheduled(entry: &ScheduledEntry, command: &str, topic: &str, consumer: &str) -> Row {
-    let id = &entry.id;
-    let partition = entry.message.partition();
-
-    // The ID is stored data, and `command_line` quotes only names.
-    let is_plain = id
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "-:.".contains(c))
-        && !id.starts_with('-');
-
-    Row {
-        id: text(id),
-        at: Some(entry.due),
-        note: match entry.attempts {
-            0 => format!("partition {partition}"),
-            n => format!("partition {partition}, retry {n}"),
-        },
-        command: is_plain.then(|| text(command_line(&format!("{command} {id}"), topic, consumer))),
-        ..message(&entry.message)
-    }
-}
-
-fn dead_letter(letter: &DeadLetter, topic: &str, consumer: &str) -> Row {
-    let id = letter.id.to_string();
-    let replay = command_line(
-        &format!("dead-letters replay {{T}} {{C}} {id} --dry-run"),
-        topic,
-        consumer,
-    );
-    let replayed = letter.replayed.map_or("", |_| ", replayed");
-    let body = match (letter.body(), entry::raw_fields(letter)) {
-        (None, Some(fields)) => text(entry::fields_text(fields)),
-        (body, _) => text(body.unwrap_or_default()),
+    let has_id_match = !items.is_empty();
+    let limit = if find.is_empty() {
+        PAGE_LEN
+    } else {
+        PAGE_LEN.max(MAX_SEARCHED / unread.len().max(1))
     };
 
-    Row {
-        at: letter.id.checked_timestamp(),
-        message_type: text(letter.message_type().unwrap_or_default()),
-        key: text(letter.key().unwrap_or_default()),
-        body,
-        note: format!(
-            "message {} of partition {}, retries {}{replayed}",
-            letter.first_id, letter.partition, letter.attempts
-        ),
-        error: Some(text(&letter.error)),
-        command: letter.replayed.is_none().then(|| text(replay)),
-        id,
+    // Messages at or below the highest unread ID are not complete, because another partition can have newer ones.
+    let mut incomplete = BinaryHeap::new();
+    let mut complete = Vec::new();
+    let mut matches: Vec<(StreamId, Row)> = Vec::new();
+    let mut next = None;
+    while let Some((end, partition)) = unread.pop() {
+        let entries = admin.entries(topic, partition).newest_first();
+        let chunk = entries.page(Some(end), limit)?;
+        let is_match = |entry: &&StoredEntry| find.is_empty() || entry.key() == find;
+        let mut found = chunk.items.iter().filter(is_match);
+        matches.extend(
+            found
+                .by_ref()
+                .take(PAGE_LEN)
+                .map(|e| (e.id(), Row::message(e))),
+        );
+
+        let rest = found.next().map(StoredEntry::id).or(chunk.next);
+        unread.extend(rest.map(|id| (id, partition)));
+        let ids = chunk.items.iter().map(StoredEntry::id);
+        incomplete.extend(ids.filter(|id| Some(*id) > rest));
+
+        next = unread.peek().map(|(id, _)| *id);
+        while incomplete.peek().copied() > next {
+            complete.extend(incomplete.pop());
+        }
+
+        let is_full = matches.iter().filter(|(id, _)| Some(*id) > next).count() >= PAGE_LEN;
+        let is_late = !complete.is_empty() && clock::now_ns() > ends_ns;
+        if is_full || is_late || complete.len() >= MAX_SEARCHED {
+            break;
+        }
     }
+
+    matches.sort_by_key(|(id, _)| Reverse(*id));
+    if let Some((last, _)) = matches.get(PAGE_LEN - 1) {
+        next = next.max(matches.iter().map(|(id, _)| *id).find(|id| id < last));
+    }
+    matches.retain(|(id, _)| Some(*id) > next);
+    items.extend(matches.into_iter().map(|(_, row)| row));
+
+    Ok(Page {
+        items,
+        next: next.map(|id| List::Messages(only, Some(id))),
+        searched: complete.iter().filter(|id| Some(**id) > next).count() as u64,
+        has_id_match,
+    })
 }

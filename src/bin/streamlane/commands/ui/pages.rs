@@ -2,7 +2,7 @@
 
 use std::{mem::discriminant, time::SystemTime};
 
-use maud::{DOCTYPE, Markup, html};
+use maud::{Markup, html};
 use oxhttp::model::StatusCode;
 use streamlane::health::Cause;
 use streamlane::{
@@ -14,15 +14,18 @@ use streamlane::{
 };
 
 use super::{
-    lists::{Page, Rows},
+    item_page,
+    layout::Frame,
+    list_page::ListPage,
     monitor::Snapshot,
-    route::{List, Scope},
+    reader::Loaded,
+    route::{List, PageAddress, Scope, View},
     widgets::{self, Table, charts, empty, figures, link, state_badge},
 };
 use crate::{
     output::format::{
-        escape, format_bytes, format_count, format_duration, format_id, format_latest,
-        format_limits, format_time, with_commas,
+        escape, format_bytes, format_count, format_dead_letters, format_duration, format_id,
+        format_latest, format_limits, with_commas,
     },
     overview::{self, Overview, Problem, TopicStatus, mode, rates::format_rate},
 };
@@ -31,97 +34,58 @@ use crate::{
 const COMMIT_NOTE: &str = "Age and lag include processed messages until their commit, by default for up to a second. \
                            For latency, see the consumer's metric streams.message.age.";
 
-/// The number of partition links on each side of the current partition.
-const PARTITION_LINKS: u32 = 8;
-
+/// `loaded` is `None` if no list or item was read.
 pub(super) fn render(
     snapshot: &Snapshot,
-    scope: &Scope,
-    list: Option<List>,
-    rows: Option<&Rows>,
+    address: &PageAddress,
+    loaded: Option<&Loaded>,
 ) -> (StatusCode, Markup) {
-    let (status, content) = match &snapshot.latest {
-        None => {
-            let text = "This page updates when Redis has replied. To check the server, run:";
-            (
-                StatusCode::SERVICE_UNAVAILABLE,
-                empty("No data yet", text, Some("doctor")),
-            )
-        }
-        Some((overview, _)) => {
-            if let Some(content) = content(snapshot, overview, scope, list, rows) {
-                (StatusCode::OK, content)
-            } else {
-                let text = "This topic or consumer does not exist, or cannot be read.";
-                (
-                    StatusCode::NOT_FOUND,
-                    empty("Not found", text, Some("status")),
-                )
-            }
+    let PageAddress { scope, view, .. } = address;
+    let overview = snapshot.latest.as_ref().map(|(overview, _)| overview);
+    let content = overview.map(|overview| content(snapshot, overview, address, loaded));
+
+    // A list or item is read once, so that its rows do not move.
+    let has_view = address.is_frame_only || !matches!(loaded, None | Some(Loaded::Outage(_)));
+    let keeps_view = has_view && matches!(content, Some(Some(_)));
+    let (status, content) = match (content, loaded) {
+        (None, _) => (StatusCode::SERVICE_UNAVAILABLE, no_data()),
+        (Some(Some(content)), Some(Loaded::Missing)) => (StatusCode::NOT_FOUND, content),
+        (Some(Some(content)), _) => (StatusCode::OK, content),
+        (Some(None), _) => {
+            let text = "This topic or consumer does not exist, or cannot be read.";
+            let content = widgets::error("Not found", text, "?", "Back to the overview");
+            (StatusCode::NOT_FOUND, content)
         }
     };
 
-    // Lists are not refreshed automatically, so that their rows do not move.
-    (status, layout(snapshot, scope, rows.is_none(), &content))
+    let frame = Frame {
+        title: match (scope, view) {
+            (_, View::Item(item)) => format!("{} {}", item_page::title(item), item.id()),
+            (Scope::All, _) => "Overview".into(),
+            (Scope::Topic(name) | Scope::Consumer(_, name), _) => name.clone(),
+        },
+        outage: match loaded {
+            Some(Loaded::Outage(reason)) => Some(reason),
+            _ => snapshot.outage(),
+        },
+        update_url: keeps_view.then(|| scope.frame_url(view)),
+    };
+    (status, frame.render(snapshot, &content))
 }
 
-fn layout(snapshot: &Snapshot, scope: &Scope, is_live: bool, content: &Markup) -> Markup {
-    let title = match scope {
-        Scope::All => "Overview",
-        Scope::Topic(name) | Scope::Consumer(_, name) => name,
-    };
-    let outage = snapshot.outage();
-    html! {
-        (DOCTYPE)
-        html lang="en" {
-            head {
-                meta name="viewport" content="width=device-width, initial-scale=1";
-                title { (escape(title)) " · streamlane" }
-                link rel="icon" href="?icon.svg";
-                link rel="stylesheet" href="?style.css";
-                script defer src="?live.js" {}
-            }
-            body.live[is_live] { div #page {
-                header { div {
-                    a.brand href="?" { img src="?icon.svg" alt="" width="24" height="24"; "streamlane" }
-                    code { (escape(&snapshot.endpoint)) }
-                    span.badge.critical.if-offline { "disconnected" }
-                    @match (outage, is_live) {
-                        (Some(_), _) => span.badge.critical.if-online { "disconnected" },
-                        (None, _) if !snapshot.is_connected() => span.badge.if-online { "connecting" },
-                        (None, true) => {
-                            @if let Some(age) = snapshot.delay() { span.badge.warning.if-online { (format_duration(age)) " old" } }
-                            @else { span.badge.ok.if-online { "live" } }
-                        },
-                        (None, false) => a.badge href="" { "refresh" },
-                    }
-                } }
-                main.outdated[outage.is_some()] {
-                    p.banner.critical.notice.if-offline {
-                        strong { "The dashboard server is unreachable. " }
-                        "Check that streamlane is still running. Retrying."
-                    }
-                    @if let Some(error) = outage {
-                        p.banner.critical.notice.if-online {
-                            strong { "Cannot read from Redis: " } (escape(error)) ". Retrying."
-                            @if let Some((_, at)) = &snapshot.latest { " The data below is from " (format_time(*at)) "." }
-                        }
-                    }
-                    (content)
-                }
-            } }
-        }
-    }
+fn no_data() -> Markup {
+    let text = "This page updates when Redis has replied. To check the server, run:";
+    empty("No data yet", text, Some("doctor"))
 }
 
 /// Returns `None` if the topic or consumer is unknown.
 fn content(
     snapshot: &Snapshot,
     overview: &Overview,
-    scope: &Scope,
-    list: Option<List>,
-    rows: Option<&Rows>,
+    address: &PageAddress,
+    loaded: Option<&Loaded>,
 ) -> Option<Markup> {
+    let (scope, list) = (&address.scope, address.view.list());
     let (name, consumer) = match scope {
         Scope::All => return Some(overview_page(snapshot, overview)),
         Scope::Topic(topic) => (topic, None),
@@ -138,21 +102,25 @@ fn content(
         Some(c) => [
             (
                 "Dead letters",
-                List::DeadLetters(None),
-                Some(c.dead_letters),
+                List::DEAD_LETTERS,
+                format_dead_letters(&[c]),
             ),
-            ("Retries", List::Retries(None), Some(c.scheduled_retries)),
+            (
+                "Retries",
+                List::Retries(None),
+                with_commas(c.scheduled_retries),
+            ),
         ],
         None => [
             (
                 "Messages",
-                List::Messages(0, None),
-                description.map(TopicDescription::entries),
+                List::MESSAGES,
+                format_count(description.map(TopicDescription::entries)),
             ),
             (
                 "Delayed",
                 List::Delayed(None),
-                description.map(|d| d.delayed),
+                format_count(description.map(|d| d.delayed)),
             ),
         ],
     };
@@ -179,18 +147,55 @@ fn content(
             a href=(scope.url(None)) aria-current=[list.is_none().then_some("page")] { "Summary" }
             @for (title, tab, count) in tabs {
                 a href=(scope.url(Some(tab))) aria-current=[(current == Some(discriminant(&tab))).then_some("page")] {
-                    (title) " " small { (format_count(count)) }
+                    (title) " " small { (count) }
                 }
             }
         }
-        @if let Some(list) = list {
-            @if let Some(rows) = rows { (list_page(topic, scope, list, rows)) }
+        @if list.is_some() {
+            div #view data-unchanged[address.is_frame_only] {
+                @if !address.is_frame_only { (view(address, loaded, description, progress)) }
+            }
         } @else {
             (widgets::problems(snapshot, &problems))
             @if let Some(progress) = progress { (consumer_page(snapshot, scope, progress)) }
             @else { (topic_page(snapshot, scope, topic)) }
         }
     })
+}
+
+/// Renders the list or item of a page.
+fn view(
+    address: &PageAddress,
+    loaded: Option<&Loaded>,
+    topic: Option<&TopicDescription>,
+    consumer: Option<&ConsumerProgress>,
+) -> Markup {
+    let scope = &address.scope;
+    match (&address.view, loaded) {
+        (View::List(list, find), Some(Loaded::Page(page))) => {
+            let messages = topic.map(TopicDescription::entries);
+            let list_page = ListPage {
+                scope,
+                list: *list,
+                find,
+                earlier: address.progress,
+                partitions: topic.map_or(0, |d| d.partitions.len() as u32),
+                total: consumer.map(|c| c.dead_letters).or(messages),
+            };
+            list_page.render(page)
+        }
+        (View::Item(item), Some(Loaded::Details(details))) => {
+            item_page::render(scope, item, details)
+        }
+        (View::Item(item), Some(Loaded::Missing)) => item_page::missing(scope, item),
+        (_, Some(Loaded::Failed(error))) => widgets::error(
+            "Cannot read this page",
+            error,
+            &scope.url(None),
+            "Back to the summary",
+        ),
+        _ => no_data(),
+    }
 }
 
 fn overview_page(snapshot: &Snapshot, overview: &Overview) -> Markup {
@@ -219,14 +224,14 @@ fn overview_page(snapshot: &Snapshot, overview: &Overview) -> Markup {
             count(t, TopicDescription::entries)
         });
 
-    let dead_letters = overview.consumers().map(|c| c.dead_letters).sum();
+    let dead_letters = format_dead_letters(&overview.consumers().collect::<Vec<_>>());
     html! {
         div {
             h1 { "Overview" }
             @if let Some(memory) = overview.server_memory() { small { "Server memory: " (overview::format_memory(memory)) } }
         }
         (widgets::problems(snapshot, &overview.problems.iter().collect::<Vec<_>>()))
-        (activity(snapshot, &Scope::All, "Dead letters", with_commas(dead_letters)))
+        (activity(snapshot, &Scope::All, "Dead letters", dead_letters))
         (consumers(snapshot, overview.consumers().collect()))
         (topics.titled("Topics"))
     }
@@ -237,7 +242,7 @@ fn topic_page(snapshot: &Snapshot, scope: &Scope, topic: &TopicStatus) -> Markup
         .description
         .as_ref()
         .map_or(&[][..], |d| &d.partitions);
-    let messages = |partition| scope.url(Some(List::Messages(partition, None)));
+    let messages = |partition| scope.url(Some(List::Messages(Some(partition), None)));
     let table = Table::new(partitions)
         .column(
             "Partition",
@@ -298,7 +303,7 @@ fn consumer_page(snapshot: &Snapshot, scope: &Scope, consumer: &ConsumerProgress
         (activity(snapshot, scope, "Time to catch up", catch_up))
         (partitions.titled("Partitions"))
         @if !lanes.is_empty() {
-            section.card {
+            section.card #reports {
                 h2 { "Reported by instances" }
                 @for (name, lane) in lanes { (lane_report(&name, lane, consumer.at)) }
             }
@@ -328,72 +333,6 @@ fn lane_report(name: &str, lane: &LaneReport, now: SystemTime) -> Markup {
             @if let Some((at, error)) = &lane.last_error {
                 p { small { "Last error, " (age(*at)) " ago: " } (escape(error)) }
             }
-        }
-    }
-}
-
-fn list_page(topic: &TopicStatus, scope: &Scope, list: List, rows: &Rows) -> Markup {
-    let (first, title, if_empty) = match list {
-        List::Messages(p, _) => (
-            List::Messages(p, None),
-            "Newest first",
-            "No messages in this partition",
-        ),
-        List::Delayed(_) => (List::Delayed(None), "By due time", "No delayed messages"),
-        List::DeadLetters(_) => (List::DeadLetters(None), "Oldest first", "No dead letters"),
-        List::Retries(_) => (List::Retries(None), "By due time", "No scheduled retries"),
-    };
-
-    let count = topic
-        .description
-        .as_ref()
-        .map_or(0, |d| d.partitions.len() as u32);
-    let find = rows.as_ref().map_or("", |page| &page.find);
-    let url = |list| scope.search_url(list, find);
-    html! {
-        @if let List::Messages(..) | List::DeadLetters(_) = list {
-            form role="search" {
-                @for (name, value) in form_urlencoded::parse(&scope.url(Some(first)).as_bytes()[1..]) {
-                    input type="hidden" name=(name) value=(value);
-                }
-                input type="search" name="find" value=(find) placeholder="Key or ID" aria-label="Key or ID";
-                button { "Search" }
-            }
-        }
-        @if let (List::Messages(current, _), "") = (list, find) {
-            nav {
-                small { "Partition" }
-                @for p in current.saturating_sub(PARTITION_LINKS)..count.min(current.saturating_add(PARTITION_LINKS)) {
-                    a href=(scope.url(Some(List::Messages(p, None)))) aria-current=[(p == current).then_some("page")] { (p) }
-                }
-            }
-        }
-        @match rows {
-            Err(error) => (empty("Cannot read this list", error, None)),
-            Ok(page) if page.items.is_empty() && page.next.is_none() && find.is_empty() => {
-                (empty(if_empty, "Refresh the page to check again.", None))
-            },
-            Ok(page) => section.card {
-                h2 { @if find.is_empty() { (title) } @else { (search_summary(page)) } }
-                @for row in &page.items { (widgets::message(row)) }
-                @if list != first || page.next.is_some() {
-                    nav {
-                        @if list != first { a href=(url(Some(first))) { "← First page" } }
-                        @if page.next.is_some() { a rel="next" href=(url(page.next)) { "Next page →" } }
-                    }
-                }
-            },
-        }
-    }
-}
-
-/// Describes how far a search has read.
-fn search_summary(page: &Page) -> Markup {
-    html! {
-        (page.items.len()) " found " small {
-            @if let Some(List::Messages(_, Some(id)) | List::DeadLetters(Some(id))) = page.next {
-                "Searched as far as " (id.checked_timestamp().map_or(id.to_string(), format_time)) ". The next page continues."
-            } @else { "Searched to the end." }
         }
     }
 }
@@ -441,9 +380,7 @@ fn consumers(snapshot: &Snapshot, mut all: Vec<&ConsumerProgress>) -> Markup {
             format_rate(snapshot.sample(&scope(c)).failures)
         })
         .column("Retries", "number wide", |c| with_commas(c.retries))
-        .column("Dead letters", "number wide", |c| {
-            with_commas(c.dead_letters)
-        })
+        .column("Dead letters", "number wide", |c| format_dead_letters(&[c]))
         .column("Oldest uncommitted", "number wide", |c| {
             duration(overview::max_age(c))
         })

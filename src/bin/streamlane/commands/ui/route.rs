@@ -22,15 +22,110 @@ pub(super) enum Scope {
 /// A paged list, with the position at which the page starts.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum List {
-    Messages(u32, Option<StreamId>),
+    /// The messages of one partition, or of all.
+    Messages(Option<u32>, Option<StreamId>),
     Delayed(Option<u64>),
-    DeadLetters(Option<StreamId>),
+    DeadLetters(Order, Option<StreamId>),
     Retries(Option<u64>),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(super) enum Order {
+    NewestFirst,
+    OldestFirst,
+}
+
+/// One item of a list.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub(super) enum Item {
+    Message(u32, StreamId),
+    Delayed(String),
+    DeadLetter(StreamId),
+    Retry(String),
+}
+
+/// The part of a scope that a page shows.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub(super) enum View {
+    Summary,
+    /// Has the key or ID to find, or an empty string.
+    List(List, String),
+    Item(Item),
+}
+
+/// The totals of the earlier steps of a search.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Progress {
+    pub(super) searched: u64,
+    pub(super) found: u64,
+}
+
+/// The parsed query string of a page.
+pub(super) struct PageAddress {
+    pub(super) scope: Scope,
+    pub(super) view: View,
+    pub(super) progress: Progress,
+    /// The index of the item's part to download.
+    pub(super) download: Option<usize>,
+    /// Whether the browser already has the list or item, and needs only the rest of the page.
+    pub(super) is_frame_only: bool,
+}
+
+impl List {
+    pub(super) const MESSAGES: Self = Self::Messages(None, None);
+    pub(super) const DEAD_LETTERS: Self = Self::DeadLetters(Order::NewestFirst, None);
+
+    pub(super) fn first_page(self) -> Self {
+        match self {
+            Self::Messages(partition, _) => Self::Messages(partition, None),
+            Self::Delayed(_) => Self::Delayed(None),
+            Self::DeadLetters(order, _) => Self::DeadLetters(order, None),
+            Self::Retries(_) => Self::Retries(None),
+        }
+    }
+}
+
+impl Item {
+    pub(super) fn id(&self) -> String {
+        match self {
+            Self::Message(_, id) | Self::DeadLetter(id) => id.to_string(),
+            Self::Delayed(id) | Self::Retry(id) => id.clone(),
+        }
+    }
+
+    /// Returns the first page of the list that contains the item.
+    pub(super) fn list(&self) -> List {
+        match self {
+            Self::Message(..) => List::MESSAGES,
+            Self::Delayed(_) => List::Delayed(None),
+            Self::DeadLetter(_) => List::DEAD_LETTERS,
+            Self::Retry(_) => List::Retries(None),
+        }
+    }
+}
+
+impl View {
+    pub(super) fn list(&self) -> Option<List> {
+        match self {
+            Self::Summary => None,
+            Self::List(list, _) => Some(*list),
+            Self::Item(item) => Some(item.list()),
+        }
+    }
 }
 
 impl Scope {
     pub(super) fn consumer(topic: &str, consumer: &str) -> Self {
         Self::Consumer(topic.into(), consumer.into())
+    }
+
+    /// Returns the names of the topic and the consumer. A name that the scope lacks is empty.
+    pub(super) fn names(&self) -> (&str, &str) {
+        match self {
+            Self::All => ("", ""),
+            Self::Topic(topic) => (topic, ""),
+            Self::Consumer(topic, consumer) => (topic, consumer),
+        }
     }
 
     /// Returns the relative URL of a list, or of the summary.
@@ -52,18 +147,21 @@ impl Scope {
         if let Some(list) = list {
             let (name, from) = match list {
                 List::Messages(partition, from) => {
-                    query.append_pair("partition", &partition.to_string());
+                    query.extend_pairs(partition.map(|p| ("partition", p.to_string())));
                     ("messages", from.map(|id| id.to_string()))
                 }
                 List::Delayed(from) => ("delayed", from.map(|n| n.to_string())),
-                List::DeadLetters(from) => ("dead-letters", from.map(|id| id.to_string())),
+                List::DeadLetters(order, from) => {
+                    if order == Order::OldestFirst {
+                        query.append_pair("first", "oldest");
+                    }
+                    ("dead-letters", from.map(|id| id.to_string()))
+                }
                 List::Retries(from) => ("retries", from.map(|n| n.to_string())),
             };
 
             query.append_pair("list", name);
-            if let Some(from) = from {
-                query.append_pair("from", &from);
-            }
+            query.extend_pairs(from.map(|from| ("from", from)));
             if !find.is_empty() {
                 query.append_pair("find", find);
             }
@@ -71,61 +169,134 @@ impl Scope {
 
         format!("?{}", query.finish())
     }
+
+    /// Returns the URL of a later step of a search.
+    pub(super) fn step_url(&self, list: List, find: &str, progress: Progress) -> String {
+        let Progress { searched, found } = progress;
+        let url = self.search_url(Some(list), find);
+        format!("{url}&searched={searched}&found={found}")
+    }
+
+    pub(super) fn item_url(&self, item: &Item) -> String {
+        let list = match item {
+            Item::Message(partition, _) => List::Messages(Some(*partition), None),
+            _ => item.list(),
+        };
+        let id: String = form_urlencoded::byte_serialize(item.id().as_bytes()).collect();
+        format!("{}&id={id}", self.url(Some(list)))
+    }
+
+    pub(super) fn download_url(&self, item: &Item, part: usize) -> String {
+        format!("{}&download={part}", self.item_url(item))
+    }
+
+    /// Returns the URL of a page without its list or item.
+    pub(super) fn frame_url(&self, view: &View) -> String {
+        let url = match view {
+            View::Item(item) => self.item_url(item),
+            _ => self.url(view.list()),
+        };
+        format!("{url}&only=frame")
+    }
 }
 
-/// The parsed query string of a page.
-pub(super) struct PageAddress {
-    pub(super) scope: Scope,
-    pub(super) list: Option<List>,
-    /// The key or ID to find, or empty.
-    pub(super) find: String,
+/// The parameters that have not been used yet.
+struct Parameters(BTreeMap<String, String>);
+
+impl Parameters {
+    fn take(&mut self, name: &str) -> Option<String> {
+        self.0.remove(name)
+    }
+
+    fn parse<T: FromStr>(&mut self, name: &str) -> Result<Option<T>, T::Err> {
+        self.take(name).map(|text| text.parse()).transpose()
+    }
+
+    /// Takes the parameter only if it has this value.
+    fn take_flag(&mut self, name: &str, value: &str) -> bool {
+        self.0.get(name).is_some_and(|v| v == value) && self.take(name).is_some()
+    }
 }
 
 /// Returns `None` if a parameter is unknown, repeated, too long or malformed.
 pub(super) fn parse(query: &str) -> Option<PageAddress> {
-    let mut parameters = BTreeMap::new();
+    let mut parameters = Parameters(BTreeMap::new());
     for (name, value) in form_urlencoded::parse(query.as_bytes()).into_owned() {
-        if value.len() > MAX_PARAMETER_BYTES || parameters.contains_key(&name) {
+        if value.len() > MAX_PARAMETER_BYTES || parameters.0.insert(name, value).is_some() {
             return None;
         }
-        parameters.insert(name, value);
     }
 
-    let mut take = |name: &str| parameters.remove(name);
-    let scope = match (take("topic"), take("consumer")) {
+    let scope = match (parameters.take("topic"), parameters.take("consumer")) {
         (None, None) => Scope::All,
         (Some(topic), None) => Scope::Topic(topic),
         (topic, Some(consumer)) => Scope::Consumer(topic?, consumer),
     };
-    let list = match (&scope, take("list").as_deref()) {
-        (_, None) => None,
-        (Scope::Topic(_), Some("messages")) => {
-            let partition = take("partition")?.parse().ok()?;
-            Some(List::Messages(partition, cursor(take("from")).ok()?))
+    let mut address = PageAddress {
+        scope,
+        view: View::Summary,
+        progress: Progress::default(),
+        download: None,
+        is_frame_only: false,
+    };
+
+    if let Some(name) = parameters.take("list") {
+        let list = parse_list(&address.scope, &name, &mut parameters)?;
+        address.view = match (parameters.take("id"), list) {
+            (Some(id), _) => {
+                address.download = parameters.parse("download").ok()?;
+                View::Item(parse_item(list, id)?)
+            }
+            (None, List::Messages(..) | List::DeadLetters(..)) => {
+                address.progress = Progress {
+                    searched: parameters.parse("searched").ok()?.unwrap_or(0),
+                    found: parameters.parse("found").ok()?.unwrap_or(0),
+                };
+                match (list, parameters.take("find").unwrap_or_default()) {
+                    // A search covers all partitions.
+                    (List::Messages(_, from), find) if !find.is_empty() => {
+                        View::List(List::Messages(None, from), find)
+                    }
+                    (list, find) => View::List(list, find),
+                }
+            }
+            (None, _) => View::List(list, String::new()),
+        };
+        address.is_frame_only = address.download.is_none() && parameters.take_flag("only", "frame");
+    }
+
+    parameters.0.is_empty().then_some(address)
+}
+
+fn parse_list(scope: &Scope, name: &str, parameters: &mut Parameters) -> Option<List> {
+    let list = match (scope, name) {
+        (Scope::Topic(_), "messages") => {
+            let partition = parameters.parse("partition").ok()?;
+            List::Messages(partition, parameters.parse("from").ok()?)
         }
-        (Scope::Topic(_), Some("delayed")) => Some(List::Delayed(cursor(take("from")).ok()?)),
-        (Scope::Consumer(..), Some("retries")) => Some(List::Retries(cursor(take("from")).ok()?)),
-        (Scope::Consumer(..), Some("dead-letters")) => {
-            Some(List::DeadLetters(cursor(take("from")).ok()?))
+        (Scope::Topic(_), "delayed") => List::Delayed(parameters.parse("from").ok()?),
+        (Scope::Consumer(..), "retries") => List::Retries(parameters.parse("from").ok()?),
+        (Scope::Consumer(..), "dead-letters") => {
+            let order = if parameters.take_flag("first", "oldest") {
+                Order::OldestFirst
+            } else {
+                Order::NewestFirst
+            };
+            List::DeadLetters(order, parameters.parse("from").ok()?)
         }
         _ => return None,
     };
 
-    let is_searchable = matches!(list, Some(List::Messages(..) | List::DeadLetters(_)));
-    let find = if is_searchable {
-        take("find").unwrap_or_default()
-    } else {
-        String::new()
-    };
-
     let is_too_far =
-        matches!(list, Some(List::Delayed(Some(n)) | List::Retries(Some(n))) if n > MAX_OFFSET);
-    if !parameters.is_empty() || is_too_far {
-        return None;
-    }
-    Some(PageAddress { scope, list, find })
+        matches!(list, List::Delayed(Some(n)) | List::Retries(Some(n)) if n > MAX_OFFSET);
+    (!is_too_far).then_some(list)
 }
 
-fn cursor<T: FromStr>(text: Option<String>) -> Result<Option<T>, T::Err> {
-    text.map(|text| text.parse()).transpose()
+fn parse_item(list: List, id: String) -> Option<Item> {
+    Some(match list {
+        List::Messages(partition, _) => Item::Message(partition?, id.parse().ok()?),
+        List::Delayed(_) => Item::Delayed(id),
+        List::DeadLetters(..) => Item::DeadLetter(id.parse().ok()?),
+        List::Retries(_) => Item::Retry(id),
+    })
 }

@@ -6,13 +6,12 @@ use streamlane::health::Cause;
 
 use super::{
     chart::chart,
-    lists::Row,
     monitor::{Sample, Snapshot},
     route::Scope,
 };
 use crate::{
     clock,
-    output::format::{escape, format_time},
+    output::format::escape,
     overview::{Problem, Severity},
     suggestion::command_line,
 };
@@ -65,7 +64,7 @@ impl<'a, T> Table<'a, T> {
 
     pub(super) fn titled(&self, title: &str) -> Markup {
         html! {
-            section.card {
+            section.card id=(title.to_lowercase()) {
                 h2 { (title) " " small { (self.rows.len()) } }
                 @if !self.rows.is_empty() {
                     table {
@@ -95,9 +94,24 @@ pub(super) fn state_badge(cause: Cause) -> Markup {
 }
 
 /// Wraps between words, where browsers would also wrap after the hyphens of an option.
-fn command(line: &str) -> Markup {
+pub(super) fn command(line: &str) -> Markup {
     html! {
-        code.command { @for (n, word) in escape(line).split(' ').enumerate() { @if n > 0 { " " } span { (word) } } }
+        div.copyable {
+            code.command { @for (n, word) in escape(line).split(' ').enumerate() { @if n > 0 { " " } span { (word) } } }
+            // The styles add the label, so that it is never part of selected text.
+            button.copy type="button" data-label="Copy" aria-label="Copy the command" {}
+        }
+    }
+}
+
+/// Renders an error with a link back.
+pub(super) fn error(title: &str, text: &str, url: &str, link_text: &str) -> Markup {
+    html! {
+        section.card.empty #error {
+            h2 { (title) }
+            p { (escape(text)) }
+            a href=(url) { (link_text) }
+        }
     }
 }
 
@@ -174,23 +188,6 @@ pub(super) fn charts(snapshot: &Snapshot, scope: &Scope) -> Markup {
         div.charts {
             (chart("Messages per second", &rates))
             (chart("Lag", &[series("uncommitted messages", |s| Some(s.lag? as f64))]))
-        }
-    }
-}
-
-pub(super) fn message(row: &Row) -> Markup {
-    html! {
-        article.row {
-            div {
-                strong { (row.message_type) }
-                @if !row.key.is_empty() { span { small { "key " } code { (row.key) } } }
-                span { small { "ID " } code { (row.id) } }
-                small { (row.at.map(format_time).unwrap_or_default()) }
-                small { (row.note) }
-            }
-            @if let Some(error) = &row.error { p.error { (error) } }
-            @if !row.body.is_empty() { pre { (row.body) } }
-            @if let Some(command) = &row.command { (self::command(command)) }
         }
     }
 }

@@ -1,0 +1,88 @@
+//! Renders the frame of every page: the header and the banners.
+
+use maud::{DOCTYPE, Markup, html};
+
+use super::{monitor::Snapshot, widgets};
+use crate::output::format::{escape, format_duration, format_time};
+
+pub(super) struct Frame<'a> {
+    pub(super) title: String,
+    /// The reason that the data is missing or outdated.
+    pub(super) outage: Option<&'a str>,
+    /// The URL that updates the page without its list or item. `None` if the whole page is updated.
+    pub(super) update_url: Option<String>,
+}
+
+impl Frame<'_> {
+    pub(super) fn render(&self, snapshot: &Snapshot, content: &Markup) -> Markup {
+        let page = html! {
+            div #page data-update=[&self.update_url] {
+                header { div {
+                    a.brand href="?" { img src="?icon.svg" alt="" width="24" height="24"; "streamlane" }
+                    code { (escape(&snapshot.endpoint)) }
+                    span.badge.critical.if-offline { "disconnected" }
+                    (self.badge(snapshot))
+                } }
+                main #content .outdated[self.outage.is_some()] {
+                    p.banner.critical.notice.if-unreachable role="alert" {
+                        strong { "The dashboard server is unreachable. " }
+                        "Check that streamlane is still running. Retrying."
+                    }
+                    p.banner.critical.notice.if-unauthorized role="alert" {
+                        strong { "The token is no longer valid. " }
+                        a href="" { "Reload the page" } ", and enter the new token as the password."
+                    }
+                    @if let Some(error) = self.outage {
+                        p.banner.critical.notice.if-online #outage role="alert" {
+                            strong { "Cannot read from Redis: " } (escape(error)) ". Retrying."
+                            @if let (Some((_, at)), None) = (&snapshot.latest, &self.update_url) {
+                                " The data below is from " (format_time(*at)) "."
+                            }
+                        }
+                    }
+                    (content)
+                }
+            }
+        };
+        let assets = html! { (styles()) script defer src="?live.js" {} };
+        document(&self.title, &assets, &page)
+    }
+
+    fn badge(&self, snapshot: &Snapshot) -> Markup {
+        html! {
+            @if self.outage.is_some() { span.badge.critical.if-online { "disconnected" } }
+            @else if !snapshot.is_connected() { span.badge.if-online { "connecting" } }
+            @else if self.update_url.is_some() { a.badge.if-online href="" { "refresh" } }
+            @else if let Some(age) = snapshot.delay() { span.badge.warning.if-online { (format_duration(age)) " old" } }
+            @else { span.badge.ok.if-online { "live" } }
+        }
+    }
+}
+
+/// Renders the reason that a request is not served. A browser without access cannot load the styles either.
+pub(super) fn rejection(title: &str, reason: &str, has_access: bool) -> Markup {
+    let content = widgets::error(title, reason, "?", "Back to the overview");
+    let assets = html! { @if has_access { (styles()) } };
+    document(title, &assets, &html! { main { (content) } })
+}
+
+fn styles() -> Markup {
+    html! {
+        link rel="icon" href="?icon.svg";
+        link rel="stylesheet" href="?style.css";
+    }
+}
+
+fn document(title: &str, assets: &Markup, body: &Markup) -> Markup {
+    html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                title { (escape(title)) " · streamlane" }
+                (assets)
+            }
+            body { (body) }
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Renders lists and searches.
+
+use maud::{Markup, html};
+
+use super::{
+    lists::{PAGE_LEN, Page},
+    route::{List, Order, Progress, Scope},
+    rows::Row,
+    widgets::{self, empty},
+};
+use crate::output::format::{escape, format_time, with_commas};
+
+/// The number of partition links on each side of the current partition.
+const PARTITION_LINKS: u32 = 16;
+
+pub(super) struct ListPage<'a> {
+    pub(super) scope: &'a Scope,
+    pub(super) list: List,
+    /// The key or ID that was searched for, or empty.
+    pub(super) find: &'a str,
+    pub(super) earlier: Progress,
+    pub(super) partitions: u32,
+    /// The number of items in the whole list, if it is known.
+    pub(super) total: Option<u64>,
+}
+
+impl ListPage<'_> {
+    pub(super) fn render(&self, page: &Page) -> Markup {
+        html! {
+            (self.search_form())
+            @if self.find.is_empty() { (self.selector()) (self.listing(page)) } @else { (self.search(page)) }
+        }
+    }
+
+    fn search_form(&self) -> Markup {
+        let list = match self.list {
+            List::Messages(..) => List::MESSAGES,
+            List::DeadLetters(..) => self.list.first_page(),
+            List::Delayed(_) | List::Retries(_) => return html! {},
+        };
+        html! {
+            form role="search" {
+                @for (name, value) in form_urlencoded::parse(&self.scope.url(Some(list)).as_bytes()[1..]) {
+                    input type="hidden" name=(name) value=(value);
+                }
+                input type="search" name="find" value=(self.find) placeholder="Key or ID" aria-label="Key or ID";
+                button { "Search" }
+            }
+        }
+    }
+
+    /// Links to the other partitions, or to the other order.
+    fn selector(&self) -> Markup {
+        let link = |list, text: &str| {
+            let current = (list == self.list.first_page()).then_some("page");
+            html! { a href=(self.scope.url(Some(list))) aria-current=[current] { (text) } }
+        };
+        html! {
+            @if let List::Messages(current, _) = self.list {
+                @let first = current.unwrap_or(0).saturating_sub(PARTITION_LINKS);
+                @let end = self.partitions.min(first.saturating_add(2 * PARTITION_LINKS));
+                nav.selector {
+                    small { "Partition" }
+                    (link(List::MESSAGES, "All"))
+                    @for p in first..end { (link(List::Messages(Some(p), None), &p.to_string())) }
+                    @if end < self.partitions { (link(List::Messages(Some(end), None), "More")) }
+                }
+            } @else if let List::DeadLetters(..) = self.list {
+                nav.selector {
+                    (link(List::DEAD_LETTERS, "Newest first"))
+                    (link(List::DeadLetters(Order::OldestFirst, None), "Oldest first"))
+                }
+            }
+        }
+    }
+
+    fn listing(&self, page: &Page) -> Markup {
+        let (title, if_empty) = match self.list {
+            List::Messages(None, _) => ("Newest first", "No messages"),
+            List::Messages(..) => ("Newest first", "No messages in this partition"),
+            List::Delayed(_) => ("By due time", "No delayed messages"),
+            List::DeadLetters(..) => ("Dead letters", "No dead letters"),
+            List::Retries(_) => ("By due time", "No scheduled retries"),
+        };
+
+        let first = self.list.first_page();
+        let is_only_page = self.list == first && page.next.is_none();
+        if is_only_page && page.items.is_empty() {
+            return empty(if_empty, "Refresh the page to check again.", None);
+        }
+        html! {
+            section.card {
+                h2 { @if page.items.is_empty() { "End of the list" } @else { (title) } }
+                @for item in &page.items { (self.row(item)) }
+                @if !is_only_page {
+                    nav {
+                        @if self.list != first { a href=(self.scope.url(Some(first))) { "← First page" } }
+                        @if page.next.is_some() { a rel="next" href=(self.scope.url(page.next)) { "Next page →" } }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Renders one step. The script follows the link to the next step, and appends its results.
+    fn search(&self, page: &Page) -> Markup {
+        let progress = Progress {
+            searched: self.earlier.searched.saturating_add(page.searched),
+            found: self.earlier.found.saturating_add(page.items.len() as u64),
+        };
+
+        // A frequent key would fill the browser's memory, so the search pauses after each page of results.
+        let pages = |progress: Progress| progress.found / PAGE_LEN as u64;
+        let continues = !page.has_id_match && pages(progress) == pages(self.earlier);
+        let (noun, direction) = match self.list {
+            List::DeadLetters(Order::OldestFirst, _) => ("dead letters", "up to"),
+            List::DeadLetters(..) => ("dead letters", "back to"),
+            _ => ("messages", "back to"),
+        };
+        html! {
+            section.card #results {
+                div.heading #progress {
+                    h2 { (with_commas(progress.found)) " found " }
+                    @if let Some(next @ (List::Messages(_, Some(id)) | List::DeadLetters(_, Some(id)))) = page.next {
+                        @let total = self.total.map(|total| total.max(progress.searched));
+                        small {
+                            "Searched " (with_commas(progress.searched))
+                            @if let Some(total) = total { " of " (with_commas(total)) }
+                            " " (noun) ", " (direction) " " (id.checked_timestamp().map_or(id.to_string(), format_time)) "."
+                        }
+                        @if let Some(total) = total { progress value=(progress.searched) max=(total) {} }
+                        a rel="next" href=(self.scope.step_url(next, self.find, progress)) data-continues[continues] {
+                            span.if-idle { "Continue the search" } span.if-searching { "Stop" }
+                        }
+                    } @else {
+                        small { "Searched to the end: " (with_commas(progress.searched)) " " (noun) "." }
+                    }
+                }
+                @for item in &page.items { (self.row(item)) }
+            }
+        }
+    }
+
+    fn row(&self, row: &Row) -> Markup {
+        html! {
+            article.row {
+                div {
+                    @if !row.message_type.is_empty() { strong { (row.message_type) } }
+                    @if !row.key.is_empty() { span { small { "key " } code { (row.key) } } }
+                    a.item href=(self.scope.item_url(&row.item)) { small { "ID " } code { (escape(row.item.id())) } }
+                    small { (row.time) }
+                    small { (row.note) }
+                    @if row.is_replayed { span.badge.ok { "replayed" } }
+                }
+                @if let Some(error) = &row.error { p.error { (error) } }
+                @if !row.body.is_empty() { pre { (row.body) } }
+                @if let Some(line) = &row.command { (widgets::command(line)) }
+            }
+        }
+    }
+}

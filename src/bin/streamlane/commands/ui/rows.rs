@@ -1,0 +1,128 @@
+//! Summarizes messages, dead letters and scheduled messages for lists.
+
+use streamlane::admin::{
+    dead_letters::{DeadLetter, DeadLetters},
+    entries::StoredEntry,
+    scheduled::ScheduledEntry,
+};
+
+use super::route::{Item, Scope};
+use crate::{
+    output::{
+        entry,
+        format::{escape, format_time, truncate},
+    },
+    suggestion::command_line,
+};
+
+/// The page of the item has the rest.
+const MAX_TEXT_CHARS: usize = 500;
+
+/// One item, as text of bounded length.
+pub(super) struct Row {
+    pub(super) item: Item,
+    pub(super) time: String,
+    pub(super) message_type: String,
+    pub(super) key: String,
+    pub(super) body: String,
+    pub(super) note: String,
+    pub(super) error: Option<String>,
+    pub(super) is_replayed: bool,
+    pub(super) command: Option<String>,
+}
+
+impl Row {
+    pub(super) fn message(entry: &StoredEntry) -> Self {
+        let time = entry.id().checked_timestamp();
+        Self {
+            item: Item::Message(entry.partition(), entry.id()),
+            time: time.map(format_time).unwrap_or_default(),
+            message_type: text(entry.message_type()),
+            key: text(entry.key()),
+            body: if entry.has_body() {
+                text(entry.body())
+            } else {
+                text(entry::body_text(entry))
+            },
+            note: format!("partition {}", entry.partition()),
+            error: None,
+            is_replayed: false,
+            command: None,
+        }
+    }
+
+    pub(super) fn scheduled(entry: &ScheduledEntry, scope: &Scope) -> Self {
+        let partition = entry.message.partition();
+        Self {
+            item: match scope {
+                Scope::Consumer(..) => Item::Retry(entry.id.clone()),
+                _ => Item::Delayed(entry.id.clone()),
+            },
+            time: format!("due {}", format_time(entry.due)),
+            note: match entry.attempts {
+                0 => format!("partition {partition}"),
+                n => format!("partition {partition}, retry {n}"),
+            },
+            command: run_command(entry, scope),
+            ..Self::message(&entry.message)
+        }
+    }
+
+    pub(super) fn dead_letter(letter: &DeadLetter, scope: &Scope, query: &DeadLetters) -> Self {
+        let body = match (letter.body(), entry::raw_fields(letter)) {
+            (None, Some(fields)) => text(entry::fields_text(fields)),
+            (body, _) => text(body.unwrap_or_default()),
+        };
+
+        let time = letter.id.checked_timestamp();
+        Self {
+            item: Item::DeadLetter(letter.id),
+            time: time.map(format_time).unwrap_or_default(),
+            message_type: text(letter.message_type().unwrap_or_default()),
+            key: text(letter.key().unwrap_or_default()),
+            body,
+            note: format!(
+                "message {} of partition {}, retries {}",
+                letter.first_id, letter.partition, letter.attempts
+            ),
+            error: Some(escape(&letter.error)),
+            is_replayed: letter.replayed.is_some(),
+            command: replay_command(letter, scope, query),
+        }
+    }
+}
+
+/// Returns the command that replays a dead letter, unless the tool would skip it.
+pub(super) fn replay_command(
+    letter: &DeadLetter,
+    scope: &Scope,
+    query: &DeadLetters,
+) -> Option<String> {
+    let (topic, consumer) = scope.names();
+    let template = format!("dead-letters replay {{T}} {{C}} {}", letter.id);
+    let is_replayable = query.is_replayable(letter);
+    is_replayable.then(|| command_line(&template, topic, consumer))
+}
+
+/// Returns the command that makes an entry due, unless its ID cannot be shown exactly.
+pub(super) fn run_command(entry: &ScheduledEntry, scope: &Scope) -> Option<String> {
+    let id = &entry.id;
+    let Scope::Consumer(topic, consumer) = scope else {
+        // The ID can be any name, so it takes the placeholder of the consumer to be quoted.
+        let (topic, _) = scope.names();
+        return (escape(id) == *id).then(|| command_line("delayed run {T} {C}", topic, id));
+    };
+
+    // The ID is stored data, and `command_line` quotes only names.
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-:.".contains(c);
+    let template = format!("retries run {{T}} {{C}} {id}");
+    (id.chars().all(is_plain) && !id.starts_with('-'))
+        .then(|| command_line(&template, topic, consumer))
+}
+
+fn text(bytes: impl AsRef<[u8]>) -> String {
+    let bytes = bytes.as_ref();
+    // A character has at most four bytes.
+    let start = &bytes[..bytes.len().min(4 * MAX_TEXT_CHARS + 1)];
+    truncate(&escape(start), MAX_TEXT_CHARS)
+}
