@@ -155,5 +155,5 @@ impl<'a> ConsumerLoader<'a> {
 }
 
 fn find<'a>(groups: &'a [GroupInfo], name: &str) -> Option<&'a GroupInfo> {
-    groups.iter().find(|group| group.name == name.as_bytes())
+    groups.iter().find(|group| group.display_name() == name)
 }

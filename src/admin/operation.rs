@@ -141,7 +141,18 @@ impl Operation {
         ))
     }
 
+    /// Returns whether a stream of the topic has a group with the consumer's name.
+    fn has_group(&self, name: &'static str) -> Result<bool> {
+        Self::new(&self.admin, &*self.topic).run(name, |client| {
+            let streams = client.layout()?.streams;
+            let groups = client.group(&streams, self.consumer())?;
+            Ok(groups.iter().any(Option::is_some))
+        })
+    }
+
     /// Validates the names, connects and calls `f`. Errors get `name` as their operation.
+    ///
+    /// An existing group can have any name, because another client may have created it.
     pub(super) fn run<T>(
         &self,
         name: &'static str,
@@ -149,8 +160,11 @@ impl Operation {
     ) -> Result<T> {
         let topic = &self.topic;
         self.admin.context.settings.check_topic(topic)?;
-        if let Some(consumer) = &self.consumer {
-            check_consumer(consumer)?;
+        if let Some(consumer) = &self.consumer
+            && let Err(invalid) = check_consumer(consumer)
+            && !self.has_group(name)?
+        {
+            return Err(invalid);
         }
 
         let context = &self.admin.context;

@@ -42,9 +42,10 @@ impl CommandBuilder {
 
 /// Quotes a word for a POSIX shell.
 fn quote(word: &str) -> String {
-    if word
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "-_.:/+".contains(c))
+    if !word.is_empty()
+        && word
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_.:/+".contains(c))
     {
         return word.into();
     }

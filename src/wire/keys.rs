@@ -167,7 +167,11 @@ impl Keys {
 
     /// The hash of a consumer's positions and reset markers.
     pub(crate) fn positions(&self, topic: &str, consumer: &str) -> String {
-        format!("{}p:{{{topic}}}:{consumer}", self.prefix)
+        format!(
+            "{}p:{{{topic}}}:{consumer}{}",
+            self.prefix,
+            meta_escape(consumer)
+        )
     }
 
     /// The `SCAN` pattern for the position and ownership hashes of one topic, or of all topics.
@@ -231,7 +235,11 @@ impl Keys {
 
     /// A consumer's dead-letter stream.
     pub(crate) fn dead_letters(&self, topic: &str, consumer: &str) -> String {
-        format!("{}d:{{{topic}}}:{consumer}", self.prefix)
+        format!(
+            "{}d:{{{topic}}}:{consumer}{}",
+            self.prefix,
+            meta_escape(consumer)
+        )
     }
 
     /// The hash of replay records and each partition's last dead letter.
@@ -473,6 +481,11 @@ pub(crate) fn check_consumer(consumer: &str) -> Result<(), Error> {
         )));
     }
     Ok(())
+}
+
+/// Returns the suffix that keeps the keys of another client's group `x:meta` apart from the metadata of consumer `x`.
+fn meta_escape(consumer: &str) -> &'static str {
+    if consumer.ends_with(META) { "{}" } else { "" }
 }
 
 /// Applies the rules of [`check_topic`] to an idempotency scope.

@@ -1,10 +1,13 @@
-//! Owners in `streamlane status`, and `streamlane reset`.
+//! Owners in `streamlane status`, `streamlane reset`, and the groups of other clients.
 
 use std::time::Duration;
 
-use streamlane::{Consumer, HandlerResult, Message, Streams, config::Delivery};
+use streamlane::{
+    Consumer, HandlerResult, Message, Streams, config::Delivery, health::Cause,
+    testing::PrivateServer,
+};
 
-use crate::support::*;
+use crate::{support::*, ui::Dashboard};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -344,4 +347,93 @@ fn status_reports_the_dead_letters_of_a_retry_lane_once() {
     let text = status();
     assert_eq!(text.matches(": dead_letters: ").count(), 1, "{text}");
     assert!(text.contains("dead-letters list t c"), "{text}");
+}
+
+/// Runs a command in which `NAME` stands for a name that may contain spaces. Returns the output of its success.
+#[track_caller]
+fn run_for(server: &PrivateServer, name: &str, line: &str) -> String {
+    let words: Vec<_> = line
+        .split(' ')
+        .map(|word| if word == "NAME" { name } else { word })
+        .collect();
+    let output = run(server, &words);
+    assert_eq!(output.status, 0, "{words:?}: {output:?}");
+    output.out
+}
+
+#[test]
+fn group_of_another_client_can_have_any_name() {
+    const STREAM: &str = "re:s:{lost}:0";
+
+    let server = with_dead_letters(3);
+    query(&server, &format!("HSET {DEAD_LETTERS}:meta 1-0 replayed"));
+    let metadata = format!("EXISTS re:p:{{lost}}:billing:meta {DEAD_LETTERS}:meta");
+    let error = run(&server, &["status", "lost", "{absent}"]).stderr(2);
+    assert!(error.contains("braces"), "{error}");
+
+    let streams = Streams::connect(server.url()).unwrap();
+    let _billing = consume(&streams, "lost", "billing", 0);
+    let ui = Dashboard::start(&server);
+    let first = &ids(&server, STREAM)[0];
+
+    for name in ["plain", "{shop}:workers", "billing:meta", " a ", "a\nb", ""] {
+        let redis = |line: &str| {
+            let words: Vec<_> = line
+                .split(' ')
+                .map(|word| if word == "NAME" { name } else { word })
+                .collect();
+            server.command(&words).unwrap()
+        };
+        redis(&format!("XGROUP CREATE {STREAM} NAME 0"));
+        redis(&format!(
+            "XREADGROUP GROUP NAME w COUNT 1 STREAMS {STREAM} >"
+        ));
+
+        let tool = |line| run_for(&server, name, line);
+        let in_json = format!(r#""consumer":{}"#, serde_json::json!(name));
+        for (line, expected) in [
+            ("consumers list lost --json", &*in_json),
+            ("consumers list lost", " foreign_group "),
+            ("status --json", &in_json),
+            ("status lost NAME", "lag 2, dead letters 0, pending 1"),
+            ("topics describe lost", "(foreign_group)"),
+            ("pending lost NAME", first),
+            ("topics grow lost 2 --dry-run", ""),
+            ("topics delete lost --dry-run", ""),
+            ("dead-letters list lost NAME", ""),
+        ] {
+            assert!(
+                tool(line).contains(expected),
+                "{name:?}: {line}: {}",
+                tool(line)
+            );
+        }
+
+        let encoded: Vec<_> = name.bytes().map(|b| format!("%{b:02x}")).collect();
+        let page = format!("?topic=lost&consumer={}", encoded.concat());
+        ui.wait_for(&page, "Mode: foreign_group");
+
+        // Retention waits for the group, and health has no complaint.
+        assert_eq!(streams.admin().backlogs("lost").unwrap()[0].slowest, [name]);
+        tool("trim lost --max-len 0 --yes");
+        assert_eq!(ids(&server, STREAM).len(), 3, "{name:?}");
+        assert!(eventually(TIMEOUT, || streams.health().cause >= Cause::DeadLetters));
+
+        tool("reset lost NAME --to end --pending drop --discard --force --yes");
+        assert!(tool("status lost NAME").contains("lag 0, dead letters 0, pending 0"));
+        tool("consumers delete lost NAME --force --discard --repeat --dead-letters --yes");
+        assert_eq!(number(&server, &metadata), 2, "{name:?}");
+        assert_eq!(streams.admin().consumers("lost").unwrap(), ["billing"]);
+    }
+
+    let create = [
+        &b"XGROUP"[..],
+        b"CREATE",
+        STREAM.as_bytes(),
+        b"caf\xe9",
+        b"$",
+    ];
+    server.command(&create).unwrap();
+    run(&server, &["status"]).stdout(0);
+    assert!(run_for(&server, "", "consumers list lost").contains("foreign_group"));
 }
