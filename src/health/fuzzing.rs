@@ -11,13 +11,13 @@ use crate::{topic::Member, wire::fuzzing::round_trip};
 pub(crate) fn value(data: &[u8]) {
     let filter = parse_filter(data).unwrap_or_default();
     round_trip(data, parse_without_times, |lanes| {
-        encode_report(lanes, &filter, 0)
+        encode_report(lanes, &filter, 0, std::time::Duration::ZERO)
     });
 }
 
 /// Encoding converts the times to the server's clock, so they do not round-trip.
 fn parse_without_times(data: &[u8]) -> Option<Vec<(u32, LaneReport)>> {
-    let (_, mut lanes) = parse_report(&Member::default(), data)?;
+    let mut lanes = parse_report(&Member::default(), data)?.lanes;
     for (_, lane) in &mut lanes {
         let problems = lane.began.values_mut();
         let error = lane.last_error.iter_mut().map(|(time, _)| time);

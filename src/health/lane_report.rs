@@ -2,7 +2,8 @@
 //!
 //! An instance has one field in its consumer's state hash. The value is a JSON object with the server time `at` and
 //! the `lanes` that have something to report. A lane has the fields of its first problem, and lists the `others`.
-//! An instance with a `filter` also lists its types. Times are in Unix milliseconds. Unknown fields are ignored.
+//! An instance with a `filter` also lists its types. The report is stale after `max_age_ms`. Times are in Unix
+//! milliseconds. Unknown fields are ignored.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,11 +20,10 @@ use super::{
 };
 use crate::{base::clock, metrics::Cause, topic::Member, wire::StreamId};
 
-/// An instance rewrites an unchanged report at this interval. Must stay well below `MAX_REPORT_AGE`.
-pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// An older report is stale. Three times `REPORT_INTERVAL`, so that one failed write is tolerated.
-#[cfg_attr(not(feature = "admin"), allow(dead_code))]
-pub(crate) const MAX_REPORT_AGE: Duration = Duration::from_secs(15);
+/// An instance rewrites an unchanged report at this interval. It determines how soon operators see a crash.
+pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// The limit for `max_age_ms`, and its default: releases that do not store it write a report every 5 s.
+const MAX_REPORT_AGE: Duration = Duration::from_secs(15);
 /// Longer reasons and errors are truncated.
 const MAX_TEXT_CHARS: usize = 500;
 
@@ -136,11 +136,17 @@ pub(crate) fn report_field(member: &Member) -> String {
     format!("{}|{}#{}", member.instance, member.pod, member.epoch)
 }
 
+/// Returns the age at which a report becomes stale, if it is rewritten every `interval`. One failed write is tolerated.
+pub(crate) fn max_report_age(interval: Duration) -> Duration {
+    (2 * interval.max(REPORT_INTERVAL) + Duration::from_secs(1)).min(MAX_REPORT_AGE)
+}
+
 /// Encodes the lanes of an instance, converting their times from the local clock to the server's.
 pub(crate) fn encode_report(
     lanes: &[(u32, LaneReport)],
     filter: &BTreeSet<String>,
     server_ms: u64,
+    max_age: Duration,
 ) -> String {
     let local_ms = clock::unix_ms(clock::wall());
     let ms = |time| (clock::unix_ms(time) + server_ms).saturating_sub(local_ms);
@@ -172,7 +178,11 @@ pub(crate) fn encode_report(
         fields
     });
 
-    let mut report = json!({ "at": server_ms, "lanes": lanes.collect::<Value>() });
+    let mut report = json!({
+        "at": server_ms,
+        "max_age_ms": clock::ceil_ms(max_age),
+        "lanes": lanes.collect::<Value>(),
+    });
     if !filter.is_empty() {
         report["filter"] = json!(filter);
     }
@@ -186,11 +196,18 @@ pub(crate) fn parse_filter(bytes: &[u8]) -> Option<BTreeSet<String>> {
     types.map(|t| t.as_str().map(String::from)).collect()
 }
 
-/// Returns the time of a report and its lanes by partition, or `None` if it is corrupt.
-pub(crate) fn parse_report(
-    member: &Member,
-    bytes: &[u8],
-) -> Option<(SystemTime, Vec<(u32, LaneReport)>)> {
+/// The report of one instance.
+#[cfg_attr(not(feature = "admin"), allow(dead_code))]
+pub(crate) struct StoredReport {
+    pub(crate) at: SystemTime,
+    /// The report is stale when it is older.
+    pub(crate) max_age: Duration,
+    /// By partition.
+    pub(crate) lanes: Vec<(u32, LaneReport)>,
+}
+
+/// Returns `None` if the report is corrupt.
+pub(crate) fn parse_report(member: &Member, bytes: &[u8]) -> Option<StoredReport> {
     let report: Value = serde_json::from_slice(bytes).ok()?;
     let lanes = report["lanes"].as_array()?.iter().filter_map(|lane| {
         let count = |name: &str| lane[name].as_u64().unwrap_or(0);
@@ -214,7 +231,12 @@ pub(crate) fn parse_report(
         };
         Some((u32::try_from(lane["partition"].as_u64()?).ok()?, report))
     });
-    Some((parse_time(&report["at"])?, lanes.collect()))
+    let max_age = report["max_age_ms"].as_u64().map(Duration::from_millis);
+    Some(StoredReport {
+        at: parse_time(&report["at"])?,
+        max_age: max_age.map_or(MAX_REPORT_AGE, |age| age.min(MAX_REPORT_AGE)),
+        lanes: lanes.collect(),
+    })
 }
 
 /// Returns a problem and when it began.
@@ -259,10 +281,10 @@ mod tests {
         for status in [PartitionStatus::default(), blocked_after_a_gap(1)] {
             let mut report = LaneReport::new(Member::default());
             report.update(&status, false);
-            let stored = encode_report(&[(0, report)], &BTreeSet::new(), 1 << 40);
-            let (_, mut lanes) = parse_report(&Member::default(), stored.as_bytes()).unwrap();
+            let stored = encode_report(&[(0, report)], &BTreeSet::new(), 1 << 40, MAX_REPORT_AGE);
+            let mut report = parse_report(&Member::default(), stored.as_bytes()).unwrap();
 
-            let (_, lane) = lanes.remove(0);
+            let (_, lane) = report.lanes.remove(0);
             let parsed = lane
                 .problems
                 .into_iter()

@@ -22,7 +22,7 @@ use crate::{
     error::Result,
     health::{
         Cause, RetryAges, Thresholds,
-        lane_report::{LaneReport, MAX_REPORT_AGE, parse_report},
+        lane_report::{LaneReport, StoredReport, parse_report},
     },
     metrics::LaneId,
     net::commands::{self, StreamInfo},
@@ -68,11 +68,15 @@ pub struct ConsumerProgress {
     pub at: SystemTime,
     /// The partitions in ascending order. Empty if the topic does not exist.
     pub partitions: Vec<PartitionProgress>,
-    /// The live instances.
+    /// The instances that have a heartbeat. A crashed instance stays listed until it is replaced or its `lease_ttl`
+    /// has passed, but is also [`silent`](Self::silent) after about 5 s.
     pub members: Vec<Member>,
     /// The instances that have stopped reporting their state, with the time of their last report. An instance
     /// without a heartbeat is listed only while the consumer has no live instance.
     pub silent: Vec<(Member, SystemTime)>,
+    /// The time until the next instance becomes [`silent`](Self::silent), unless it reports again.
+    #[doc(hidden)]
+    pub until_silent: Option<Duration>,
     /// The reports of a queue's retry lanes. While one waits for a message, its report is in that message's
     /// [partition](PartitionProgress::lanes).
     #[doc(hidden)]
@@ -144,6 +148,7 @@ impl Default for ConsumerProgress {
             partitions: Vec::new(),
             members: Vec::new(),
             silent: Vec::new(),
+            until_silent: None,
             retry_lanes: Vec::new(),
             retries: 0,
             scheduled_retries: 0,
@@ -452,18 +457,18 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
     for (holder, report) in reports {
         let member = Member::from(&LeaseHolder::read(&holder));
         let is_live = progress.members.contains(&member);
-        let Some((at, lanes)) = parse_report(&member, &report) else {
+        let Some(StoredReport { at, max_age, lanes }) = parse_report(&member, &report) else {
             continue;
         };
         if !is_live && !progress.members.is_empty() {
             continue;
         }
 
-        let is_stale = !is_live
-            || progress
-                .at
-                .duration_since(at)
-                .is_ok_and(|age| age > MAX_REPORT_AGE);
+        let age = progress.at.duration_since(at).unwrap_or_default();
+        let time_left = max_age.checked_sub(age).filter(|_| is_live);
+        progress.until_silent = progress.until_silent.into_iter().chain(time_left).min();
+
+        let is_stale = time_left.is_none();
         for (partition, lane) in lanes {
             let lane = LaneReport { is_stale, ..lane };
             match progress.partitions.get_mut(partition as usize) {
