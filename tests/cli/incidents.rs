@@ -1279,14 +1279,24 @@ fn stage_handover(scene: &Scene) -> String {
 
 #[test]
 fn partition_is_unassigned_only_if_no_live_instance_acquires_it() {
-    for is_acquired in [true, false] {
+    type View = fn(&Scene, i32) -> String;
+
+    let views: [View; 3] = [
+        |scene, status| scene.status().stdout(status),
+        |scene, status| {
+            let watch = ["status", "--watch", "--times", "2", "--every", "1ms"];
+            run(&scene.server, &watch).stdout(status)
+        },
+        |scene, _| Dashboard::start(&scene.server).wait_for("", "billing"),
+    ];
+    for (view, is_acquired) in views.into_iter().flat_map(|v| [(v, true), (v, false)]) {
         let scene = Scene::new(ERROR);
         let member = stage_handover(&scene);
         let mut monitor = scene.server.client().unwrap();
         monitor.command(&["MONITOR"]).unwrap();
 
-        let output = thread::scope(|scope| {
-            let status = scope.spawn(|| scene.status());
+        let text = thread::scope(|scope| {
+            let status = scope.spawn(|| view(&scene, i32::from(!is_acquired)));
 
             // The tool reads the reports after the leases.
             while !monitor.receive().unwrap().text().contains(REPORTS) {}
@@ -1296,7 +1306,6 @@ fn partition_is_unassigned_only_if_no_live_instance_acquires_it() {
             status.join().unwrap()
         });
 
-        let text = output.stdout(i32::from(!is_acquired));
         assert_eq!(text.contains("unassigned"), !is_acquired, "{text}");
     }
 }
@@ -1321,6 +1330,54 @@ fn status_waits_for_no_handover_if_the_partition_is_owned_or_no_instance_runs() 
         let lines = lines.take_while(|line| !line.contains("ECHO"));
         assert_eq!(lines.filter(|line| line.contains(REPORTS)).count(), 1);
     }
+}
+
+#[test]
+fn instance_is_silent_once_its_report_exceeds_the_age_that_it_states() {
+    let scene = Scene::new(ERROR);
+    let member = stage_handover(&scene);
+    scene.redis(&format!("HSET {LEASES} 0 {member}"));
+
+    // Earlier releases state no age, and report less often.
+    for (age_ms, max_age, is_silent) in [
+        (5_001, r#""max_age_ms":5000,"#, true),
+        (5_001, r#""max_age_ms":15000,"#, false),
+        (5_001, "", false),
+        (15_001, "", true),
+        (15_001, r#""max_age_ms":18446744073709551615,"#, true),
+    ] {
+        let at = UNIX_EPOCH.elapsed().unwrap().as_millis() - age_ms;
+        scene.redis(&format!(
+            r#"HSET {REPORTS} {member} {{"at":{at},{max_age}"lanes":[]}}"#
+        ));
+        let text = scene.status().stdout(i32::from(is_silent));
+        assert_eq!(text.contains("0 member(s), 1 silent"), is_silent, "{text}");
+    }
+}
+
+#[test]
+fn silent_member_of_a_work_queue_is_a_warning_while_another_runs() {
+    let server = server();
+    drop(fill_topic(&server, "orders", 0));
+    let relay = Relay::to(&server).unwrap();
+    let _consumers = [("near", server.url()), ("far", relay.url())].map(|(name, url)| {
+        let streams = Streams::open(Settings::default().url(url).instance_name(name)).unwrap();
+        let queue = streams
+            .consumer("orders")
+            .name("billing")
+            .delivery(Delivery::WorkQueue);
+        let queue = queue.lease_ttl(HOUR).shutdown_timeout(POLL_INTERVAL);
+        queue.handler(|_| Ok(())).start().unwrap()
+    });
+    assert!(eventually(TIMEOUT, || number(
+        &server,
+        &format!("HLEN {REPORTS}")
+    ) == 2));
+    drop(relay);
+
+    let status = || run(&server, &["status"]).stdout(0);
+    assert!(eventually(TIMEOUT, || status().contains(" has not reported for ")));
+    assert!(status().contains("1 member(s), 1 silent"), "{}", status());
 }
 
 #[test]
@@ -1630,7 +1687,7 @@ fn slow_stop_is_not_a_crash() {
     thread::scope(|scope| {
         scope.spawn(|| streams.stop().unwrap());
 
-        // A report is stale after 15 s.
+        // A report is stale after at most 15 s.
         thread::sleep(Duration::from_secs(17));
         let text = run(&server, &["status"]).out;
         let has_stopped = consumer.in_flight() == 0;

@@ -14,14 +14,12 @@ use crate::{
     exit::{Exit, Result},
     output::{
         Output,
-        format::{
-            format_count, format_dead_letters, format_duration, format_id, format_time, with_commas,
-        },
+        format::{format_dead_letters, format_duration, format_id, format_time, with_commas},
         json, progress,
         stderr::print_err,
         table::Table,
     },
-    overview::{max_age, mode, total_lag},
+    overview::{Lag, live_members, max_age, mode, total_lag},
 };
 
 /// List, copy and delete the consumers of a topic
@@ -50,7 +48,8 @@ pub(crate) enum Consumers {
 /// consumer group of another client).
 ///
 /// JSON output: one line per consumer with "consumer", "mode", "registered",
-/// "members" (live instances), "committed", "behind_ms", "lag", "pending",
+/// "members" (live instances), "committed", "behind_ms", "lag" (null if unknown),
+/// "lag_above" (a lower bound if only a part was counted), "pending",
 /// "last_seen", "dead_letters".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
@@ -147,15 +146,10 @@ impl List {
         let table = Table::new(&found)
             .left("consumer", |c| &c.consumer)
             .left("mode", |c| mode(c))
-            .right("members", |c| c.members.len())
+            .right("members", |c| live_members(c).len())
             .left("committed", format_committed)
             .right("behind", |c| behind(c).map_or("?".into(), format_duration))
-            .right("lag", |c| {
-                if c.partitions.iter().any(|p| p.lag_above.is_some()) {
-                    return total_lag(c);
-                }
-                format_count(c.lag())
-            })
+            .right("lag", total_lag)
             .right("pending", |c| with_commas(c.pending()))
             .right("dead letters", |c| format_dead_letters(&[c]))
             .left("last commit", |c| {
@@ -186,10 +180,11 @@ fn to_json(c: &ConsumerProgress) -> serde_json::Value {
         "consumer": c.consumer,
         "mode": mode(c),
         "registered": c.registered,
-        "members": c.members.len(),
+        "members": live_members(c).len(),
         "committed": c.committed(),
         "behind_ms": behind(c).map(json::millis),
         "lag": c.lag(),
+        "lag_above": Lag::of(c).counted.filter(|_| c.lag().is_none()),
         "pending": c.pending(),
         "last_seen": c.last_seen.map(format_time),
         "dead_letters": c.dead_letters,

@@ -21,7 +21,8 @@ use crate::{
         table::Table,
     },
     overview::{
-        Overview, Problem, Severity, TopicStatus, format_memory, lag, lanes, last_error, total_lag,
+        Overview, Problem, Severity, TopicStatus, Unassigned, format_memory, lag, lanes,
+        last_error, live_members, total_lag,
     },
     suggestion::command_line,
 };
@@ -61,8 +62,9 @@ use crate::{
 /// and so is a timed-out handler call for a minute. Warnings exit with 0. Exits
 /// with status 2 if a topic or consumer could not be read, after showing the others.
 ///
-/// If a running consumer has a partition without an owner, the last sample waits
-/// up to 3 s for a new owner, so that a handover is not an error.
+/// If a running consumer has a partition without an owner, a sample waits up to
+/// 3 s for a new owner, so that a handover is not an error. An instance that has
+/// not reported for about 5 s, as after a crash, is silent and not a member.
 ///
 /// JSON output: one line per partition with "topic", "consumer", "partition",
 /// "state", "since", "reason", "message_id", "last_error", "last_error_at",
@@ -99,7 +101,14 @@ pub(crate) struct Status {
 impl Status {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?.for_monitoring();
-        let gather = || Overview::gather(&admin, self.topic.as_deref(), self.consumer.as_deref());
+        let mut unassigned = Unassigned::default();
+        let mut gather = || -> Result<Overview> {
+            let mut overview =
+                Overview::gather(&admin, self.topic.as_deref(), self.consumer.as_deref())?;
+            overview.wait_for_handovers(&admin, &unassigned);
+            unassigned = Unassigned::of(&overview);
+            Ok(overview)
+        };
         let is_brief = self.topic.is_none();
         let mut sample = Ok(gather()?);
         for _ in 1..self.times.unwrap_or(if self.watch { u64::MAX } else { 1 }) {
@@ -118,8 +127,7 @@ impl Status {
         }
 
         // Only the last sample determines the exit status.
-        let mut overview = sample?;
-        overview.wait_for_handovers(&admin);
+        let overview = sample?;
         show(out, &overview, is_brief)?;
         Ok(overview.exit_status())
     }
@@ -238,8 +246,9 @@ fn show_consumer(out: &mut Output, topic: &TopicStatus, progress: &ConsumerProgr
     }
 
     out.line(summary(progress))?;
-    if !progress.members.is_empty() {
-        let names: Vec<_> = progress.members.iter().map(ToString::to_string).collect();
+    let members = live_members(progress);
+    if !members.is_empty() {
+        let names: Vec<_> = members.iter().map(ToString::to_string).collect();
         out.line(format_args!("members: {}", names.join(", ")))?;
     }
 
@@ -302,7 +311,7 @@ fn to_json(
         "tail": p.tail,
         "length": p.length,
         "owner": p.owner,
-        "members": progress.members,
+        "members": live_members(progress),
         "problems": problems.collect::<Value>(),
         "at": format_time(progress.at),
     })
@@ -331,9 +340,13 @@ fn is_unknown_consumer(progress: &ConsumerProgress) -> bool {
 
 /// Formats the totals of all partitions.
 pub(super) fn summary(progress: &ConsumerProgress) -> String {
+    let live = live_members(progress).len();
+    let silent = match progress.members.len() - live {
+        0 => String::new(),
+        count => format!(", {count} silent"),
+    };
     let mut text = format!(
-        "{} member(s), lag {}, dead letters {}",
-        progress.members.len(),
+        "{live} member(s){silent}, lag {}, dead letters {}",
         total_lag(progress),
         format_dead_letters(&[progress])
     );

@@ -10,6 +10,7 @@ pub(crate) mod rates;
 
 use std::{
     collections::BTreeMap,
+    fmt,
     time::{Duration, SystemTime},
 };
 
@@ -21,11 +22,15 @@ use streamlane::{
         consumers::{ConsumerKind, ConsumerProgress, PartitionProgress},
         topics::TopicDescription,
     },
+    consumer::Member,
     health::Cause,
     metrics::{Backlog, ServerMemory},
 };
 
-pub(crate) use self::problems::{Problem, Severity};
+pub(crate) use self::{
+    handover::Unassigned,
+    problems::{Problem, Severity},
+};
 use crate::{
     exit::{CliError, Exit, Result},
     output::format::{format_bytes, format_count, with_commas},
@@ -100,9 +105,9 @@ impl Overview {
     }
 
     /// Waits a few seconds for the partitions that live instances may be about to acquire. Returns at once if there
-    /// are none.
-    pub(crate) fn wait_for_handovers(&mut self, admin: &Admin) {
-        handover::wait(admin, &mut self.topics);
+    /// are none, or if they were already unassigned in the `previous` sample.
+    pub(crate) fn wait_for_handovers(&mut self, admin: &Admin, previous: &Unassigned) {
+        handover::wait(admin, &mut self.topics, previous);
         self.find_problems();
     }
 
@@ -247,19 +252,53 @@ pub(crate) fn last_error<'a>(
         .max()
 }
 
-/// Returns the lag of all partitions, or a lower bound if the lag of some is unknown.
-pub(crate) fn known_lag(progress: &ConsumerProgress) -> Option<u64> {
-    let known = progress
-        .partitions
-        .iter()
-        .filter_map(|p| p.lag.or(p.lag_above));
-    known.reduce(u64::saturating_add)
+/// Returns the instances that have a heartbeat and have not stopped reporting.
+pub(crate) fn live_members(progress: &ConsumerProgress) -> Vec<&Member> {
+    let is_live = |member: &&Member| progress.silent.iter().all(|(silent, _)| silent != *member);
+    progress.members.iter().filter(is_live).collect()
 }
 
-/// Formats the lag of all partitions as an exact value or a lower bound.
+/// The lag of several partitions or consumers. Displays as an exact value, a lower bound or `?`.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Lag {
+    /// The sum of the known parts, or `None` if no part is known.
+    pub(crate) counted: Option<u64>,
+    /// Whether a part is unknown, or was counted only up to a bound.
+    is_partial: bool,
+}
+
+impl Lag {
+    pub(crate) fn of(progress: &ConsumerProgress) -> Self {
+        let parts = progress.partitions.iter();
+        let known = parts.filter_map(|p| p.lag.or(p.lag_above));
+        Self {
+            counted: progress.lag().or(known.reduce(u64::saturating_add)),
+            // A consumer that stores no progress has no lag that a sum could miss.
+            is_partial: progress.lag().is_none() && progress.kind != ConsumerKind::Ephemeral,
+        }
+    }
+
+    pub(crate) fn plus(self, other: Self) -> Self {
+        let known = self.counted.into_iter().chain(other.counted);
+        Self {
+            counted: known.reduce(u64::saturating_add),
+            is_partial: self.is_partial || other.is_partial,
+        }
+    }
+}
+
+impl fmt::Display for Lag {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_partial && self.counted.is_some() {
+            f.write_str("at least ")?;
+        }
+        f.write_str(&format_count(self.counted))
+    }
+}
+
+/// Formats the lag of all partitions as an exact value, a lower bound or `?`.
 pub(crate) fn total_lag(progress: &ConsumerProgress) -> String {
-    let least = progress.lag().map_or("at least ", |_| "");
-    format!("{least}{}", with_commas(known_lag(progress).unwrap_or(0)))
+    Lag::of(progress).to_string()
 }
 
 /// Formats the lag as an exact value, a lower bound or `?`.

@@ -2,16 +2,25 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    fmt,
     time::{Duration, SystemTime},
 };
 
-use streamlane::admin::consumers::ConsumerProgress;
+use streamlane::{
+    __private::LaneReport,
+    admin::consumers::{ConsumerKind, ConsumerProgress, PartitionProgress},
+    health::Cause,
+};
 
 use super::{Overview, blocked_lanes, lanes, max_age};
-use crate::output::format::with_commas;
+use crate::output::format::{format_duration, with_commas};
 
 /// The time to catch up is extrapolated from this many samples.
 const TREND_SAMPLES: usize = 10;
+/// A running consumer falls behind if its lag has grown in this many successive samples. Fewer can be a burst.
+const MIN_INCREASES: usize = 5;
+/// With the default settings, a younger message may be processed and only wait for its commit.
+const MAX_COMMIT_DELAY: Duration = Duration::from_secs(2);
 /// The failure rate of a blocked consumer is averaged over this time, because its attempts are up to 30 s apart.
 const BLOCKED_WINDOW: Duration = Duration::from_mins(1);
 
@@ -28,8 +37,39 @@ struct Totals {
     /// The recent counts of failed calls, oldest first.
     failures: VecDeque<(SystemTime, u64)>,
     failures_per_second: Option<f64>,
-    /// The recent numbers of unprocessed messages, oldest first. Empty while the lag is unknown.
-    unprocessed: VecDeque<(SystemTime, u64)>,
+    /// The recent samples, oldest first.
+    points: VecDeque<Point>,
+}
+
+#[derive(Clone, Copy)]
+struct Point {
+    at: SystemTime,
+    /// The number of entries ever added to the topic.
+    added: u64,
+    unprocessed: Option<u64>,
+}
+
+/// How the lag of a consumer develops.
+#[derive(Clone, Copy)]
+pub(crate) enum Trend {
+    /// The consumer has processed every message that existed at the oldest sample.
+    KeepsUp,
+    /// The lag will be 0 after this time.
+    CatchesUp(Duration),
+    FallsBehind,
+    /// The lag is constant or unknown, or there are too few samples.
+    Unknown,
+}
+
+impl fmt::Display for Trend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::KeepsUp => f.write_str("keeps up"),
+            Self::CatchesUp(time) => f.write_str(&format_duration(*time)),
+            Self::FallsBehind => f.write_str("falls behind"),
+            Self::Unknown => f.write_str("-"),
+        }
+    }
 }
 
 impl RateTracker {
@@ -52,21 +92,20 @@ impl RateTracker {
         self.0.get(&key(progress))?.failures_per_second
     }
 
-    /// Returns the time until the lag is 0, or `None` if the lag is unknown or not shrinking.
-    ///
-    /// It is zero for a consumer that keeps up: it has processed every message that existed when the trend began.
-    pub(crate) fn catch_up(&self, progress: &ConsumerProgress) -> Option<Duration> {
-        let trend = &self.0.get(&key(progress))?.unprocessed;
-        let (&(then, before), &(now, left)) = trend.front().zip(trend.back())?;
-        let elapsed = now.duration_since(then).ok()?;
-        if left == 0 || max_age(progress).is_some_and(|age| age < elapsed) {
-            return Some(Duration::ZERO);
-        }
-
-        let elapsed_ms = elapsed.as_millis();
-        let ms = (elapsed_ms * u128::from(left)).checked_div(before.saturating_sub(left).into())?;
-        Some(Duration::from_millis(ms.try_into().ok()?))
+    /// Compares the consumer's recent samples.
+    pub(crate) fn trend(&self, progress: &ConsumerProgress) -> Trend {
+        let totals = self.0.get(&key(progress));
+        totals
+            .and_then(|totals| totals.trend(progress))
+            .unwrap_or(Trend::Unknown)
     }
+}
+
+/// Returns whether a partition has unread messages, and does not read them.
+fn is_halted(p: &PartitionProgress) -> bool {
+    let is_paused = |lane: &LaneReport| lane.is_paused_by_application && !lane.is_stale;
+    let is_halted = p.cause() <= Cause::Paused || p.lanes.iter().any(is_paused);
+    is_halted && p.position < p.tail
 }
 
 impl Totals {
@@ -97,16 +136,51 @@ impl Totals {
             self.record_failures(sample.at, failures, blocked_lanes(sample) > 0);
         }
 
-        match sample.lag() {
-            Some(lag) => self
-                .unprocessed
-                .push_back((sample.at, lag + sample.pending())),
-            None => self.unprocessed.clear(),
+        self.points.push_back(Point {
+            at: sample.at,
+            added: sample
+                .partitions
+                .iter()
+                .map(|p| p.added)
+                .fold(0, u64::saturating_add),
+            unprocessed: sample.lag().map(|lag| lag + sample.pending()),
+        });
+        if self.points.len() > TREND_SAMPLES {
+            self.points.pop_front();
+        }
+    }
+
+    fn trend(&self, progress: &ConsumerProgress) -> Option<Trend> {
+        let last = self.points.back()?;
+
+        // The samples from before the halt do not predict anything, and the lag may be too large to count.
+        if progress.kind != ConsumerKind::Ephemeral && progress.partitions.iter().any(is_halted) {
+            return (last.added > self.points.front()?.added).then_some(Trend::FallsBehind);
         }
 
-        if self.unprocessed.len() > TREND_SAMPLES {
-            self.unprocessed.pop_front();
+        let left = last.unprocessed?;
+        let newest_first = self.points.iter().rev();
+        let known: Vec<_> = newest_first
+            .map_while(|p| Some((p.at, p.unprocessed?)))
+            .collect();
+        let &(then, before) = known.last()?;
+        let elapsed = last.at.duration_since(then).ok()?;
+
+        let age = max_age(progress);
+        let increases = known.windows(2).take_while(|pair| pair[0].1 > pair[1].1);
+        if increases.count() >= MIN_INCREASES && age > Some(MAX_COMMIT_DELAY) {
+            return Some(Trend::FallsBehind);
         }
+        if left == 0 || age.is_some_and(|age| age < elapsed) {
+            return Some(Trend::KeepsUp);
+        }
+        if left > before {
+            // A fresh trend is shorter than the normal age of an uncommitted message.
+            return (known.len() > MIN_INCREASES).then_some(Trend::FallsBehind);
+        }
+
+        let ms = (elapsed.as_millis() * u128::from(left)).checked_div((before - left).into())?;
+        Some(Trend::CatchesUp(Duration::from_millis(ms.try_into().ok()?)))
     }
 
     fn record_failures(&mut self, now: SystemTime, count: u64, is_blocked: bool) {
@@ -148,10 +222,9 @@ fn rate(then: u64, now: u64, seconds: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use streamlane::{StreamId, admin::consumers::PartitionProgress};
+    use streamlane::StreamId;
 
     use super::*;
-    use crate::overview::TopicStatus;
 
     fn id_at(seconds: u64) -> StreamId {
         StreamId::new((1_700_000_000 + seconds) * 1000, 0)
@@ -178,34 +251,49 @@ mod tests {
     }
 
     #[test]
-    fn consumer_that_keeps_up_needs_no_time_to_catch_up() {
-        for (lags, age, expected) in [
-            ([8, 7], 1, Some(0)),
-            ([7, 8], 1, Some(0)),
-            ([8, 7], 60, Some(70)),
-            ([7, 8], 60, None),
-        ] {
-            let mut tracker = RateTracker::default();
-            let mut progress = ConsumerProgress::default();
-            for (seconds, lag) in [100, 110].into_iter().zip(lags) {
-                let mut partition = PartitionProgress::default();
-                partition.lag = Some(lag);
-                partition.tail = Some(id_at(seconds));
-                partition.oldest = Some(id_at(seconds - age));
-                progress.at = id_at(seconds).timestamp();
-                progress.partitions = vec![partition];
+    fn trend_follows_the_lag_unless_the_consumer_is_halted() {
+        use Cause::{Blocked, DeadLetters, Healthy, Paused, Unassigned};
+        const UNKNOWN: u64 = u64::MAX;
 
-                let mut overview = Overview::default();
-                overview.topics.push(TopicStatus {
-                    consumers: vec![progress.clone()],
-                    ..TopicStatus::default()
-                });
-                tracker.record(&overview);
+        // The samples are 2 s apart. The age and the cause are those of the last one.
+        for (lags, per_sample, age, cause, expected) in [
+            (&[8, 7][..], 10, 1, Healthy, "keeps up"),
+            (&[7, 8], 10, 1, DeadLetters, "keeps up"),
+            (&[1, 2, 3, 4, 5, 6], 10, 1, Healthy, "keeps up"),
+            (&[9, 1, 3, 5, 7, 9], 10, 9, Healthy, "keeps up"),
+            (
+                &[8, 7],
+                10,
+                60,
+                Healthy,
+                &*format_duration(Duration::from_secs(14)),
+            ),
+            (&[7, 8], 10, 60, Healthy, "-"),
+            (&[7, 8, 7, 8, 9, 8], 10, 60, Healthy, "falls behind"),
+            (&[0, 5, 10, 15, 20, 25], 10, 5, Healthy, "falls behind"),
+            (&[UNKNOWN, UNKNOWN], 10, 60, Healthy, "-"),
+            (&[0, 0, 0, 10], 10, 2, Paused, "falls behind"),
+            (&[0, 0, 0, 10], 10, 2, Blocked, "falls behind"),
+            (&[90, 50, 10, 20], 10, 60, Unassigned, "falls behind"),
+            (&[UNKNOWN, UNKNOWN], 10, 60, Paused, "falls behind"),
+            (&[5, 5], 0, 1, Paused, "-"),
+        ] {
+            let mut totals = Totals::default();
+            let mut progress = ConsumerProgress::default();
+            for (n, &lag) in (100..).zip(lags) {
+                let mut partition = PartitionProgress::default();
+                partition.lag = Some(lag).filter(|lag| *lag != UNKNOWN);
+                partition.added = n * per_sample;
+                partition.tail = Some(id_at(2 * n));
+                partition.oldest = Some(id_at(2 * n - age));
+                partition.causes = vec![cause];
+                progress.at = id_at(2 * n).timestamp();
+                progress.partitions = vec![partition];
+                totals.record(&progress);
             }
-            assert_eq!(
-                tracker.catch_up(&progress),
-                expected.map(Duration::from_secs)
-            );
+
+            let trend = totals.trend(&progress).unwrap_or(Trend::Unknown);
+            assert_eq!(trend.to_string(), expected, "{lags:?} {cause}");
         }
     }
 }

@@ -11,7 +11,7 @@ use std::{
 
 use streamlane::admin::consumers::{ConsumerKind, ConsumerProgress, PartitionProgress};
 
-use crate::overview::{Overview, Problem, first_cause};
+use crate::overview::{Overview, Problem, first_cause, live_members};
 
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4";
 
@@ -46,20 +46,23 @@ impl Gauge {
 pub(super) fn render(overview: &Overview) -> String {
     let mut work = Gauge::new(
         "unprocessed",
-        "Unread and pending messages, retries and replays.",
+        "Unread and pending messages, retries and replays. A large lag can be a lower bound.",
     );
     let mut ages = Gauge::new(
         "oldest_age_seconds",
         "Age of the oldest uncommitted message, retry or overdue delayed message.",
     );
-    let mut instances = Gauge::new("instances", "Instances that have a heartbeat.");
+    let mut instances = Gauge::new(
+        "instances",
+        "Instances that have a heartbeat and have not stopped reporting.",
+    );
     let mut states = Gauge::new(
         "state",
         "1 for the first cause among the partitions, or for ok.",
     );
     for consumer in overview.consumers() {
         let labels = labels(&consumer.topic, &consumer.consumer);
-        instances.add(&labels, consumer.members.len());
+        instances.add(&labels, live_members(consumer).len());
         states.add(&format!("{labels},cause=\"{}\"", first_cause(consumer)), 1);
         if consumer.kind == ConsumerKind::Ephemeral {
             continue;

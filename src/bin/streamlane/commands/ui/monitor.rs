@@ -13,7 +13,7 @@ use super::route::Scope;
 use crate::{
     clock,
     exit::Result,
-    overview::{Overview, TopicStatus, known_lag, rates::RateTracker},
+    overview::{Lag, Overview, TopicStatus, Unassigned, rates::RateTracker},
 };
 
 /// Each refresh reads all topics and consumers, so a shorter interval adds load on the server.
@@ -23,8 +23,8 @@ const MAX_INTERVAL: Duration = Duration::from_secs(10);
 /// The time span of the charts. Memory use grows with it, for each topic and consumer.
 const MAX_SAMPLE_AGE: Duration = Duration::from_mins(5);
 /// How late a refresh can be before the data is marked as outdated.
-/// Must exceed `INTERVAL`, or the normal age of the data is shown as a delay.
-const MAX_DELAY: Duration = Duration::from_secs(5);
+/// Must exceed `INTERVAL` and the wait for a handover, or the normal age of the data is shown as a delay.
+const MAX_DELAY: Duration = Duration::from_secs(6);
 
 /// The figures of one scope at one time. `None` is unknown.
 #[derive(Clone, Copy, Default)]
@@ -33,7 +33,7 @@ pub(super) struct Sample {
     pub(super) published: Option<f64>,
     pub(super) processed: Option<f64>,
     pub(super) failures: Option<f64>,
-    pub(super) lag: Option<u64>,
+    pub(super) lag: Lag,
 }
 
 #[derive(Default)]
@@ -93,8 +93,15 @@ fn refresh(
     snapshot.write().admin = Some(admin.clone());
 
     let started_ns = clock::now_ns();
-    let overview = Overview::gather(&admin, None, None)?;
+    let mut overview = Overview::gather(&admin, None, None)?;
     let elapsed = Duration::from_nanos(clock::now_ns() - started_ns);
+
+    let unassigned = snapshot
+        .read()
+        .latest
+        .as_ref()
+        .map(|(previous, _)| Unassigned::of(previous));
+    overview.wait_for_handovers(&admin, &unassigned.unwrap_or_default());
 
     // A failover can change the address without any error.
     if let Ok(endpoint) = current_endpoint(&admin) {
@@ -102,11 +109,24 @@ fn refresh(
     }
 
     // A large system is read less often.
-    let interval = elapsed.clamp(INTERVAL, MAX_INTERVAL);
+    let interval = next_interval(&overview).max(elapsed).min(MAX_INTERVAL);
     snapshot
         .write()
         .record(overview, interval + elapsed + MAX_DELAY);
     Ok(interval)
+}
+
+/// Returns the time until the next read. If the report of an instance is late, that is when the instance becomes silent,
+/// so that a crash is shown without a further delay.
+fn next_interval(overview: &Overview) -> Duration {
+    // Redis has a clock of whole milliseconds.
+    const MARGIN: Duration = Duration::from_millis(10);
+
+    match overview.consumers().filter_map(|c| c.until_silent).min() {
+        // A shorter interval would distort the rates, because positions are committed once a second.
+        Some(time) if time < INTERVAL * 3 / 2 => (time + MARGIN).max(INTERVAL / 2),
+        _ => INTERVAL,
+    }
 }
 
 /// Blocks until there is a status or an error to show, for at most `timeout`.
@@ -177,7 +197,7 @@ impl Snapshot {
                 published,
                 processed: self.rates.processed(consumer),
                 failures: self.rates.failures(consumer),
-                lag: known_lag(consumer),
+                lag: Lag::of(consumer),
             };
             let consumers: Vec<_> = topic.consumers.iter().map(sample).collect();
             let total = Sample {
@@ -232,7 +252,7 @@ fn sum(at_ns: u64, parts: &[Sample]) -> Sample {
         failures: add(|part| part.failures),
         lag: parts
             .iter()
-            .filter_map(|part| part.lag)
-            .reduce(u64::saturating_add),
+            .map(|part| part.lag)
+            .fold(Lag::default(), Lag::plus),
     }
 }

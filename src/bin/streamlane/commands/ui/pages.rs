@@ -295,10 +295,7 @@ fn consumer_page(snapshot: &Snapshot, scope: &Scope, consumer: &ConsumerProgress
         .iter()
         .map(|lane| ("Retries".into(), lane));
     let lanes: Vec<_> = lanes.chain(retry_lanes).collect();
-    let catch_up = match snapshot.rates.catch_up(consumer) {
-        Some(time) if time.is_zero() => "keeps up".into(),
-        time => duration(time),
-    };
+    let catch_up = snapshot.rates.trend(consumer).to_string();
     html! {
         (activity(snapshot, scope, "Time to catch up", catch_up))
         (partitions.titled("Partitions"))
@@ -345,7 +342,7 @@ fn activity(snapshot: &Snapshot, scope: &Scope, extra_name: &str, extra_value: S
             ("Published/s", format_rate(sample.published)),
             ("Processed/s", format_rate(sample.processed)),
             ("Failures/s", format_rate(sample.failures)),
-            ("Lag", format_count(sample.lag)),
+            ("Lag", sample.lag.to_string()),
             (extra_name, extra_value),
         ]))
         (charts(snapshot, scope))
@@ -360,8 +357,8 @@ fn consumers(snapshot: &Snapshot, mut all: Vec<&ConsumerProgress>) -> Markup {
         overview::first_cause(c).min(own.map_or(Cause::Healthy, |problem| problem.cause))
     };
 
-    // Healthy consumers keep their order, so that their rows do not move.
-    all.sort_by_cached_key(|c| state(c) == Cause::Healthy);
+    // Consumers in the same state keep their order, so that their rows do not move.
+    all.sort_by_cached_key(|c| state(c));
     let scope = |c: &ConsumerProgress| Scope::consumer(&c.topic, &c.consumer);
 
     Table::new(&all)
@@ -372,7 +369,9 @@ fn consumers(snapshot: &Snapshot, mut all: Vec<&ConsumerProgress>) -> Markup {
         )
         .column("State", "", |c| state_badge(state(c)))
         .column("Mode", "wide", |c| mode(c))
-        .column("Instances", "number wide", |c| c.members.len())
+        .column("Instances", "number wide", |c| {
+            overview::live_members(c).len()
+        })
         .column("Processed/s", "number wide", |c| {
             format_rate(snapshot.sample(&scope(c)).processed)
         })

@@ -187,7 +187,7 @@ pub(super) fn charts(snapshot: &Snapshot, scope: &Scope) -> Markup {
     html! {
         div.charts {
             (chart("Messages per second", &rates))
-            (chart("Lag", &[series("uncommitted messages", |s| Some(s.lag? as f64))]))
+            (chart("Lag", &[series("uncommitted messages", |s| Some(s.lag.counted? as f64))]))
         }
     }
 }
