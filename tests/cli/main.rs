@@ -46,6 +46,9 @@ mod harness;
 #[allow(dead_code, unreachable_pub, clippy::disallowed_types)]
 #[path = "../support/logs.rs"]
 mod logs;
+#[allow(dead_code, unreachable_pub)]
+#[path = "../support/process.rs"]
+mod process;
 #[path = "../support/prometheus.rs"]
 mod prometheus;
 #[allow(dead_code, unreachable_pub)]

@@ -1,6 +1,8 @@
 //! The web dashboard. `incidents` checks the problems that it shows, and `browser` controls Chromium.
 
 mod browser;
+mod deployments;
+mod diagnosis;
 mod interaction;
 mod items;
 mod lists;
