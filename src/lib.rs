@@ -160,6 +160,7 @@ pub mod __private {
             acl::acl_table,
             display::settings_table,
             suggestion::{command_builder, database_of},
+            units::{parse_duration, parse_size},
         },
         net::KnownServerBug,
         services::{AofReplay, LossFacts, LossRisk},

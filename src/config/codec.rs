@@ -2,10 +2,12 @@
 
 use std::{fmt, str::FromStr, time::Duration};
 
-use bytesize::ByteSize;
-use jiff::{Span, SpanRelativeTo};
-
-use super::{secret::Secret, tls::PemSource, url::ConnectionString};
+use super::{
+    secret::Secret,
+    tls::PemSource,
+    units::{parse_duration, parse_size},
+    url::ConnectionString,
+};
 use crate::wire::Keys;
 
 pub(super) const MILLISECOND: Duration = Duration::from_millis(1);
@@ -105,23 +107,18 @@ pub(super) fn size<T: TryFrom<u64> + Into<u64>>(min: T, max: T) -> Bounded<T> {
         noun: "a size",
         min,
         max,
-        parse: |text| text.parse::<ByteSize>().ok()?.as_u64().try_into().ok(),
+        parse: |text| parse_size(text)?.try_into().ok(),
         format: |bytes| FormattedSize(bytes.into()).to_string(),
     }
 }
 
-/// A duration such as `250ms` or `1h30m`. A day is 24 hours, and only 0 needs no unit.
+/// A duration such as `250ms` or `1h30m`.
 pub(super) fn duration(min: Duration, max: Duration) -> Bounded<Duration> {
     Bounded {
         noun: "a duration",
         min,
         max,
-        parse: |text| {
-            let text = if text == "0" { "0s" } else { text };
-            let span: Span = text.parse().ok()?;
-            let signed = span.to_duration(SpanRelativeTo::days_are_24_hours());
-            signed.ok()?.try_into().ok()
-        },
+        parse: parse_duration,
         format: |time| FormattedDuration(time).to_string(),
     }
 }
@@ -354,7 +351,7 @@ mod tests {
 
     #[test]
     fn values_are_parsed_range_checked_and_formatted() {
-        let invalid = ["0", "101", "-1", "4294967297", "1.5", "", "ten"];
+        let invalid = ["0", "101", "-1", "4294967297", "1.5", "", "ten", "1,0"];
         check(
             &integer(1u32, 100),
             &[("1", "1"), (" 100 ", "100")],
@@ -364,7 +361,7 @@ mod tests {
         check(
             &FRACTION,
             &[(" 0.8", "0.8"), ("1", "1")],
-            &["1.01", "-0.1", "80%", "NaN", ""],
+            &["1.01", "-0.1", "80%", "NaN", "", "0,8"],
         );
         check(&FLAG, &[(" True", "true"), ("FALSE", "false")], &["1"]);
         check(&PREFIX, &[(" x ", " x ")], &[" ", "a{b"]);
@@ -378,7 +375,17 @@ mod tests {
                 ("1h 30m", "90m"),
                 ("168h", "7d"),
             ],
-            &["", "5", "-1s", "8d", "1mo", "99999999999999999999s"],
+            &[
+                "",
+                "5",
+                "-1s",
+                "8d",
+                "1mo",
+                "99999999999999999999s",
+                "1,200s",
+                "PT1,200S",
+                "1h, 30m",
+            ],
         );
 
         check(
@@ -389,9 +396,17 @@ mod tests {
                 ("1 kB", "1000B"),
                 ("0.5GiB", "512MiB"),
             ],
-            &["", "0", "-1", "2GiB", "5GiB", "1 parsec"],
+            &[
+                "", "0", "-1", "2GiB", "5GiB", "1 parsec", "4,096", "1,5MiB", "4.096", "4.096B",
+                "4.096 b",
+            ],
         );
 
+        check(
+            &Rate,
+            &[("1200/1.5s", "1200/1500ms")],
+            &["1,200/1s", "1/1,200s"],
+        );
         check(&Commit::CODEC, &[("batch", "batch")], &["Batch", ""]);
         check(
             &StartFrom::CODEC,

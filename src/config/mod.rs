@@ -9,7 +9,7 @@
 //!
 //! [`on_thread_start`] configures the library's threads, for the whole process.
 
-// Declarations: `root`, `topic`, `consumer` and `publisher`, written with `section` and `codec`.
+// Declarations: `root`, `topic`, `consumer` and `publisher`, written with `section`, `codec` and `units`.
 // Loading: `load` reads a `document`, and `redis_events` imports that library's files.
 // Connecting: `url` parses and masks the server address.
 // Security: `tls`, `credentials`, `secret` and `acl`.
@@ -33,6 +33,7 @@ mod secret;
 pub(crate) mod suggestion;
 mod tls;
 mod topic;
+pub(crate) mod units;
 mod url;
 mod validate;
 

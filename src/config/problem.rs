@@ -26,9 +26,14 @@ impl Problems {
     pub(super) fn reject_value<S>(&mut self, path: String, key: &SettingKey<S>, value: &str) {
         let value = printable(value);
         let allowed = (key.allowed)();
+        let comma = if value.contains(',') {
+            ", without a comma"
+        } else {
+            ""
+        };
         self.reject(
             path,
-            &format!("\"{value}\" is not allowed; expected {allowed}"),
+            &format!("\"{value}\" is not allowed; expected {allowed}{comma}"),
         );
     }
 

@@ -244,13 +244,9 @@ fn find_misplaced_table(file: &toml::Table) -> Option<&'static str> {
 
 /// Parses a number of bytes, such as `4096` or `256MiB`.
 pub(crate) fn parse_size(text: &str) -> std::result::Result<u64, &'static str> {
-    let bytes = text
-        .parse()
-        .ok()
-        .map(|size: bytesize::ByteSize| size.as_u64());
-    bytes
+    streamlane::__private::parse_size(text)
         .filter(|n| *n > 0)
-        .ok_or("expected a size, such as 4096 or 256MiB")
+        .ok_or("expected a size without a comma, such as 4096 or 256MiB")
 }
 
 /// Parses `NAME=VALUE`.

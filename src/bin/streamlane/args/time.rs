@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use jiff::{Span, SpanRelativeTo, Timestamp};
+use jiff::Timestamp;
 use streamlane::admin::reset::ResetTo;
 
 use crate::clock::now;
@@ -34,21 +34,19 @@ pub(crate) fn parse_time(text: &str) -> Result<SystemTime, String> {
 
 /// Parses a duration such as `500ms`, `1h30m` or `7d`. A day is 24 hours.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    const EXPECTED: &str = "expected a number with a unit, such as 500ms, 10s, 5m, 1h30m or 7d";
+    const EXPECTED: &str =
+        "expected a number with a unit and no comma, such as 500ms, 10s, 5m, 1h30m or 7d";
 
-    // A `Span` accepts `02:30:00`, which may be meant as a time of day.
+    // The settings accept `02:30:00`, but as an argument it may be meant as a time of day.
     if text.contains(':') {
         return Err(EXPECTED.into());
     }
 
-    let duration = text
-        .parse::<Span>()
-        .and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()))
-        .map_err(|_| EXPECTED)?;
+    let duration = streamlane::__private::parse_duration(text).ok_or(EXPECTED)?;
     match duration.as_millis() {
         ..1 => Err("duration must be greater than zero (at least 1ms)".into()),
         ms if ms > 3650 * 86_400_000 => Err("duration must be at most 3650 days".into()),
-        _ => Ok(duration.unsigned_abs()),
+        _ => Ok(duration),
     }
 }
 
@@ -127,6 +125,9 @@ mod tests {
             "3651d",
             "99999999999999999999s",
             "-1s",
+            "1,200s",
+            "1,5h",
+            "PT1,200S",
         ] {
             assert!(parse_duration(text).is_err(), "{text}");
         }
