@@ -71,8 +71,8 @@ fn misspelled_tls_option_is_rejected() {
         ("useSSL=on", true),
         ("sslProtocols=Tls12", true),
         ("sslProtocols=Tls12,SSL=false", false),
-        ("tls=false", false),
-        ("sslHost=,name=tls,other=true", false),
+        ("tls=false", true),
+        ("sslHost=,name=tls", false),
     ] {
         let url = format!("127.0.0.1:{},{options}", server.port());
         let output = program(&["topics", "list", "--url", &url]).output();

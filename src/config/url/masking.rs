@@ -11,6 +11,8 @@ use crate::config::secret::MASK;
 /// A server address: a URL (`redis://user:password@host:6379/0`) or
 /// `host:port,password=...,connectTimeout=1500`.
 ///
+/// An unknown option is an error. The second form ignores the other options of StackExchange.Redis.
+///
 /// `Display` and `Debug` mask any passwords.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct ConnectionString(String);

@@ -7,10 +7,10 @@ use super::{
     address::{parse_hosts, parse_socket_path},
     parts::{invalid, parse_bool, parse_database},
 };
-use crate::{base::log, config::secret::SecretBytes, error::Result};
+use crate::{config::secret::SecretBytes, error::Result};
 
-/// Options used by other clients, ignored so that connection strings can be shared.
-const IGNORED_OPTIONS: [&str; 18] = [
+/// Options of StackExchange.Redis, ignored so that connection strings can be shared.
+const IGNORED_OPTIONS: [&str; 24] = [
     "allowadmin",
     "asynctimeout",
     "channelprefix",
@@ -19,16 +19,22 @@ const IGNORED_OPTIONS: [&str; 18] = [
     "configcheckseconds",
     "connectretry",
     "highintegrity",
+    "highprioritythreads",
     "keepalive",
     "name",
+    "preserveasyncorder",
     "protocol",
     "proxy",
     "resolvedns",
+    "responsetimeout",
     "setlib",
+    "sslprotocols",
     "synctimeout",
+    "tcpkeepalive",
     "tiebreaker",
-    "version",
     "tunnel",
+    "version",
+    "writebuffer",
 ];
 
 pub(super) fn parse_options(options: &mut ConnectOptions, text: &str) -> Result<()> {
@@ -48,11 +54,19 @@ pub(super) fn parse_options(options: &mut ConnectOptions, text: &str) -> Result<
         }
     }
 
-    let has_ssl_option = pairs
-        .iter()
-        .any(|(name, _)| name.eq_ignore_ascii_case("ssl"));
-    for (name, value) in pairs {
-        apply_option(options, name, value, has_ssl_option)?;
+    for (i, (name, value)) in pairs.iter().enumerate() {
+        apply_option(options, i + 1, name, value)?;
+    }
+
+    // Ignoring `sslProtocols` would send the password in plaintext.
+    let has_option = |wanted| {
+        pairs
+            .iter()
+            .any(|(name, _)| name.eq_ignore_ascii_case(wanted))
+    };
+    if has_option("sslProtocols") && !has_option("ssl") {
+        let reason = "is set, but the connection would be plaintext; add ssl=true";
+        return Err(invalid("option sslProtocols", reason));
     }
 
     options.addresses = match *addresses {
@@ -63,11 +77,12 @@ pub(super) fn parse_options(options: &mut ConnectOptions, text: &str) -> Result<
     Ok(())
 }
 
+/// `position` counts the options from 1.
 fn apply_option(
     options: &mut ConnectOptions,
+    position: usize,
     name: &str,
     value: &str,
-    has_ssl_option: bool,
 ) -> Result<()> {
     match name.to_ascii_lowercase().as_str() {
         "password" if value.is_empty() => options.password = None,
@@ -92,29 +107,20 @@ fn apply_option(
             options.connect_timeout = Some(parse_millis("option connectTimeout", value)?);
         }
         known if IGNORED_OPTIONS.contains(&known) => {}
-        // Ignoring it would send the password in plaintext.
-        unknown if !has_ssl_option && requests_tls(unknown, value) => {
+        // StackExchange.Redis disables or renames a command with `$CLIENT=` or `$CLIENT=name`.
+        command if command.starts_with('$') => {}
+        // The name could be the tail of a password that contains a comma.
+        _ => {
             return Err(invalid(
-                "connection string",
-                "has an unknown TLS option, and the connection would be plaintext; use ssl=true",
+                &format!("option at position {position}"),
+                "is unknown; expected defaultDatabase, user, password, ssl=true, sslHost, connectTimeout, \
+                 abortConnect, allowDataLoss, serviceName, sentinelUser or sentinelPassword (if the password \
+                 contains a comma, use the `password` setting or a URL)",
             ));
         }
-        // Do not log the name: it could be the tail of a password that contains a comma.
-        _ => log::warn!(
-            "ignoring an unknown connection string option \
-             (event=questionable_setting); the supported options are password, \
-             user, serviceName, sentinelUser, sentinelPassword, \
-             defaultDatabase, connectTimeout, abortConnect, allowDataLoss, ssl and sslHost"
-        ),
     }
 
     Ok(())
-}
-
-/// Returns `true` for an option such as `tls=true` or `sslprotocols=Tls12`. `name` is in lowercase.
-fn requests_tls(name: &str, value: &str) -> bool {
-    let is_off = matches!(parse_bool("option", value), Ok(false));
-    (name.contains("tls") || name.contains("ssl")) && !is_off
 }
 
 fn non_empty(text: &str) -> Option<String> {

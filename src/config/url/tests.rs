@@ -81,6 +81,19 @@ fn parses_connection_strings() {
 }
 
 #[test]
+fn options_of_stackexchange_redis_are_accepted() {
+    let t = parsed(
+        "h,abortConnect=False,allowAdmin=true,asyncTimeout=1,channelPrefix=a,configChannel=,\
+         configCheckSeconds=1,connectRetry=1,connectTimeout=1,defaultDatabase=5,highPriorityThreads=true,\
+         keepAlive=1,name=a,user=a,password=a,preserveAsyncOrder=false,proxy=Twemproxy,resolveDns=true,\
+         responseTimeout=1,serviceName=a,ssl=True,sslHost=a,sslProtocols=Tls12|Tls13,syncTimeout=1,\
+         tiebreaker=,version=7.0,writeBuffer=1,checkCertificateRevocation=false,tunnel=http:a,setlib=false,\
+         protocol=resp3,highIntegrity=true,tcpKeepAlive=true,$CLIENT=,$CONFIG=a",
+    );
+    assert_eq!((t.db, t.tls.is_some()), (5, true));
+}
+
+#[test]
 fn parses_multiple_hosts() {
     for text in [
         "redis://bob:x@a:1,b,[::1]:3/",
@@ -176,6 +189,15 @@ fn errors_name_invalid_part_without_quoting_it() {
         ("h,abortConnect=s3cret", "abortConnect must be"),
         ("h,allowDataLoss=s3cret", "allowDataLoss must be"),
         ("redis://h?allowDataLoss", "allowDataLoss must be"),
+        ("h:6379,database=5", "option at position 1 is unknown"),
+        ("h,password=s3cret,db=5", "option at position 2 is unknown"),
+        (
+            "h,password=a,s3cret=s3cret",
+            "if the password contains a comma",
+        ),
+        ("h,ssl=true,pwd=s3cret", "option at position 2 is unknown"),
+        ("h,password=s3cret,sslProtocols=Tls12", "would be plaintext"),
+        ("h,connectTimeout=1,500", "continues after an option"),
         ("h,connectTimeout=0", "connectTimeout must be"),
     ] {
         let e = ConnectOptions::parse(input).unwrap_err();
