@@ -159,6 +159,8 @@ pub mod __private {
         config::{
             acl::acl_table,
             display::settings_table,
+            document::{MAX_SETTINGS_DEPTH, nesting_error},
+            file::read_settings_file,
             suggestion::{command_builder, database_of},
             units::{parse_duration, parse_size},
         },

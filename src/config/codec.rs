@@ -23,6 +23,11 @@ pub(super) trait SettingCodec {
     /// Describes the allowed values, as a phrase that follows "expected".
     fn allowed(&self) -> String;
 
+    /// Returns whether the exact spelling of a value matters, so that a document must have it as a string.
+    fn is_text(&self) -> bool {
+        false
+    }
+
     /// Returns `None` for an invalid value.
     fn read(&self, text: &str) -> Option<Self::Value>;
 
@@ -57,14 +62,6 @@ pub(super) const FRACTION: Scalar<f64> = Scalar {
     allowed: || "a number from 0 to 1".into(),
     read: |text| text.trim().parse().ok().filter(|n| (0.0..=1.0).contains(n)),
 };
-pub(super) const STRING: Scalar<String> = Scalar {
-    allowed: || "a string".into(),
-    read: |text| Some(text.into()),
-};
-pub(super) const PREFIX: Scalar<String> = Scalar {
-    allowed: || "a non-blank string with braces only around one hash tag".into(),
-    read: |text| (!text.trim().is_empty() && Keys::with_prefix(text).is_ok()).then(|| text.into()),
-};
 
 impl<T: fmt::Display> SettingCodec for Scalar<T> {
     type Value = T;
@@ -79,6 +76,41 @@ impl<T: fmt::Display> SettingCodec for Scalar<T> {
 
     fn write(&self, value: &T) -> Vec<String> {
         vec![value.to_string()]
+    }
+}
+
+/// A string that is used verbatim.
+pub(super) struct Text {
+    allowed: &'static str,
+    is_valid: fn(&str) -> bool,
+}
+
+pub(super) const STRING: Text = Text {
+    allowed: "a string",
+    is_valid: |_| true,
+};
+pub(super) const PREFIX: Text = Text {
+    allowed: "a non-blank string with braces only around one hash tag",
+    is_valid: |text| !text.trim().is_empty() && Keys::with_prefix(text).is_ok(),
+};
+
+impl SettingCodec for Text {
+    type Value = String;
+
+    fn allowed(&self) -> String {
+        self.allowed.into()
+    }
+
+    fn is_text(&self) -> bool {
+        true
+    }
+
+    fn read(&self, text: &str) -> Option<String> {
+        (self.is_valid)(text).then(|| text.into())
+    }
+
+    fn write(&self, value: &String) -> Vec<String> {
+        vec![value.clone()]
     }
 }
 
@@ -237,6 +269,10 @@ impl<T: From<String> + fmt::Display> SettingCodec for Masked<T> {
         self.allowed.into()
     }
 
+    fn is_text(&self) -> bool {
+        true
+    }
+
     fn read(&self, text: &str) -> Option<T> {
         Some(text.to_owned().into())
     }
@@ -293,6 +329,10 @@ impl SettingCodec for StringList {
         Self::ALLOWED.into()
     }
 
+    fn is_text(&self) -> bool {
+        true
+    }
+
     fn read(&self, text: &str) -> Option<Vec<String>> {
         Some(vec![text.into()])
     }
@@ -314,6 +354,10 @@ impl<C: SettingCodec> SettingCodec for Opt<C> {
 
     fn allowed(&self) -> String {
         self.0.allowed()
+    }
+
+    fn is_text(&self) -> bool {
+        self.0.is_text()
     }
 
     fn read(&self, text: &str) -> Option<Self::Value> {

@@ -20,7 +20,10 @@ use super::{
 const SECTIONS: [&str; 3] = ["topics", "consumers", "buffered_publishers"];
 
 /// Reads a self-describing format, such as TOML or JSON. Numbers and booleans may be strings, and a list may be one
-/// comma-separated string, as in environment variables.
+/// comma-separated string, as in environment variables. Tables and lists may be nested 64 levels deep.
+///
+/// A string setting does not accept a number or a boolean, because the format would turn `1.10` into `1.1`. Write
+/// `key_prefix = "1.10"`. The `figment` crate also parses environment variables, so write `APP__PASSWORD='"007"'` there.
 ///
 /// The error lists every unknown key and invalid value on its own line, with a remedy.
 impl<'de> Deserialize<'de> for Settings {
@@ -130,9 +133,16 @@ fn load_key<S: Section>(
         return;
     };
 
+    if (key.is_text)() && node.has_unquoted_value() {
+        // The value may be a password, so the error has an example.
+        let text = r#"needs a string, not a number or a boolean; quote the value, as in "007" (in an environment variable for figment, '"007"')"#;
+        problems.reject(path, text);
+        return;
+    }
+
     let allowed = (key.allowed)();
     let values: Option<Vec<String>> = match (node, allowed == StringList::ALLOWED) {
-        (Node::Text(text), false) => Some(vec![text.clone()]),
+        (_, false) => node.to_text().map(|text| vec![text]),
         (Node::Text(text), true) => {
             let Some(items) = StringList::split(text) else {
                 let text = "is text with brackets, quotes or separators other than commas; write a list \
@@ -142,7 +152,7 @@ fn load_key<S: Section>(
             };
             Some(items)
         }
-        (Node::List(items), true) => items.iter().map(|i| i.text().map(Into::into)).collect(),
+        (Node::List(items), true) => items.iter().map(Node::to_text).collect(),
         _ => None,
     };
 
@@ -191,7 +201,7 @@ mod tests {
     #[test]
     fn keys_set_their_fields() {
         let s: Settings = serde_json::from_value(json!({
-            "url": "redis://h", "password": 1234, "publish_timeout": "2s", "instance_name": null,
+            "url": "redis://h", "password": "1234", "publish_timeout": "2s", "instance_name": null,
             "topics": { "t": { "partitions": "8", "trim": "exact", "max_backlog_bytes": "1GiB" }, "d": {} },
             "consumers": {
                 "billing": { "topic": "t", "filter": ["A", "B,C"], "commit": "batch", "read_ahead": "false" },
@@ -260,6 +270,65 @@ mod tests {
                 line.starts_with(start) && !line.contains("hunter2"),
                 "{line}"
             );
+        }
+    }
+
+    #[test]
+    fn numbers_and_booleans_need_quotes_only_in_string_settings() {
+        for key in [
+            "url",
+            "password",
+            "tls_ca",
+            "key_prefix",
+            "consumer_name",
+            "instance_name",
+            "topics.t.body_field",
+            "topics.t.stream_keys",
+            "consumers.c.topic",
+            "consumers.c.name",
+            "consumers.c.filter",
+        ] {
+            for value in ["4711", "4711.10", "0x4711", "true", "['A', 4711]"] {
+                let e = toml::from_str::<Settings>(&format!("{key} = {value}")).unwrap_err();
+                let line = e.message().lines().next().unwrap();
+                assert!(
+                    line.starts_with(key) && line.contains("quote the value"),
+                    "{line}"
+                );
+                assert!(!e.to_string().contains("4711"), "{e}");
+            }
+            toml::from_str::<Settings>(&format!("{key} = '1.10'")).unwrap();
+        }
+
+        let file = "[topics.007]\nmax_len = 1e6\nclamp_release_threshold = 1.0\nkeep_latest = true";
+        let topic = toml::from_str::<Settings>(file).unwrap().topic("007");
+        assert_eq!((topic.max_len, topic.keep_latest), (Some(1_000_000), true));
+    }
+
+    #[test]
+    fn thousands_separators_are_refused() {
+        for (setting, expected) in [
+            ("max_len = 10.000", "expected an integer"),
+            ("max_backlog_bytes = 500.000", "expected a size"),
+            ("max_len = '10,000'", "without a comma"),
+            ("retention = '1,200s'", "without a comma"),
+        ] {
+            let e = toml::from_str::<Settings>(&format!("topics.t.{setting}")).unwrap_err();
+            assert!(e.message().contains(expected), "{setting}: {e}");
+        }
+    }
+
+    #[test]
+    fn nesting_is_limited() {
+        for (lists, expected) in [
+            (63, "wrong type"),
+            (64, "limit of 64"),
+            (100_000, "limit of 64"),
+        ] {
+            let json = format!(r#"{{"url": {}{}}}"#, "[".repeat(lists), "]".repeat(lists));
+            let imported = Settings::import_redis_events_with(&json, []);
+            assert_eq!(imported.is_ok(), lists == 63);
+            assert!(error_lines(&json)[0].contains(expected), "{lists}");
         }
     }
 

@@ -10,7 +10,7 @@
 //! [`on_thread_start`] configures the library's threads, for the whole process.
 
 // Declarations: `root`, `topic`, `consumer` and `publisher`, written with `section`, `codec` and `units`.
-// Loading: `load` reads a `document`, and `redis_events` imports that library's files.
+// Loading: `load` reads a `document`, and `redis_events` imports that library's files. `file` limits their size.
 // Connecting: `url` parses and masks the server address.
 // Security: `tls`, `credentials`, `secret` and `acl`.
 // Output: `validate` collects `problem`s, and `display` formats the summary and the key table.
@@ -23,7 +23,8 @@ mod codec;
 mod consumer;
 mod credentials;
 pub(crate) mod display;
-mod document;
+pub(crate) mod document;
+pub(crate) mod file;
 mod load;
 mod problem;
 mod publisher;

@@ -26,7 +26,7 @@ impl Problems {
     pub(super) fn reject_value<S>(&mut self, path: String, key: &SettingKey<S>, value: &str) {
         let value = printable(value);
         let allowed = (key.allowed)();
-        let comma = if value.contains(',') {
+        let comma = if value.contains(',') && !(key.is_text)() {
             ", without a comma"
         } else {
             ""
@@ -44,7 +44,7 @@ impl Problems {
         name: &str,
         known: impl Iterator<Item = &'static str>,
     ) {
-        let given = name.to_ascii_lowercase();
+        let given = printable(name).to_ascii_lowercase();
         let distance = |key: &str| strsim::levenshtein(&given, &key.to_ascii_lowercase());
         let (edits, nearest) = known
             .map(|key| (distance(key), key))

@@ -8,6 +8,8 @@ pub(crate) struct SettingKey<S> {
     /// The lines of the doc comment.
     pub(crate) description: &'static [&'static str],
     pub(crate) allowed: fn() -> String,
+    /// See [`SettingCodec::is_text`](super::codec::SettingCodec::is_text).
+    pub(crate) is_text: fn() -> bool,
     /// Sets the value from one string, or a list from its items. Returns `false` if the value is invalid.
     pub(crate) put: fn(&mut S, &[String]) -> bool,
     /// Returns one string per value or list item, and none if unset.
@@ -99,6 +101,7 @@ macro_rules! section {
             name: stringify!($field),
             description: &[$($doc),+],
             allowed: || $codec.allowed(),
+            is_text: || $codec.is_text(),
             put: |s, values| $codec.read_all(values).map(|value| s.$field = value).is_some(),
             get: |s| $codec.write(&s.$field),
             show: |s| $codec.show(&s.$field),

@@ -12,7 +12,7 @@ use super::secret::MASK;
 ///
 /// A value that contains `-----BEGIN` or a line break, or that looks like a Base64 key, is treated as
 /// PEM text, which `Display` and `Debug` print as `***`. A file is read for each new connection, so it
-/// can be replaced without a restart.
+/// can be replaced without a restart. Its size limit is 16 MiB.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct PemSource(OsString);
 

@@ -33,8 +33,7 @@ start_from = 1970-01-02T00:00:00Z
 linger = "5ms"
 "#;
 
-const VARIABLES: [(&str, &str); 5] = [
-    ("APP__STREAMLANE__PASSWORD", "1234"),
+const VARIABLES: [(&str, &str); 4] = [
     ("APP__STREAMLANE__TOPICS__ORDERS__MAX_LEN", "2000000"),
     ("APP__STREAMLANE__CONSUMERS__BILLING__FILTER", "Placed,Paid"),
     (
@@ -97,24 +96,44 @@ fn file_is_loaded_and_all_errors_are_reported() {
     assert!(!e.to_string().contains("hunter2"), "{e}");
 }
 
+/// Runs a test in a process that has the `variables`.
+fn run_again(name: &str, variables: &[(&str, &str)]) {
+    let mut test = Command::new(env::current_exe().unwrap());
+    let output = test.arg(name).envs(variables.iter().copied()).output();
+    let report = String::from_utf8(output.unwrap().stdout).unwrap();
+    assert!(report.contains("ok. 1 passed"), "{report}");
+}
+
+#[test]
+fn only_figment_needs_quotes_around_digits_in_a_variable() {
+    const NAME: &str = "APP__STREAMLANE__PASSWORD";
+    let Ok(value) = env::var(NAME) else {
+        for value in ["007", "1.10", "true", r#""007""#, r#""1.10""#, r#""secret""#] {
+            run_again("only_figment_needs_quotes", &[(NAME, value)]);
+        }
+        return;
+    };
+
+    let password = |load: Load| load(FILE).map(|app| app.streamlane.password.unwrap());
+    assert_eq!(password(with_config).unwrap().reveal(), value);
+    if value.starts_with('"') {
+        assert_eq!(password(with_figment).unwrap().reveal(), value.trim_matches('"'));
+    } else {
+        let e = password(with_figment).unwrap_err();
+        assert!(e.contains(r#"for figment, '"007"'"#), "{e}");
+    }
+}
+
 #[test]
 fn environment_overrides_the_file() {
     if env::var_os(VARIABLES[0].0).is_none() {
-        // Run again in a process that has the variables.
-        let mut test = Command::new(env::current_exe().unwrap());
-        let output = test
-            .arg("environment_overrides_the_file")
-            .envs(VARIABLES)
-            .output();
-        let report = String::from_utf8(output.unwrap().stdout).unwrap();
-        assert!(report.contains("ok. 1 passed"), "{report}");
+        run_again("environment_overrides_the_file", &VARIABLES);
         return;
     }
 
     for load in [with_config as Load, with_figment] {
         let s = load(FILE).unwrap().streamlane;
         s.check().unwrap();
-        assert_eq!(s.password, Some("1234".into()));
         let topic = s.topic("orders");
         assert_eq!(
             (topic.partitions, topic.max_len),

@@ -5,11 +5,12 @@
 mod names;
 mod source;
 
-use std::{collections::BTreeMap, env, fs, path::Path, time::Duration};
+use std::{collections::BTreeMap, env, path::Path, time::Duration};
 
 use self::names::{Conversion, Converted, Entry, Row};
 use super::{
     consumer::ConsumerSettings,
+    file::read_settings_file,
     problem::{Problems, are_lookalikes, printable},
     publisher::BufferedPublisherSettings,
     root::Settings,
@@ -39,11 +40,12 @@ impl Settings {
     ///
     /// # Errors
     ///
-    /// Fails if the file cannot be read or is not JSON. Unknown keys and invalid values are reported together.
+    /// Fails if the file cannot be read, is not JSON in UTF-8, or exceeds 16 MiB or 64 levels of nesting.
+    /// Unknown keys and invalid values are reported together.
     pub fn import_redis_events(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
         let named = |e: Error| e.with_operation(format!("settings in {}", path.display()));
-        let json = fs::read_to_string(path)
+        let json = read_settings_file(path)
             .map_err(|e| named(Error::config("the file cannot be read").with_source(e)))?;
 
         let mut variables = Vec::new();

@@ -1,6 +1,6 @@
 //! Reads JSON and environment variables the way .NET does.
 
-use super::super::document::Node;
+use super::super::{document::Node, problem::printable};
 use crate::error::{Error, Result};
 
 /// A value and its path below `Streams`.
@@ -31,29 +31,44 @@ pub(super) fn from_json(text: &str) -> Result<Vec<Pair>> {
     ];
     let mut pairs = Vec::new();
     if let Some((_, streams)) = find("Streams") {
-        flatten(streams, &[], &mut pairs);
+        flatten(streams, &[], &mut pairs)?;
     } else if keys.into_iter().any(|key| find(key).is_some()) {
-        flatten(&document, &[], &mut pairs);
+        flatten(&document, &[], &mut pairs)?;
     }
     Ok(pairs)
 }
 
-fn flatten(node: &Node, path: &[String], pairs: &mut Vec<Pair>) {
+fn flatten(node: &Node, path: &[String], pairs: &mut Vec<Pair>) -> Result<()> {
     let mut below = |name: String, node| flatten(node, &[path, &[name]].concat(), pairs);
     match node {
         Node::Null => {}
         Node::List(items) => {
             for (i, item) in items.iter().enumerate() {
-                below(i.to_string(), item);
+                below(i.to_string(), item)?;
             }
         }
         Node::Table(table) => {
             for (name, value) in table {
-                below(name.clone(), value);
+                below(name.clone(), value)?;
             }
         }
-        Node::Text(text) => pairs.push((path.to_vec(), text.clone())),
+        // .NET keeps the digits of `1.10`, which are lost here. An integer has only one spelling in JSON.
+        Node::Float(_) if is_text(path) => {
+            return Err(Error::config(format!(
+                r#"Streams:{}: needs a string, not a decimal number; quote the value, as in "1.10""#,
+                printable(&path.join(":"))
+            )));
+        }
+        _ => pairs.extend(node.to_text().map(|text| (path.to_vec(), text))),
     }
+    Ok(())
+}
+
+/// Returns whether the value at `path` is a name, whose exact spelling matters.
+fn is_text(path: &[String]) -> bool {
+    let key = path.iter().rfind(|part| part.parse::<u32>().is_err());
+    let names = ["Consumer", "Topic", "Filter"];
+    key.is_some_and(|key| names.iter().any(|name| key.eq_ignore_ascii_case(name)))
 }
 
 /// Converts a name such as `Streams__Consumers__0__Topic` to a path.

@@ -1,5 +1,7 @@
 //! Tests for the RedisEvents importer.
 
+use std::fs;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -382,6 +384,33 @@ fn keys_without_hash_tags_are_refused() {
             "{value}"
         );
     }
+}
+
+#[test]
+fn integers_are_names_but_decimal_numbers_need_quotes() {
+    let json =
+        r#"{"Consumers": [{"Topic": 2024, "Consumer": 7, "Filter": [1], "BlockMs": 250.0}]}"#;
+    let consumer = import(json, &[]).unwrap().consumers.remove(0);
+    assert_eq!(
+        (&*consumer.topic, consumer.name.as_deref()),
+        ("2024", Some("7"))
+    );
+    assert_eq!(consumer.filter, ["1"]);
+    assert_eq!(consumer.block_timeout, Duration::from_millis(250));
+
+    for integer in ["2024", "7", "1"] {
+        let e = import(&json.replace(integer, "1.10"), &[]).unwrap_err();
+        assert!(e.message().contains("quote the value"), "{e}");
+    }
+
+    let settings = import("{}", &[("Streams__Consumer", "007")]).unwrap();
+    assert_eq!(settings.consumer_name.as_deref(), Some("007"));
+}
+
+#[test]
+fn endless_file_is_refused() {
+    let e = Settings::import_redis_events("/dev/zero").unwrap_err();
+    assert!(e.to_string().contains("size limit of 16MiB"), "{e}");
 }
 
 #[test]

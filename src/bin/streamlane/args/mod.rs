@@ -1,20 +1,16 @@
 //! Global options and connection setup. `time` parses durations, timestamps and positions, and `message` has the
-//! arguments of the commands that send a message.
+//! arguments of the commands that send a message. `settings_file` loads `--settings`.
 
 pub(crate) mod message;
+mod settings_file;
 pub(crate) mod time;
 
-use std::{
-    env, fs,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{env, path::PathBuf, time::Duration};
 
-use serde::Deserialize;
 use streamlane::{Settings, Streams, admin::Admin, config::ConnectionString};
 
 use crate::{
-    args::time::parse_duration,
+    args::{settings_file::read_settings, time::parse_duration},
     exit::{CliError, Result},
     suggestion,
 };
@@ -37,6 +33,8 @@ pub(crate) struct GlobalArgs {
     url: Option<String>,
 
     /// TOML file with the settings, at the top level or in a [streamlane] table
+    ///
+    /// It must be UTF-8, with at most 16 MiB and 64 levels of nesting.
     #[arg(long, global = true, value_name = "FILE")]
     settings: Option<PathBuf>,
 
@@ -205,41 +203,6 @@ fn with_url(settings: Settings, url: &str, known: &[ConnectionString]) -> Result
     Ok(settings
         .url(url.replace("//***@", "//:***@"))
         .password(password))
-}
-
-/// Reads a TOML file. Errors never quote its lines, which may contain a password.
-fn read_settings(path: &Path) -> Result<Settings> {
-    let error = |text: &str| CliError::usage(format!("settings in {}: {text}", path.display()));
-    let text =
-        fs::read_to_string(path).map_err(|e| error(&format!("the file cannot be read: {e}")))?;
-    let mut table = text.parse::<toml::Table>().map_err(|e| {
-        let before = &text.as_bytes()[..e.span().map_or(0, |span| span.start)];
-        let line = before.split(|b| *b == b'\n').count();
-        error(&format!("invalid TOML in line {line}: {}", e.message()))
-    })?;
-
-    let settings = match table.remove("streamlane") {
-        None => table.into(),
-        Some(_) if let Some(name) = find_misplaced_table(&table) => {
-            return Err(error(&format!(
-                "the table `{name}` is outside of [streamlane]; rename it to `streamlane.{name}`"
-            )));
-        }
-        Some(nested) => nested,
-    };
-    Settings::deserialize(settings).map_err(|e| error(e.message()))
-}
-
-/// Returns a table of the file that contains valid settings. An application can have its own tables with these names.
-fn find_misplaced_table(file: &toml::Table) -> Option<&'static str> {
-    let has_settings = |name: &&str| {
-        let mut alone = file.clone();
-        alone.retain(|key, _| key == *name);
-        !alone.is_empty() && Settings::deserialize(alone).is_ok()
-    };
-
-    let names = ["topics", "consumers", "buffered_publishers"];
-    names.into_iter().find(has_settings)
 }
 
 /// Parses a number of bytes, such as `4096` or `256MiB`.

@@ -1,6 +1,6 @@
 //! Creates rustls connections from the settings, and describes their failures.
 
-use std::{error::Error as StdError, fmt, fs, io, sync::Arc, time::Duration};
+use std::{error::Error as StdError, fmt, io, sync::Arc, time::Duration};
 
 use rustls::{
     AlertDescription, CertificateError, ClientConfig, ClientConnection, NamedGroup, RootCertStore,
@@ -12,11 +12,12 @@ use rustls::{
 use super::verifier::Verifier;
 use crate::{
     base::{clock, fork::PerProcess},
-    config::{PemSource, TlsOptions},
+    config::{PemSource, TlsOptions, file::read_bytes},
     error::{Error, ErrorKind, Result},
 };
 
 const PLAINTEXT_HINT: &str = "this may be a plaintext port; use the server's tls-port";
+const PEM_HINT: &str = "expected ASCII or UTF-8 text with a -----BEGIN line";
 
 /// Checks at startup that the certificates, the key and the server name are usable.
 pub(crate) fn check_tls_options(options: &TlsOptions) -> Result<()> {
@@ -53,8 +54,9 @@ pub(super) fn new_connection(options: &TlsOptions, host: &str) -> Result<ClientC
         Some((certificate, key)) => {
             let chain = load_certificates("tls_certificate", certificate)?;
             // Parser errors can quote their input, so they are discarded.
-            let key = PrivateKeyDer::from_pem_slice(&read("tls_key", key)?)
-                .map_err(|_| format!("tls_key: {key} has no unencrypted PEM private key"))?;
+            let key = PrivateKeyDer::from_pem_slice(&read("tls_key", key)?).map_err(|_| {
+                format!("tls_key: {key} has no unencrypted PEM private key; {PEM_HINT}")
+            })?;
             builder
                 .with_client_auth_cert(chain, key)
                 .map_err(|e| format!("tls_key cannot be used with tls_certificate: {e}"))?
@@ -108,15 +110,19 @@ fn to_roots(
 fn load_certificates(key: &str, pem: &PemSource) -> Result<Vec<CertificateDer<'static>>, String> {
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(key, pem)?).collect();
     let chain = parsed.ok().filter(|chain| !chain.is_empty());
-    chain.ok_or_else(|| format!("{key}: {pem} has no PEM certificate"))
+    chain.ok_or_else(|| format!("{key}: {pem} has no PEM certificate; {PEM_HINT}"))
 }
 
 fn read(key: &str, pem: &PemSource) -> Result<Vec<u8>, String> {
     let bytes = match pem.path() {
-        Some(path) => fs::read(path),
+        Some(path) => read_bytes(path),
         None => Ok(pem.reveal().into()),
     };
-    bytes.map_err(|e| format!("{key}: cannot read {pem}: {e}"))
+    let bytes = bytes.map_err(|e| format!("{key}: cannot read {pem}: {e}"))?;
+
+    // A byte order mark would hide the first certificate from the parser.
+    let text = bytes.strip_prefix("\u{feff}".as_bytes());
+    Ok(text.unwrap_or(&bytes).to_vec())
 }
 
 /// One side has rejected the certificate of the other.
