@@ -77,26 +77,36 @@ impl Problems {
     }
 }
 
-/// Returns whether two names differ, but only in case and punctuation, which environment variables do not preserve.
-pub(super) fn are_lookalikes(a: &str, b: &str) -> bool {
-    let plain = |name: &str| name.to_ascii_lowercase().replace(['-', '.', ':'], "_");
-    a != b && plain(a) == plain(b)
+/// Returns `name` without the case and punctuation that environment variables do not preserve.
+pub(super) fn plain_spelling(name: &str) -> impl Iterator<Item = u8> {
+    name.bytes().map(|b| match b {
+        b'-' | b'.' | b':' => b'_',
+        _ => b.to_ascii_lowercase(),
+    })
 }
 
-/// Fails if `name` has no entry in `section`, but one of the `listed` entries was probably meant for it.
+/// Returns whether two names differ, but have the same [`plain_spelling`].
+pub(super) fn are_lookalikes(a: &str, b: &str) -> bool {
+    a.len() == b.len() && plain_spelling(a).eq(plain_spelling(b)) && a != b
+}
+
+/// Fails if one of the `listed` entries of `section` was probably meant for `name`, which has no entry.
 pub(super) fn check_spelling(
     section: &str,
     noun: &str,
     name: &str,
-    listed: &[String],
+    listed: impl IntoIterator<Item = impl AsRef<str>>,
 ) -> Result<()> {
-    match listed.iter().find(|entry| are_lookalikes(entry, name)) {
-        Some(entry) if !listed.iter().any(|entry| entry == name) => Err(Error::config(format!(
+    match listed
+        .into_iter()
+        .find(|entry| are_lookalikes(entry.as_ref(), name))
+    {
+        Some(entry) => Err(Error::config(format!(
             "{section}.{}: does not apply to {noun} {name:?}, which is spelled differently; \
              correct the spelling, or give {name:?} an entry of its own",
-            printable(entry)
+            printable(entry.as_ref())
         ))),
-        _ => Ok(()),
+        None => Ok(()),
     }
 }
 

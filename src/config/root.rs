@@ -253,7 +253,6 @@ impl Settings {
             };
         };
 
-        check_spelling("consumers", "consumer", name, &names)?;
         if let Some(i) = names.iter().position(|n| n == name) {
             let mut entry = entries[i].clone();
             // The executable's name selects an entry without a name.
@@ -263,6 +262,7 @@ impl Settings {
             return Ok(entry);
         }
 
+        check_spelling("consumers", "consumer", name, &names)?;
         if !names.is_empty() {
             log::warn!(
                 "the entries for this topic are named {names:?} and do not apply to consumer {name:?} \
@@ -275,8 +275,15 @@ impl Settings {
     /// Fails or warns if entries may be meant for this consumer, but all of them read other topics.
     fn check_ignored_entries(&self, topic: &str, name: Option<&str>) -> Result<()> {
         let has_name = |c: &&ConsumerSettings| name.is_none_or(|name| self.name_of(c) == name);
+        if self
+            .consumers
+            .iter()
+            .any(|c| c.topic == topic && has_name(&c))
+        {
+            return Ok(());
+        }
         let named: Vec<_> = self.consumers.iter().filter(has_name).collect();
-        if named.is_empty() || named.iter().any(|c| c.topic == topic) {
+        if named.is_empty() {
             return Ok(());
         }
 

@@ -1,13 +1,13 @@
 //! Validates combinations of settings. Each key's codec checks its own range.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use super::{
     codec::{FormattedDuration, StringList},
     consumer::{
         Assignment, Commit, ConsumerSettings, Delivery, OnError, ResolvedSettings, StartFrom,
     },
-    problem::{Problems, are_lookalikes, check_spelling, entry_path, printable},
+    problem::{Problems, check_spelling, entry_path, plain_spelling, printable},
     root::Settings,
     section::Section,
     topic::{TopicSettings, Trim, WhenFull},
@@ -61,10 +61,14 @@ impl Settings {
     /// Validates the name of a topic that is about to be used.
     pub(crate) fn check_topic(&self, topic: &str) -> Result<()> {
         wire::check_topic(topic)?;
-        let topics: Vec<_> = self.topics.keys().cloned().collect();
-        let published: Vec<_> = self.buffered_publishers.keys().cloned().collect();
-        check_spelling("topics", "topic", topic, &topics)?;
-        check_spelling("buffered_publishers", "topic", topic, &published)
+        if !self.topics.contains_key(topic) {
+            check_spelling("topics", "topic", topic, self.topics.keys())?;
+        }
+        if !self.buffered_publishers.contains_key(topic) {
+            let published = self.buffered_publishers.keys();
+            check_spelling("buffered_publishers", "topic", topic, published)?;
+        }
+        Ok(())
     }
 }
 
@@ -75,8 +79,11 @@ pub(super) fn check_lookalike_topics(settings: &Settings, problems: &mut Problem
         ("topics", settings.topics.keys().collect::<Vec<_>>()),
         ("buffered_publishers", published),
     ] {
-        for (i, name) in names.iter().enumerate() {
-            if let Some(other) = names[..i].iter().find(|other| are_lookalikes(other, name)) {
+        let mut first_spellings = HashMap::<Vec<u8>, _>::new();
+        for name in names {
+            let plain = plain_spelling(name).collect();
+            let other = *first_spellings.entry(plain).or_insert(name);
+            if other != name {
                 let text = format!(
                     "does not apply to topic {other:?}, which is spelled differently; use one \
                      spelling, or add one of the entries in code"

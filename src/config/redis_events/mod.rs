@@ -5,13 +5,18 @@
 mod names;
 mod source;
 
-use std::{collections::BTreeMap, env, path::Path, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env,
+    path::Path,
+    time::Duration,
+};
 
 use self::names::{Conversion, Converted, Entry, Row};
 use super::{
     consumer::ConsumerSettings,
     file::read_settings_file,
-    problem::{Problems, are_lookalikes, printable},
+    problem::{Problems, plain_spelling, printable},
     publisher::BufferedPublisherSettings,
     root::Settings,
     section::Section,
@@ -118,29 +123,26 @@ impl Import {
             self.add(&path, value);
         }
 
-        for (mut path, value) in topics {
-            let used = self.consumers.values().chain(self.producers.values());
-            let mut known: Vec<_> = self
-                .topics
-                .keys()
-                .map(String::as_str)
-                .chain(used.filter_map(|entry| entry.get("Topic")))
-                .collect();
-            known.sort_unstable();
-            known.dedup();
+        let used = self.consumers.values().chain(self.producers.values());
+        let used = used.filter_map(|entry| entry.get("Topic"));
+        let mut spellings = BTreeMap::<Vec<u8>, BTreeSet<String>>::new();
+        for topic in self.topics.keys().map(String::as_str).chain(used) {
+            let plain = plain_spelling(topic).collect();
+            spellings.entry(plain).or_default().insert(topic.into());
+        }
 
-            if !known.contains(&&*path[1]) {
-                known.retain(|topic| are_lookalikes(topic, &path[1]));
-                match known[..] {
-                    [] => {}
-                    [topic] => path[1] = topic.into(),
-                    _ => {
-                        let text = format!("could mean any of {known:?}; use the exact name");
-                        self.problems
-                            .reject(format!("Streams:Topics:{}", printable(&path[1])), &text);
-                    }
-                }
+        for (mut path, value) in topics {
+            let plain = plain_spelling(&path[1]).collect();
+            let known = spellings.entry(plain).or_default();
+            if known.len() > 1 && !known.contains(&path[1]) {
+                let known: Vec<_> = known.iter().collect();
+                let text = format!("could mean any of {known:?}; use the exact name");
+                self.problems
+                    .reject(format!("Streams:Topics:{}", printable(&path[1])), &text);
+            } else if let (1, Some(topic)) = (known.len(), known.first()) {
+                path[1].clone_from(topic);
             }
+            known.insert(path[1].clone());
             self.add(&path, value);
         }
 
