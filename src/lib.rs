@@ -152,7 +152,7 @@ pub mod __private {
     };
     pub use crate::{
         base::{
-            command_line::CommandBuilder,
+            command_line::{CommandBuilder, quote_for_redis_cli, quote_for_shell},
             escape::{Escaped, escape_json},
             remedy::set_and_store,
         },

@@ -1,4 +1,4 @@
-//! Builds the `streamlane` commands that errors, logs and the tool itself suggest.
+//! Builds the `streamlane` commands that errors, logs and the tool itself suggest, and quotes their arguments.
 
 use std::sync::Arc;
 
@@ -11,7 +11,11 @@ impl CommandBuilder {
     pub(crate) fn new(options: &[(&str, Option<String>)]) -> Self {
         let mut text = String::new();
         for (name, value) in options {
-            text.extend(value.as_ref().map(|v| format!(" --{name}={}", quote(v))));
+            text.extend(
+                value
+                    .as_ref()
+                    .map(|v| format!(" --{name}={}", quote_for_shell(v))),
+            );
         }
         Self(text.into())
     }
@@ -19,8 +23,8 @@ impl CommandBuilder {
     /// Builds a shell command from a subcommand with the placeholders `{T}` and `{C}`. Options must come last.
     pub fn build(&self, template: &str, topic: &str, consumer: &str) -> String {
         let word = |word| match word {
-            "{T}" => quote(topic),
-            "{C}" => quote(consumer),
+            "{T}" => quote_for_shell(topic),
+            "{C}" => quote_for_shell(consumer),
             _ => word.to_owned(),
         };
         let mut words: Vec<_> = template.split(' ').collect();
@@ -41,7 +45,7 @@ impl CommandBuilder {
 }
 
 /// Quotes a word for a POSIX shell.
-fn quote(word: &str) -> String {
+pub fn quote_for_shell(word: &str) -> String {
     if !word.is_empty()
         && word
             .chars()
@@ -50,6 +54,15 @@ fn quote(word: &str) -> String {
         return word.into();
     }
     format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+/// Quotes an argument for the prompt of `redis-cli`.
+pub fn quote_for_redis_cli(arg: &[u8]) -> String {
+    let escaped = arg.escape_ascii().to_string();
+    if escaped.is_empty() || escaped.contains([' ', '\\']) {
+        return format!("\"{escaped}\"");
+    }
+    escaped
 }
 
 #[cfg(test)]

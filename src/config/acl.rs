@@ -301,9 +301,13 @@ impl AclRules {
     }
 }
 
-/// Escapes glob characters. An ACL pattern cannot contain a space, so `?` matches it.
+/// Escapes glob characters. An ACL pattern cannot contain whitespace, so `?` matches it. `?` also matches a quote,
+/// because `redis-cli` and an ACL file have no common way to escape it.
 fn escape(text: &str) -> String {
-    escape_glob(text).replace("\\-", "-").replace(' ', "?")
+    let needs_quoting = |c: char| c.is_ascii_whitespace() || matches!(c, '"' | '\'');
+    escape_glob(text)
+        .replace("\\-", "-")
+        .replace(needs_quoting, "?")
 }
 
 /// Returns the rules of all roles as a Markdown list.

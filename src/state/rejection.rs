@@ -2,9 +2,12 @@
 
 use std::fmt;
 
-use crate::wire::{
-    StreamId,
-    resp::{Cursor, Head},
+use crate::{
+    base::command_line::quote_for_redis_cli,
+    wire::{
+        StreamId,
+        resp::{Cursor, Head},
+    },
 };
 
 /// A longer command is not recorded, because nobody could copy it from a terminal.
@@ -53,14 +56,6 @@ fn decode(encoded: &[u8]) -> Option<String> {
         return None;
     };
 
-    let args = (0..count).map(|_| Some(quote(cursor.text().ok()??.of(encoded))));
+    let args = (0..count).map(|_| Some(quote_for_redis_cli(cursor.text().ok()??.of(encoded))));
     Some(args.collect::<Option<Vec<_>>>()?.join(" "))
-}
-
-fn quote(arg: &[u8]) -> String {
-    let escaped = arg.escape_ascii().to_string();
-    if escaped.is_empty() || escaped.contains([' ', '\\']) {
-        return format!("\"{escaped}\"");
-    }
-    escaped
 }

@@ -5,6 +5,7 @@ use std::{net::SocketAddr, thread, time::Duration};
 use crossbeam_channel::{RecvTimeoutError, bounded};
 use serde_json::json;
 use streamlane::{
+    __private::quote_for_shell,
     OrAction, Publisher, Record, Settings, Streams,
     config::{Commit, Delivery, TopicSettings},
     publisher::DeliveryTime,
@@ -64,7 +65,7 @@ pub(super) fn run(listen: SocketAddr, out: &mut Output) -> Result {
 
     out.line(format_args!(
         "for other commands, pass --url {}",
-        server.url()
+        quote_for_shell(&server.url())
     ))?;
     let (stop, stopped) = bounded::<()>(0);
 
