@@ -24,7 +24,7 @@ use crate::{
         scripts::scripts,
     },
     wire::{
-        InstanceId, XXH3,
+        InstanceId, XXH3, check_new_topic,
         topic::{
             DEFAULT_PARTITIONS, LATEST_VERSION, TopicRecord, check_partitioner, check_version,
             excess_partitions_error, field, layout_error, parse_partition,
@@ -50,7 +50,7 @@ const OPEN_REBUILT: &str = "rebuilt";
 ///
 /// Fails if fewer partitions are required than stored, a publisher's partitioner differs from the
 /// stored one, the layout differs, the format differs or is unknown, or a Redis request fails. Only an operator can replace
-/// a stored count that is too large.
+/// a stored count that is too large. Also fails if the name is too long for a new topic.
 pub(crate) fn ensure_topic(
     connection: &mut Connection,
     topic: TopicRef<'_>,
@@ -58,6 +58,12 @@ pub(crate) fn ensure_topic(
     deadline: Deadline,
 ) -> Result<StreamKeys> {
     let TopicRef { name, settings, .. } = topic;
+    if let Err(e) = check_new_topic(name)
+        && !has_existed(connection, topic, deadline)?
+    {
+        return Err(e);
+    }
+
     if let Some(existing) = settings.existing_streams() {
         check_streams(connection, topic, deadline)?;
         record_streams(connection, topic, &existing, deadline)?;
@@ -115,6 +121,18 @@ pub(crate) fn ensure_topic(
     }
 
     Ok(streams)
+}
+
+/// Returns whether this process has used the topic, or Redis has its metadata or its first stream.
+fn has_existed(
+    connection: &mut Connection,
+    topic: TopicRef<'_>,
+    deadline: Deadline,
+) -> Result<bool> {
+    let mut exists = |key: String| commands::exists(key).run(connection, deadline);
+    Ok(topic.known.partitions.is_some()
+        || exists(topic.keys.topic_meta(topic.name))?
+        || !topic.settings.has_existing_streams() && exists(topic.stream(0))?)
 }
 
 /// Returns the partition count to use. The recorded count wins, unless another is required.

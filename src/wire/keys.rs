@@ -470,6 +470,19 @@ pub(crate) fn check_topic(topic: &str) -> Result<(), Error> {
     check_name("topic", topic)
 }
 
+/// Rejects a name that is too long for a new topic. Earlier releases had no limit, so a stored topic can exceed it.
+pub(crate) fn check_new_topic(topic: &str) -> Result<(), Error> {
+    const MAX_TOPIC_BYTES: usize = 1024;
+
+    if topic.len() <= MAX_TOPIC_BYTES {
+        return Ok(());
+    }
+    Err(invalid_name(format!(
+        "the topic name has {} bytes, but the limit is {MAX_TOPIC_BYTES}; choose a shorter name",
+        topic.len()
+    )))
+}
+
 /// Like [`check_topic`], but also rejects the suffix `:meta`, which would collide with another
 /// consumer's metadata key.
 pub(crate) fn check_consumer(consumer: &str) -> Result<(), Error> {

@@ -200,8 +200,8 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// Fails if the name or settings are invalid, or if Redis is unreachable or returns an error.
-    /// Safe to retry.
+    /// Fails if the name or settings are invalid, or if Redis is unreachable or returns an error. The name of a new
+    /// topic has at most 1024 bytes. Safe to retry.
     pub fn create(&self, topic: impl AsRef<str>, settings: TopicSettings) -> Result<bool> {
         let topic = topic.as_ref();
         check_topic(topic)?;
