@@ -28,6 +28,7 @@ mod runbooks;
 mod safeguards;
 mod scheduled;
 mod sentinel;
+mod settings;
 mod state;
 mod status;
 mod status_cost;
