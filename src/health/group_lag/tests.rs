@@ -150,6 +150,54 @@ fn trimmed_unread_entries_invalidate_anchor() {
 }
 
 #[test]
+fn entries_read_counts_only_if_a_stored_ordinal_or_a_complete_stream_confirms_it() {
+    // The group is at 4-0. Columns: `entries-read`, stored ordinal, result, result in a trimmed stream.
+    let rows = [
+        (Some(8), Some((4, 7)), Some(7), Some(7)),
+        (None, Some((4, 7)), Some(7), Some(7)),
+        (Some(8), Some((2, 7)), Some(8), Some(8)),
+        (Some(8), Some((2, 8)), Some(8), None),
+        (Some(8), Some((5, 7)), Some(8), None),
+        (Some(8), None, Some(8), None),
+        (None, Some((2, 7)), None, None),
+        (None, None, None, None),
+    ];
+    for (read, stored, complete, trimmed) in rows {
+        let group = group(4, read);
+        let stored = stored.map(|(ms, entries)| Ordinal {
+            id: id(ms),
+            entries,
+        });
+        let last = stored.and_then(|stored| LagAnchor::from_stored(stored, &group));
+        let found = [stream(1, 10, 10, 10), stream(2, 10, 10, 9)]
+            .map(|stream| anchor(&stream, &group, last.as_ref()).map(|a| a.ordinal));
+        assert_eq!(found, [complete, trimmed], "{read:?} {stored:?}");
+    }
+}
+
+#[test]
+fn only_a_group_at_the_last_entry_gives_the_counters_of_its_stream() {
+    // Columns: last delivered ID, `entries-read`, whether `lag` is 0, length, added and removed entries.
+    let rows = [
+        (id(9), Some(9), true, 4, Some((9, 5))),
+        (id(9), Some(9), true, 0, Some((9, 9))),
+        (id(9), Some(9), false, 4, None),
+        (id(9), None, true, 4, None),
+        (id(9), Some(3), true, 4, None),
+        (id(9).before(), Some(9), true, 4, None),
+    ];
+    for (delivered, read, is_at_end, length, expected) in rows {
+        let group = GroupSample {
+            delivered,
+            is_at_end,
+            ..group(0, read)
+        };
+        let found = group.stream(length).map(|s| (s.added, s.removed));
+        assert_eq!(found, expected, "{group:?} {length}");
+    }
+}
+
+#[test]
 fn parses_group_by_name() {
     let facts = |name: &str, read: &str| {
         format!(

@@ -229,3 +229,59 @@ fn furthest(
     };
     (id > StreamId::MIN).then_some(HistoryEnd { id, ordinal })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::net::commands::GroupInfo;
+
+    #[test]
+    fn history_ends_at_the_furthest_position_or_delivery() {
+        let id = |ms| StreamId::new(ms, 0);
+        // The stream was trimmed, and ends at 10-0. Columns: a position with its ordinal, a group's last delivered ID
+        // with its `entries-read`, the end.
+        let rows = [
+            ((4, Some(4)), (2, Some(2)), Some("4-0 4")),
+            ((4, None), (2, Some(2)), Some("4-0")),
+            ((4, Some(4)), (6, Some(3)), Some("6-0 3")),
+            ((4, Some(4)), (6, None), Some("6-0")),
+            ((6, Some(6)), (6, Some(3)), Some("6-0 6")),
+            ((4, Some(4)), (10, Some(3)), Some("10-0 10")),
+            ((4, Some(4)), (12, None), Some("10-0 10")),
+            ((0, Some(0)), (0, Some(0)), None),
+        ];
+        for (row, ((position, ordinal), (delivered, read), expected)) in (0..).zip(rows) {
+            let partition = ReadPartition {
+                location: PartitionStream {
+                    topic: "t",
+                    partition: 0,
+                    key: b"s",
+                },
+                readers: vec![PartitionReader {
+                    name: "c".into(),
+                    progress: ReaderProgress::At(id(position), ordinal),
+                }],
+                groups: vec![GroupInfo {
+                    name: "g".into(),
+                    members: 1,
+                    delivered: id(delivered),
+                    pending: 1,
+                    read,
+                    lag: None,
+                }],
+                info: StreamInfo {
+                    last: id(10),
+                    added: 10,
+                    removed: 3,
+                    ..StreamInfo::default()
+                },
+            };
+            let end = furthest(&partition, &partition.readers, |_| true);
+            assert_eq!(
+                end.map(HistoryEnd::encode).as_deref(),
+                expected,
+                "row {row}"
+            );
+        }
+    }
+}

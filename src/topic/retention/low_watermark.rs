@@ -421,4 +421,99 @@ mod tests {
             assert_eq!(found, expected, "{states:?}");
         }
     }
+
+    fn id(ms: u64) -> StreamId {
+        StreamId::new(ms, 0)
+    }
+
+    /// Returns the progress of the readers that `find` returns for one partition.
+    fn search(
+        registry: &Registry,
+        groups: Vec<GroupInfo>,
+        find: impl FnOnce(&ReaderSearch<'_>) -> Result<Vec<PartitionReader>>,
+    ) -> Result<Vec<ReaderProgress>> {
+        let readers = find(&ReaderSearch {
+            keys: &Keys::with_prefix("re:").unwrap(),
+            location: PartitionStream {
+                topic: "t",
+                partition: 0,
+                key: b"s",
+            },
+            registry,
+            groups,
+            timeout: Duration::ZERO,
+        })?;
+        Ok(readers.iter().map(|reader| reader.progress).collect())
+    }
+
+    #[test]
+    fn position_protects_messages_with_or_without_its_ordinal() {
+        let at = |ordinal| Some(vec![ReaderProgress::At(id(4), ordinal)]);
+        // Columns: is registered, hash exists, position, ordinal, progress or `None` for an error.
+        let rows = [
+            (true, 1, "4-0", "4-0 7", at(Some(7))),
+            (false, 1, "4-0|writer", "4-0 7", at(Some(7))),
+            (true, 1, "4-0", "3-0 7", at(None)),
+            (true, 1, "4-0", "5-0 7", at(None)),
+            (true, 1, "4-0", "4-0 ?", at(None)),
+            (true, 1, "4-0", "nil", at(None)),
+            (true, 1, "4-0", "error", at(None)),
+            (true, 1, "error", "4-0 7", None),
+            (true, 1, "x", "4-0 7", Some(vec![Missing])),
+            (true, 0, "nil", "4-0 7", Some(vec![Missing])),
+            (false, 1, "nil", "nil", Some(vec![Missing])),
+            (false, 1, "x", "nil", Some(vec![Missing])),
+            (false, 0, "nil", "4-0 7", Some(vec![])),
+        ];
+        let reply = |text: &str| match text {
+            "nil" => Ok(Value::Nil),
+            "error" => Err(crate::Error::server("HGET", b"WRONGTYPE")),
+            _ => Ok(Value::BulkString(text.into())),
+        };
+
+        for (row, (is_registered, exists, position, ordinal, expected)) in (0..).zip(rows) {
+            let mut registry = Registry::default();
+            if is_registered {
+                registry.modes.insert("c".into(), CommitMode::Positions);
+            } else {
+                registry.found.insert("c".into(), false);
+            }
+            let replies = [Ok(Value::Int(exists)), reply(position), reply(ordinal)];
+            let mut replies = replies.into_iter();
+            let found = search(&registry, Vec::new(), |s| s.position_readers(&mut replies));
+            assert_eq!(found.ok(), expected, "row {row}");
+        }
+    }
+
+    #[test]
+    fn group_protects_its_pending_entries_whatever_its_counter() {
+        // The group was delivered 9-0. Columns: pending, oldest pending, `entries-read`, position, ordinal.
+        let rows = [
+            (0, None, Some(9), id(9), Some(9)),
+            (0, None, Some(2), id(9), Some(2)),
+            (0, None, None, id(9), None),
+            (3, Some(id(5)), Some(9), id(5).before(), Some(6)),
+            (3, Some(id(5)), Some(2), id(5).before(), Some(0)),
+            (3, Some(id(5)), None, id(5).before(), None),
+            // The entries were acknowledged between the two requests.
+            (3, None, Some(9), id(9), Some(6)),
+            // The group was moved back.
+            (1, Some(id(12)), Some(9), id(9), Some(8)),
+        ];
+        for (row, (pending, oldest, read, position, ordinal)) in (0..).zip(rows) {
+            let group = GroupInfo {
+                name: "g".into(),
+                members: 1,
+                delivered: id(9),
+                pending,
+                read,
+                lag: None,
+            };
+            let found = search(&Registry::default(), vec![group], |s| {
+                Ok(s.group_readers(&mut [oldest].into_iter()))
+            });
+            let expected = ReaderProgress::At(position, ordinal);
+            assert_eq!(found.unwrap(), [expected], "row {row}");
+        }
+    }
 }
