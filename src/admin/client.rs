@@ -27,7 +27,9 @@ use crate::{
     },
     topic::{
         ClientRole, CommitMode, ConsumerScan, Registry, RetentionLimits, RetentionRecord,
-        ScanRecord, TopicRef, count_streams, infer_partition_count, read_metadata, read_positions,
+        ScanRecord, TopicRef, count_streams, infer_partition_count,
+        progress::read_positions,
+        read_metadata,
         retention::{PartitionReader, measure, read_partitions, readers},
         verify_existing,
     },

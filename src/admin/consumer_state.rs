@@ -6,8 +6,8 @@ use super::{client::TopicClient, members::Leases};
 use crate::{
     error::Result,
     net::commands::{self, GroupInfo},
-    topic::CommitMode,
-    wire::{Ordinal, StreamId},
+    topic::{CommitMode, progress::StoredProgress},
+    wire::PartitionStream,
 };
 
 /// The state of one consumer.
@@ -18,21 +18,6 @@ pub(super) struct ConsumerState {
     pub(super) leases: Leases,
     /// The progress in each of the loader's streams.
     pub(super) partitions: Vec<StoredProgress>,
-}
-
-/// A consumer's progress in one partition. The default means that none is stored.
-#[derive(Clone, Copy, Default, Debug)]
-pub(super) struct StoredProgress {
-    /// The committed position, or the group's last delivered ID.
-    pub(super) position: Option<StreamId>,
-    /// The number of entries added up to the position.
-    pub(super) ordinal: Option<u64>,
-    /// The group's `entries-read` counter.
-    pub(super) read: Option<u64>,
-    /// The group's number of pending entries.
-    pub(super) pending: Option<u64>,
-    /// The group's number of members.
-    pub(super) members: u64,
 }
 
 /// Loads consumers for consecutive partitions. Reads the data that they share only once.
@@ -113,15 +98,10 @@ impl<'a> ConsumerLoader<'a> {
     ) -> Result<Vec<StoredProgress>> {
         let partitions = self.partitions.clone();
         let positions = client.positions(name, partitions.clone())?;
-        let ordinals = client.position_metadata(name, partitions, "ordinal", Ordinal::parse)?;
-        let progress = |(position, ordinal): (_, Option<Ordinal>)| StoredProgress {
-            position,
-            ordinal: ordinal
-                .filter(|o| Some(o.id) == position)
-                .map(|o| o.entries),
-            ..StoredProgress::default()
-        };
-        Ok(positions.into_iter().zip(ordinals).map(progress).collect())
+        let meta_key = client.keys.positions_meta(client.topic, name);
+        client.run(&StoredProgress::of_positions(
+            &meta_key, partitions, positions,
+        ))
     }
 
     fn group_progress(
@@ -131,26 +111,16 @@ impl<'a> ConsumerLoader<'a> {
     ) -> Result<Vec<StoredProgress>> {
         let keys = client.keys;
         let topic = client.topic;
-        let partitions: Vec<_> = self.partitions.clone().zip(self.streams).collect();
-        let groups = self.groups(client)?;
-
-        // A group's ordinals are stored in the slot of each stream.
-        let ordinals = client.run_all(&partitions, |(p, stream)| {
-            let key = keys.checkpoints(topic, name, stream.as_bytes());
-            commands::hget::<Vec<u8>>(key, format!("{p}:ordinal"))
-                .map(|value| Ordinal::parse(&value?))
-        })?;
-
-        let progress = |(all, ordinal): (&Vec<_>, Option<Ordinal>)| {
-            find(all, name).map_or_else(StoredProgress::default, |g| StoredProgress {
-                position: Some(g.delivered),
-                ordinal: ordinal.and_then(|o| o.for_group(g.delivered, g.read)),
-                read: g.read,
-                pending: Some(g.pending),
-                members: g.members,
-            })
-        };
-        Ok(groups.iter().zip(ordinals).map(progress).collect())
+        let streams = self.partitions.clone().zip(self.streams);
+        let partitions: Vec<_> = streams.zip(self.groups(client)?).collect();
+        client.run_all(&partitions, |&((partition, stream), groups)| {
+            let location = PartitionStream {
+                topic,
+                partition,
+                key: stream.as_bytes(),
+            };
+            StoredProgress::of_group(keys, location, name, find(groups, name))
+        })
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use super::{
-    group_lag::{parse_group, parse_pending},
+    group_replies::{parse_group, parse_pending},
     lane_report::{LaneReport, encode_report, parse_filter, parse_report},
 };
 use crate::{topic::Member, wire::fuzzing::round_trip};

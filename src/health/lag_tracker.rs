@@ -3,14 +3,12 @@
 
 use std::time::Duration;
 
-use super::{
-    PartitionStatus,
-    group_lag::{self, GroupSample, LagAnchor, PendingSample},
-};
+use super::{PartitionStatus, group_replies::PendingSample};
 use crate::{
     base::{CheckBackoff, clock, lock::Mutex},
     metrics::{LaneCounter, LaneState, LaneStats},
     net::commands::StreamInfo,
+    topic::progress::{GroupSample, LagAnchor},
     wire::{Ordinal, Position, StreamId},
 };
 
@@ -268,11 +266,7 @@ impl LagState {
     ) {
         let stream = reply.stream.unwrap_or_default();
         let group = reply.group;
-        self.anchor = group.and_then(|g| {
-            // A checkpoint can correct `entries-read`, which invalidates the anchor of the previous sample.
-            let stored = reply.ordinal.and_then(|o| LagAnchor::from_stored(o, &g));
-            group_lag::anchor(&stream, &g, stored.or(self.anchor).as_ref())
-        });
+        self.anchor = group.and_then(|g| g.anchor(&stream, reply.ordinal, self.anchor));
 
         let lag = match (position, self.anchor, group) {
             (Some((id, ordinal)), ..) => stream.entries_after(id, ordinal),

@@ -7,7 +7,7 @@
 //! [`PartitionStatus`] has the lag and counters of one partition. [`evaluate`] and
 //! [`diagnose`] apply the rules to statuses that you supply.
 
-// Measuring: the `sampler` thread feeds each lane's `lag_tracker`, which uses `group_lag` for queues.
+// Measuring: the `sampler` thread feeds each lane's `lag_tracker`, and parses `group_replies` for queues.
 // It reads `retry_ages` for the messages that have left their partition.
 // Each lane feeds its own `failure_rate`.
 // Evaluating: `diagnosis` finds the problems of a partition. `rules` adds those of the process, and produces the types
@@ -18,7 +18,7 @@ mod diagnosis;
 mod failure_rate;
 #[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
-mod group_lag;
+mod group_replies;
 #[cfg(feature = "http")]
 mod http;
 mod lag_tracker;

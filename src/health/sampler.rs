@@ -7,7 +7,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
-    group_lag::{decode, parse_group, parse_pending},
+    group_replies::{decode, parse_group, parse_pending},
     lag_tracker::{LagTracker, ServerSample},
     retry_ages::RetryAges,
 };

@@ -1,4 +1,4 @@
-//! Identifies a topic, and reads its metadata and the positions of its consumers.
+//! Identifies a topic, and reads its metadata.
 
 use std::ops::Range;
 
@@ -6,7 +6,7 @@ use super::limits::KnownMetadata;
 use crate::{
     config::{EntryFormat, TopicSettings},
     net::commands::{self, Request},
-    wire::{Keys, PositionValue, StreamId, topic::TopicRecord},
+    wire::{Keys, topic::TopicRecord},
 };
 
 /// The stream key of each partition of a topic.
@@ -69,10 +69,4 @@ impl<'a> TopicRef<'a> {
 pub(crate) fn read_metadata(keys: &Keys, topic: &str) -> Request<TopicRecord> {
     commands::hmget(keys.topic_meta(topic), TopicRecord::FIELDS)
         .map(|values| TopicRecord::parse([0, 1, 2, 3].map(|i| values[i].as_deref())))
-}
-
-/// Reads a position hash. Missing and invalid positions are `None`.
-pub(crate) fn read_positions(key: &[u8], partitions: Range<u32>) -> Request<Vec<Option<StreamId>>> {
-    let parse = |value: Option<Vec<u8>>| Some(PositionValue::parse(&value?)?.id);
-    commands::hmget(key, partitions).map(move |values| values.into_iter().map(parse).collect())
 }

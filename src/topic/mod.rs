@@ -10,6 +10,7 @@
 //! - `registry` lists topics. `consumer_registry` lists a topic's consumers, and `consumer_scan`
 //!   finds the unregistered ones.
 //! - `ownership` has the owners of a consumer's partitions, and `pauses` its pauses and skip requests.
+//! - `progress` loads a consumer's position or group, and computes its ordinal.
 //! - `retention` deletes old messages and limits backlogs. `delay` publishes delayed messages.
 //! - `latest` keeps the newest message of each key.
 
@@ -30,6 +31,7 @@ mod limits;
 mod metadata;
 mod ownership;
 mod pauses;
+pub(crate) mod progress;
 mod registry;
 pub(crate) mod retention;
 mod setup;
@@ -47,7 +49,7 @@ pub(crate) use self::{
     existing::{date_position, has_stream_with_topic_name, read_existing},
     extra_partitions::{count_streams, has_more_streams, may_have_more_streams},
     future::reject_future,
-    metadata::{ClientRole, StreamKeys, TopicRef, read_metadata, read_positions},
+    metadata::{ClientRole, StreamKeys, TopicRef, read_metadata},
     ownership::{OwnerEntries, Ranges},
     pauses::{MessageRef, Pauses},
     state::{RetentionEnv, Topic, read_partition_count},

@@ -55,6 +55,14 @@ pub(crate) struct Ordinal {
 }
 
 impl Ordinal {
+    /// The name of the field, after the partition. The scripts have it in `consumer/ordered/prelude/position.lua`.
+    pub(crate) const FIELD: &str = "ordinal";
+
+    /// Returns the metadata field of a partition.
+    pub(crate) fn field(partition: u32) -> String {
+        format!("{partition}:{}", Self::FIELD)
+    }
+
     pub(crate) fn parse(value: &[u8]) -> Option<Self> {
         let (id, entries) = split_at_byte(value, b' ');
         Some(Self {
@@ -63,14 +71,10 @@ impl Ordinal {
         })
     }
 
-    /// Returns the ordinal of the entry that a group has last `delivered`, if this one was stored for the group earlier.
-    ///
-    /// `read` is the group's `entries-read`. A failover of Redis 7.0 leaves it stale, so it counts only if it has advanced.
-    pub(crate) fn for_group(self, delivered: StreamId, read: Option<u64>) -> Option<u64> {
-        if self.id == delivered {
-            return Some(self.entries);
-        }
-        read.filter(|read| self.id < delivered && *read > self.entries)
+    /// Returns the number, if it was stored for `position`. A reset or another implementation can move a position
+    /// without its ordinal.
+    pub(crate) fn at(self, position: StreamId) -> Option<u64> {
+        (self.id == position).then_some(self.entries)
     }
 
     /// Formats the value into `buf` and returns the written bytes.

@@ -366,7 +366,7 @@ fn add_progress(
         }
         processed += info
             .length()
-            .saturating_sub(n + progress.pending.unwrap_or(0));
+            .saturating_sub(n + progress.pending().unwrap_or(0));
     }
 
     let (least, most) = if is_cut_short {

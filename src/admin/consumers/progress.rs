@@ -9,7 +9,7 @@ use crate::{
     admin::{
         Admin,
         client::{StoredLayout, TopicClient},
-        consumer_state::{ConsumerLoader, ConsumerState, StoredProgress},
+        consumer_state::{ConsumerLoader, ConsumerState},
         members::{MAX_LISTED_MEMBERS, MAX_MEMBER_IDLE},
         operation::Operation,
         unprocessed,
@@ -26,7 +26,7 @@ use crate::{
     },
     metrics::LaneId,
     net::commands::{self, StreamInfo},
-    topic::{CommitMode, Member, Pauses, Registry},
+    topic::{CommitMode, Member, Pauses, Registry, progress::StoredProgress},
     wire::{LeaseHolder, StreamId},
 };
 
@@ -653,8 +653,8 @@ fn progress_of(
         tail: info.newest,
         length: info.length(),
         added: info.added,
-        lag: stored.position.and_then(|id| lag(&info, id, &stored)),
-        pending: stored.pending,
+        lag: stored.lag(&info),
+        pending: stored.pending(),
         causes,
         is_ahead,
         has_gap,
@@ -662,16 +662,10 @@ fn progress_of(
     }
 }
 
-/// Returns the number of entries after `id`. `entries-read` is reliable only if no entries were
-/// removed.
-fn lag(stream: &StreamInfo, id: StreamId, stored: &StoredProgress) -> Option<u64> {
-    let read = stored.read.filter(|_| stream.removed == 0);
-    stream.entries_after(id, stored.ordinal.or(read))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::topic::progress::GroupSample;
 
     fn id(n: u64) -> StreamId {
         StreamId::new(n, 0)
@@ -705,12 +699,11 @@ mod tests {
         use Cause::{Lost, Stopped, Unassigned};
 
         let pending = |n, pending| StoredProgress {
-            pending: Some(pending),
+            group: Some(GroupSample::new(id(n), pending, None)),
             ..at(n, n)
         };
         let read = |n| StoredProgress {
-            read: Some(n),
-            pending: Some(0),
+            group: Some(GroupSample::new(id(n), 0, Some(n))),
             ..at(n, None)
         };
 

@@ -29,5 +29,5 @@ for i = 1, #ARGV, 5 do
   redis.call('HSET', positions_key, marker_field, marker, partition, value)
 
   -- The reset is valid without its ordinal, and an error would leave the other partitions as they are.
-  if ordinal ~= '' then redis.pcall('HSET', meta_key, partition .. ':ordinal', ordinal) end
+  if ordinal ~= '' then redis.pcall('HSET', meta_key, partition .. ORDINAL_SUFFIX, ordinal) end
 end

@@ -5,7 +5,7 @@ use std::fmt;
 use crate::{
     config::{ResolvedSettings, StartFrom},
     consumer::lane::LaneId,
-    wire::StreamId,
+    wire::{Ordinal, StreamId},
 };
 
 /// Where a new group starts.
@@ -96,9 +96,9 @@ impl fmt::Display for GroupCheckpoint {
 }
 
 /// Returns the metadata fields for a lane's [checkpoint](GroupCheckpoint) and for the
-/// [ordinal](crate::wire::position_value::Ordinal) of its last delivered entry.
+/// [ordinal](Ordinal) of its last delivered entry.
 pub(crate) fn checkpoint_fields(lane: LaneId) -> [String; 2] {
-    ["group", "ordinal"].map(|name| field(lane, name))
+    ["group", Ordinal::FIELD].map(|name| field(lane, name))
 }
 
 /// Returns the metadata field that counts the lost messages a member has detected on a lane's

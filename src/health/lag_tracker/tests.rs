@@ -315,12 +315,8 @@ fn lag_is_measured_from_position_or_first_entry() {
 #[test]
 fn group_reports_undelivered_and_pending_separately() {
     let fixture = Fixture::new(true);
-    let group = |delivered, pending, read: u64| GroupSample {
-        delivered: id(delivered),
-        pending,
-        read: Some(read),
-        is_at_end: false,
-    };
+    let group =
+        |delivered, pending, read: u64| GroupSample::new(id(delivered), pending, Some(read));
 
     // One entry is undelivered, then becomes pending.
     fixture.sample_group(stream(S, S, 1), group(0, 0, 0), 10 * S);

@@ -22,7 +22,7 @@ pub(crate) struct GroupInfo {
     pub(crate) delivered: StreamId,
     /// The number of delivered but unacknowledged entries.
     pub(crate) pending: u64,
-    /// `entries-read`, if the server knows it.
+    /// `entries-read`, if the server knows it. It can be wrong, so only `topic::progress` uses it.
     pub(crate) read: Option<u64>,
     /// `lag`, if the server knows it. It is too high after unread entries were trimmed.
     pub(crate) lag: Option<u64>,

@@ -20,7 +20,7 @@ use crate::{
         commands::{self, Pipeline, StreamInfo, Work, if_available, run_each},
         scripts::write_despite_oom,
     },
-    topic::{CommitMode, Registry},
+    topic::{CommitMode, Registry, progress::GroupSample},
     wire::{Keys, Ordinal, PartitionStream, StreamId},
 };
 
@@ -220,7 +220,9 @@ fn furthest(
     // One stuck job holds back the progress of a group, although the later ones are processed.
     let groups = partition.groups.iter();
     let groups = groups.filter(|group| is_selected(&group.display_name()));
-    let delivered = groups.map(|group| (group.delivered, group.read));
+    let delivered = groups
+        .map(GroupSample::from)
+        .map(|group| (group.delivered, group.estimate_delivered()));
 
     let stream = &partition.info;
     let (id, ordinal) = match committed.chain(delivered).max()? {

@@ -11,8 +11,12 @@ use crate::{
         Connection,
         commands::{self, GroupInfo, Request, StreamInfo, Work},
     },
-    topic::{CommitMode, Registry, Topic, read_existing, stream_users},
-    wire::{Keys, Ordinal, PartitionStream, PositionValue, StreamId},
+    topic::{
+        CommitMode, Registry, Topic,
+        progress::{GroupSample, StoredProgress, read_position},
+        read_existing, stream_users,
+    },
+    wire::{Keys, PartitionStream, StreamId},
 };
 
 /// The progress of one reader of a partition.
@@ -232,21 +236,19 @@ impl ReaderSearch<'_> {
     }
 
     fn position_requests(&self) -> Vec<Cmd> {
-        let PartitionStream {
-            topic, partition, ..
-        } = self.location;
+        let topic = self.location.topic;
         let mut requests = Vec::new();
         for PositionLookup { name, is_new, .. } in self.position_lookups() {
             let key = self.keys.positions(topic, name);
-            let meta = self.keys.positions_meta(topic, name);
             // A consumer holds leases before it stores its first position.
             let leases =
                 (is_new && !self.has_group(name)).then(|| self.keys.ownership(topic, name));
-            requests.extend([
-                commands::exists((&key, leases)).into_cmd(),
-                commands::hget::<Value>(&key, partition).into_cmd(),
-                commands::hget::<Value>(meta, format!("{partition}:ordinal")).into_cmd(),
-            ]);
+            requests.push(commands::exists((&key, leases)).into_cmd());
+            requests.extend(StoredProgress::position_commands(
+                self.keys,
+                self.location,
+                name,
+            ));
         }
         requests
     }
@@ -260,10 +262,9 @@ impl ReaderSearch<'_> {
         for lookup in self.position_lookups() {
             let mut reply = || replies.next().unwrap_or(Ok(Value::Nil));
             let exists = matches!(reply()?, Value::Int(1..));
-            let position = reply()?;
-            let ordinal = reply().ok();
-            let progress = match parse_progress(&position, ordinal.as_ref()) {
-                Some(progress) => progress,
+            let stored = StoredProgress::from_replies([reply(), reply()])?;
+            let progress = match stored.position {
+                Some(id) => ReaderProgress::At(id, stored.ordinal),
                 None if lookup.has_registered || exists => ReaderProgress::Missing,
                 // The consumer of another client was deleted, or stores no progress.
                 None => continue,
@@ -300,7 +301,7 @@ impl ReaderSearch<'_> {
                 at = at.min(oldest.before());
             }
 
-            let ordinal = group.read.map(|read| read.saturating_sub(group.pending));
+            let ordinal = GroupSample::from(group).estimate_processed();
             let progress = ReaderProgress::At(at, ordinal);
             readers.push(PartitionReader::new(group.display_name(), progress));
         }
@@ -319,10 +320,9 @@ impl ReaderSearch<'_> {
                 _ if user.is_of_topic(self.keys, self.location.topic) => continue,
                 CommitMode::Untracked => ReaderProgress::Untracked,
                 CommitMode::Positions => {
-                    let position = commands::hget::<Vec<u8>>(user.positions_key()?, user.partition);
-                    let position = position.run(c, self.timeout)?;
-                    let position = position.and_then(|value| PositionValue::parse(&value));
-                    position.map_or(ReaderProgress::Missing, |p| ReaderProgress::At(p.id, None))
+                    let request = read_position(&user.positions_key()?, user.partition);
+                    let position = request.run(c, self.timeout)?;
+                    position.map_or(ReaderProgress::Missing, |id| ReaderProgress::At(id, None))
                 }
                 _ if self.has_group(&user.consumer) => continue,
                 _ => ReaderProgress::Missing,
@@ -356,17 +356,6 @@ impl ReaderSearch<'_> {
         let groups = commands::xinfo_groups(first).run(c, self.timeout)?;
         Ok(groups.iter().map(GroupInfo::display_name).collect())
     }
-}
-
-/// Parses a stored position and its ordinal. Returns `None` if the position is missing or invalid.
-fn parse_progress(position: &Value, ordinal: Option<&Value>) -> Option<ReaderProgress> {
-    let bytes = |value| redis::from_redis_value_ref::<Vec<u8>>(value).ok();
-    let ordinal = ordinal.and_then(|value| Ordinal::parse(&bytes(value)?));
-    let id = PositionValue::parse(&bytes(position)?)?.id;
-
-    // A reset or another implementation can move the position without its ordinal.
-    let ordinal = ordinal.filter(|o| o.id == id);
-    Some(ReaderProgress::At(id, ordinal.map(|o| o.entries)))
 }
 
 /// Like [`readers`], for a topic that this process uses.

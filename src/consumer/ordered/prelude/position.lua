@@ -1,3 +1,6 @@
+-- Follows the partition in the name of a metadata field. See `Ordinal::field`.
+local ORDINAL_SUFFIX = ':ordinal'
+
 -- Returns true if a stored position starts with a valid stream ID.
 local function is_valid_position(value)
   local function fits_u64(n) return #n < 20 or #n == 20 and n <= '18446744073709551615' end

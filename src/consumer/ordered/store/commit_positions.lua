@@ -66,7 +66,7 @@ for i, partition in ipairs(partitions) do
       new_positions[#new_positions + 1] = value
     end
     if ordinal ~= '' then
-      new_meta[#new_meta + 1] = partition .. ':ordinal'
+      new_meta[#new_meta + 1] = partition .. ORDINAL_SUFFIX
       new_meta[#new_meta + 1] = ordinal
     end
     if processed ~= '' then

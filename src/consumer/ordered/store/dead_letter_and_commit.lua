@@ -60,7 +60,7 @@ end
 set_mark()
 if value ~= '' then
   redis.call('HSET', positions_key, partition, value)
-  if ordinal ~= '' then redis.call('HSET', meta_key, partition .. ':ordinal', ordinal) end
+  if ordinal ~= '' then redis.call('HSET', meta_key, partition .. ORDINAL_SUFFIX, ordinal) end
 end
 
 return 'd' .. dead_letter

@@ -139,7 +139,7 @@ impl PositionStore {
         timeout: Duration,
     ) -> Result<LoadedPositions> {
         let first = partitions.start;
-        let meta_fields = partitions.clone().map(|p| format!("{p}:ordinal"));
+        let meta_fields = partitions.clone().map(Ordinal::field);
         let meta_fields = meta_fields.chain([
             KNOWN_PARTITIONS_FIELD.into(),
             format!("{first}:{MARK_FIELD}"),
@@ -175,9 +175,7 @@ impl PositionStore {
                 let counted = ordinal.as_deref().and_then(Ordinal::parse);
                 match value.as_deref().and_then(PositionValue::parse) {
                     Some(PositionValue { id, .. }) => {
-                        // An ordinal is valid for one ID only. Other implementations move the
-                        // position without updating it.
-                        let ordinal = counted.filter(|o| o.id == id).map(|o| o.entries);
+                        let ordinal = counted.and_then(|o| o.at(id));
                         LoadedPosition::At(ReadPosition { id, ordinal })
                     }
                     None if counted.is_some() => LoadedPosition::Lost,
@@ -230,7 +228,7 @@ impl PositionStore {
 
         let fields = markers
             .iter()
-            .flat_map(|(p, _)| [format!("{p}:ordinal"), format!("{p}:forward")]);
+            .flat_map(|(p, _)| [Ordinal::field(*p), format!("{p}:forward")]);
         let values = commands::hmget(self.meta_key(), fields).run(connection, timeout)?;
 
         let mut completed = Vec::new();

@@ -54,9 +54,7 @@ impl StoredMarker {
 
     /// Adds the partition's stored ordinal, if it belongs to the target.
     pub(super) fn with_ordinal(mut self, stored: Option<Ordinal>) -> Self {
-        self.ordinal = stored
-            .filter(|o| o.id == self.reset.target)
-            .map(|o| o.entries);
+        self.ordinal = stored.and_then(|o| o.at(self.reset.target));
         self
     }
 

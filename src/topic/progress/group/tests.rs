@@ -18,12 +18,11 @@ fn stream(first: u64, last: u64, added: u64, length: u64) -> StreamInfo {
 }
 
 fn group(delivered: u64, read: impl Into<Option<u64>>) -> GroupSample {
-    GroupSample {
-        delivered: id(delivered),
-        pending: 0,
-        read: read.into(),
-        is_at_end: false,
-    }
+    GroupSample::new(id(delivered), 0, read.into())
+}
+
+fn anchor(stream: &StreamInfo, group: &GroupSample, last: Option<&LagAnchor>) -> Option<LagAnchor> {
+    group.anchor(stream, None, last.copied())
 }
 
 /// The stream, the position, its ordinal and the expected lag.
@@ -168,9 +167,8 @@ fn entries_read_counts_only_if_a_stored_ordinal_or_a_complete_stream_confirms_it
             id: id(ms),
             entries,
         });
-        let last = stored.and_then(|stored| LagAnchor::from_stored(stored, &group));
         let found = [stream(1, 10, 10, 10), stream(2, 10, 10, 9)]
-            .map(|stream| anchor(&stream, &group, last.as_ref()).map(|a| a.ordinal));
+            .map(|stream| group.anchor(&stream, stored, None).map(|a| a.ordinal));
         assert_eq!(found, [complete, trimmed], "{read:?} {stored:?}");
     }
 }
@@ -194,71 +192,5 @@ fn only_a_group_at_the_last_entry_gives_the_counters_of_its_stream() {
         };
         let found = group.stream(length).map(|s| (s.added, s.removed));
         assert_eq!(found, expected, "{group:?} {length}");
-    }
-}
-
-#[test]
-fn parses_group_by_name() {
-    let facts = |name: &str, read: &str| {
-        format!(
-            "$4\r\nname\r\n${}\r\n{name}\r\n+consumers\r\n:2\r\n+pending\r\n:3\r\n\
-             +last-delivered-id\r\n+7-1\r\n+entries-read\r\n{read}\r\n+lag\r\n$-1\r\n",
-            name.len()
-        )
-    };
-    let a = facts("other", ":1");
-    let b = facts("mine", ":6");
-    let reply = format!("*2\r\n*12\r\n{a}*12\r\n{b}");
-    let group = parse_group(reply.as_bytes(), b"mine").unwrap();
-    let want = GroupSample {
-        delivered: StreamId::new(7, 1),
-        pending: 3,
-        read: Some(6),
-        is_at_end: false,
-    };
-    assert_eq!(group, want);
-    assert_eq!(parse_group(reply.as_bytes(), b"nobody"), None);
-
-    let nil = format!("*1\r\n*12\r\n{}", facts("mine", "$-1"));
-    assert_eq!(parse_group(nil.as_bytes(), b"mine").unwrap().read, None);
-    for invalid in [
-        "*0\r\n",
-        "-ERR no\r\n",
-        ":1\r\n",
-        "*1\r\n:1\r\n",
-        "*1\r\n*2\r\n",
-    ] {
-        assert_eq!(parse_group(invalid.as_bytes(), b"mine"), None, "{invalid}");
-    }
-}
-
-#[test]
-fn pending_summary_reports_maxima() {
-    let reply = "*2\r\n*4\r\n$3\r\n1-0\r\n+a\r\n:1500\r\n:1\r\n*4\r\n+2-0\r\n+b\r\n:20\r\n:7\r\n";
-    let want = PendingSample {
-        oldest_idle: Some(Duration::from_millis(1500)),
-        max_deliveries: Some(7),
-        waiting: Some(StreamId::new(2, 0)),
-    };
-    assert_eq!(parse_pending(reply.as_bytes()), want);
-    let released = parse_pending(b"*1\r\n*4\r\n$3\r\n1-1\r\n$0\r\n\r\n:-1\r\n:1\r\n");
-    assert_eq!(released.oldest_idle, Some(Duration::ZERO));
-
-    let id = StreamId::starting_at(clock::wall() - Duration::from_mins(5));
-    let old = format!("*1\r\n*4\r\n+{id}\r\n+\r\n:-1\r\n:1\r\n");
-    let age = parse_pending(old.as_bytes()).oldest_idle.unwrap();
-    assert!((300..600).contains(&age.as_secs()), "{age:?}");
-
-    for none in [
-        "*0\r\n",
-        "-ERR no\r\n",
-        "*1\r\n*3\r\n:1\r\n:2\r\n:3\r\n",
-        "*1\r\n",
-    ] {
-        assert_eq!(
-            parse_pending(none.as_bytes()),
-            PendingSample::default(),
-            "{none}"
-        );
     }
 }
