@@ -9,29 +9,35 @@
 //! - `gates`: the conditions that the dispatcher checks before each call.
 //! - `handlers`: the user code that it calls.
 //!
-//! `control` checks the `signals` and the fence, backs off and reports the lane's state. `spec` identifies a lane, and
+//! `control` checks the `signals` and the fence, and returns an `interruption`. `connect` opens connections. `outage` reports
+//! failed requests and backs off, and `stream_faults` reports a stream that has changed. `spec` identifies a lane, and
 //! `resources` has the objects that all lanes share.
 //!
 //! `consumer::ordered` and `consumer::queue` each implement [`Reader`] and [`Tracker`].
 
+mod connect;
 mod control;
 mod deliver;
 mod fetcher;
 mod gates;
 mod handlers;
+mod interruption;
+mod outage;
 mod read;
 mod reader;
 mod resources;
 mod run_loop;
 mod signals;
 mod spec;
+mod stream_faults;
 mod workers;
 
 #[cfg(feature = "testing")]
 pub(crate) use self::deliver::offline::OfflineLane;
 pub use self::handlers::rebalance_hooks::RevokeCause;
 pub(crate) use self::{
-    control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
+    connect::{commit_on_exit, connect, dial_separate},
+    control::Control,
     deliver::{
         crashes::{counting_threshold, set_counted, suspicion_threshold},
         dead_letter::{FailedMessage, FailureSummary, PendingDeadLetter, StoredDeadLetter},
@@ -47,6 +53,8 @@ pub(crate) use self::{
         kinds::{Handler, HandlerFactory},
         loan::{Lender, Loan, LoanQueue},
     },
+    interruption::{Interruption, LaneExit, Step},
+    outage::RETRY_DELAY,
     read::{
         batch::FetchedBatch,
         history::{ReadHistories, ReadHistory},
@@ -62,6 +70,7 @@ pub(crate) use self::{
         WAKE,
     },
     spec::LaneSpec,
+    stream_faults::{position_ahead_error, report_history_change},
     workers::{
         pool::{PoolSender, PooledLane, Task, WorkerPool, wait_until},
         worker::run_worker,

@@ -1,9 +1,10 @@
 //! The interface through which the lane loop reads a stream, after a position or as a member of a consumer group.
 
 use super::{
-    control::{Control, Interruption, Step},
+    control::Control,
     deliver::{dispatcher::Dispatcher, tracker::Tracker},
     fetcher::Fetcher,
+    interruption::{Interruption, Step},
     read::{batch::FetchedBatch, io::LaneIo},
 };
 use crate::{

@@ -3,15 +3,18 @@
 use std::sync::Arc;
 
 use super::{
-    control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
+    control::Control,
     deliver::{delivery::fetch_payloads, dispatcher::Dispatcher},
     fetcher::Fetcher,
     handlers::rebalance_hooks::{RebalanceNotifier, RevokeCause},
+    interruption::{Interruption, LaneExit, Step},
+    outage::RETRY_DELAY,
     read::{batch::FetchedBatch, io::LaneIo},
     reader::{Fetched, Reader},
     resources::LaneResources,
     signals::{LOST, may_call},
     spec::LaneSpec,
+    stream_faults::{explain_wrong_type, report_history_change},
 };
 use crate::{
     base::{LogThrottle, clock, jittered, log, unwind},
@@ -159,7 +162,7 @@ impl<R: Reader> Lane<R> {
             .rebuild(&self.batch, control, divergence.map(|d| d.common));
         if let Some(divergence) = divergence {
             history.accept(divergence);
-            control.report_history_change(divergence.lost, divergence.common);
+            report_history_change(control, divergence.lost, divergence.common);
         }
 
         control.stats().set_failed_calls(0);
@@ -233,7 +236,7 @@ impl<R: Reader> Lane<R> {
         let e = self.fetcher.with_default_context(e);
         let io = &mut self.fetcher.io;
         let control = &self.control;
-        let e = control.explain_wrong_type(io, e);
+        let e = explain_wrong_type(control, io, e);
         control.back_off(io, &e, self.reader.fetch_error_state());
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::{gap_check::ReadPosition, store::PositionStore};
 use crate::{
     base::{Deadline, clock},
-    consumer::lane::{Control, LaneIo},
+    consumer::lane::{Control, LaneIo, report_history_change},
     error::Result,
     net::{
         Connection, HistoryId,
@@ -74,7 +74,7 @@ impl PositionCheckpoint {
         let saved = saved
             .and_then(|text| StreamId::parse(&text))
             .unwrap_or(StreamId::MIN);
-        control.report_history_change(is_lost.then_some(stored.id), saved);
+        report_history_change(control, is_lost.then_some(stored.id), saved);
         Ok(Some(saved))
     }
 

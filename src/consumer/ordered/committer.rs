@@ -18,7 +18,7 @@ use crate::{
     consumer::{
         lane::{
             BY_OPERATOR, Control, FetchResult, FetchedBatch, Fetcher, LaneIo, PendingDeadLetter,
-            StoredDeadLetter,
+            StoredDeadLetter, commit_on_exit,
         },
         position_table::PositionWriter,
     },
@@ -466,7 +466,7 @@ impl Committer {
         };
 
         let positions = [(control.partition(), position)];
-        control.commit_on_exit(io, |connection, timeout| {
+        commit_on_exit(control, io, |connection, timeout| {
             self.store
                 .commit(connection, &positions, timeout, |_, _| {})
         })

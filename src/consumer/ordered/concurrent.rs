@@ -30,7 +30,7 @@ use crate::{
     consumer::lane::{
         CHECK_INTERVAL, CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Interruption,
         LaneIo, LaneSpec, PoolSender, PooledLane, RETRY_DELAY, RetryState, Step, StoredDeadLetter,
-        Task, Tracker, WorkerPool, retry,
+        Task, Tracker, WorkerPool, connect, retry,
     },
     error::Result,
     message::IndexEntry,
@@ -464,7 +464,7 @@ impl Drop for KeyedTask {
 
 impl Tracker for KeyedTask {
     fn connect(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
-        control.connect(io).map(drop)
+        connect(control, io).map(drop)
     }
 
     fn unfinished(&self, batch: &FetchedBatch, index: usize) -> Option<u32> {

@@ -24,7 +24,7 @@ use crate::{
     consumer::lane::{
         CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Fetcher, Interruption,
         JoinPolicy, LaneIo, Oversized, RetryMetadata, RetryState, Step, StoredDeadLetter, Tracker,
-        Transacted, TransactionCall, retry,
+        Transacted, TransactionCall, dial_separate, retry,
     },
     error::Result,
     handler::HandlerResult,
@@ -302,8 +302,7 @@ pub(super) fn deliver(
         };
         let args = tracker.count_args(false);
         let timeout = FINAL_WRITE_TIMEOUT;
-        let written = control
-            .dial_separate(io, timeout)
+        let written = dial_separate(control, io, timeout)
             .and_then(|mut c| tracker.run_script(&mut c, control, operation, &args, timeout));
         if let Err(e) = written {
             log::debug!("cannot update a replayed message: {e} ({control})");

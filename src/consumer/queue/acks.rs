@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     base::log,
-    consumer::lane::{Control, LaneIo},
+    consumer::lane::{Control, LaneIo, commit_on_exit},
     error::{Error, Result},
     net::{
         Connection,
@@ -174,7 +174,7 @@ impl AckSender {
             self.in_flight.jobs().abort_all_acks();
             self.send_all(connection, timeout)
         };
-        if let Err(e) = control.commit_on_exit(io, send) {
+        if let Err(e) = commit_on_exit(control, io, send) {
             log::warn!(
                 "cannot acknowledge processed messages, they will be redelivered: {e} \
                  (event=final_commit_failed {control} count={unacked})"

@@ -20,7 +20,7 @@ use crate::{
     config::ResolvedSettings,
     consumer::lane::{
         CHECK_INTERVAL, CallPlan, Control, FailedMessage, FetchedBatch, Interruption, LaneId,
-        LaneIo, RETRY_DELAY, Step, StoredDeadLetter, Tracker, retry,
+        LaneIo, RETRY_DELAY, Step, StoredDeadLetter, Tracker, connect, dial_separate, retry,
     },
     error::{Outcome, Result},
     message::IndexEntry,
@@ -142,8 +142,7 @@ impl AckTracker {
         let unprocessed = self.abandon(batch, control);
         let timeout = control.env().timeout;
         if self.deliveries.has_abandoned()
-            && let Err(e) = control
-                .dial_separate(io, timeout)
+            && let Err(e) = dial_separate(control, io, timeout)
                 .and_then(|mut c| self.deliveries.store_abandoned(&mut c, control))
         {
             log::debug!("cannot update delivery counts: {e} ({control})");
@@ -163,7 +162,7 @@ impl AckTracker {
 
 impl Tracker for AckTracker {
     fn connect(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
-        if control.connect(io)? {
+        if connect(control, io)? {
             self.has_reconnected = true;
             self.acks.on_reconnect();
         }

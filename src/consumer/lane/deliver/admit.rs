@@ -13,11 +13,12 @@ use super::{
 use crate::{
     base::clock,
     consumer::lane::{
-        control::{Control, Step},
+        control::Control,
         gates::{
             partition_lock::PartitionLock,
             semaphore::{Permit, Semaphore},
         },
+        interruption::Step,
         signals::{INTERRUPTS, PAUSE, may_call_at},
     },
     message::{BodyLocation, Message},

@@ -14,7 +14,8 @@ use super::{
     tracker::{Tracker, retry},
 };
 use crate::consumer::lane::{
-    control::{Control, Step},
+    control::Control,
+    interruption::Step,
     read::{batch::FetchedBatch, io::LaneIo},
 };
 use crate::{

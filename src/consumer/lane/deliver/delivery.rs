@@ -9,7 +9,8 @@ use super::{
 };
 use crate::{
     consumer::lane::{
-        control::{Control, Interruption, Step},
+        control::Control,
+        interruption::{Interruption, Step},
         read::{batch::FetchedBatch, io::LaneIo, payloads::FirstMessage},
     },
     message::{BodyLocation, IndexEntry},

@@ -12,7 +12,8 @@ use super::{
 };
 use crate::{
     consumer::lane::{
-        control::{Control, Step},
+        control::Control,
+        interruption::Step,
         read::{batch::FetchedBatch, io::LaneIo},
     },
     wire::StreamId,

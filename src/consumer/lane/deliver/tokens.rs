@@ -9,7 +9,8 @@ use super::tracker::{Tracker, poll_signals, retry};
 use crate::{
     base::clock,
     consumer::lane::{
-        control::{Control, Step},
+        control::Control,
+        interruption::Step,
         read::io::LaneIo,
         signals::{INTERRUPTS, PAUSE},
     },

@@ -7,7 +7,8 @@ use super::{
     joined::JoinPolicy,
 };
 use crate::consumer::lane::{
-    control::{Control, Step},
+    control::Control,
+    interruption::Step,
     read::{batch::FetchedBatch, io::LaneIo},
     signals::INTERRUPTS,
 };

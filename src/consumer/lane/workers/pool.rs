@@ -21,8 +21,9 @@ use crate::{
         unwind,
     },
     consumer::lane::{
-        control::{Control, LaneExit},
+        control::Control,
         deliver::{dispatcher::Dispatcher, failure_log::SharedFailureLog},
+        interruption::LaneExit,
         read::{batch::FetchedBatch, io::LaneIo},
         signals::CHECK_INTERVAL,
         spec::LaneSpec,

@@ -6,8 +6,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::pool::{PooledLane, Task, WorkerPool};
 use crate::consumer::lane::{
-    control::{Control, RETRY_DELAY},
+    control::Control,
     deliver::dispatcher::Dispatcher,
+    outage::RETRY_DELAY,
     read::{batch::FetchedBatch, io::LaneIo},
     resources::LaneResources,
     spec::LaneSpec,

@@ -1,0 +1,133 @@
+//! Opens a lane's connections, and verifies its progress on each new one.
+
+use std::time::Duration;
+
+use super::{control::Control, interruption::Interruption, read::io::LaneIo, signals::LOST};
+use crate::{
+    base::clock,
+    error::{Error, ErrorKind, Result},
+    metrics::LaneCounter,
+    net::{Connection, STOP},
+    services::STOP_RETRY_DELAY,
+};
+
+/// Connects if needed. Returns `true` if the connection is new.
+pub(crate) fn connect(control: &Control, io: &mut LaneIo) -> Result<bool> {
+    io.disconnect_if_replica();
+    if control.spec().history.take_reconnect_request() {
+        io.discard_suspended();
+        io.disconnect();
+    }
+    if io.is_connected() {
+        return Ok(false);
+    }
+
+    let has_resumed = io.resume();
+    if !has_resumed {
+        dial(control, io)?;
+    }
+
+    let timeout = control
+        .env()
+        .settings
+        .read_timeout
+        .max(control.env().timeout);
+    let Err(e) = verify_history(control, io.connection("connect")?, timeout) else {
+        return Ok(true);
+    };
+
+    let must_rewind = !control.is_worker() && control.spec().history.divergence().is_some();
+    if must_rewind {
+        io.suspend();
+    } else {
+        io.disconnect();
+    }
+    Err(e)
+}
+
+fn dial(control: &Control, io: &mut LaneIo) -> Result<()> {
+    control.stats().set_waiting_for_turn(true);
+    let turn = io.wait_for_turn();
+    control.stats().set_waiting_for_turn(false);
+    let turn = turn?;
+
+    control.stats().set_connecting(true);
+    io.connect()?;
+    drop(turn);
+    control.stats().set_connecting(false);
+    control.stats().add(LaneCounter::Connects, 1);
+    Ok(())
+}
+
+/// Opens a connection that signals do not interrupt. Fails if the lane's progress is invalid on its server.
+pub(crate) fn dial_separate(
+    control: &Control,
+    io: &LaneIo,
+    timeout: Duration,
+) -> Result<Connection> {
+    let mut connection = io.dial_separate(timeout)?;
+    verify_history(control, &mut connection, timeout)?;
+    Ok(connection)
+}
+
+/// Commits the progress of an exiting lane on a [separate](dial_separate) connection. `write` receives the
+/// timeout of its requests. In a stop or a revocation, temporary errors are retried within `shutdown_timeout`.
+///
+/// A failure is recorded for the report of the stop.
+pub(crate) fn commit_on_exit(
+    control: &Control,
+    io: &LaneIo,
+    mut write: impl FnMut(&mut Connection, Duration) -> Result<()>,
+) -> Result<()> {
+    let env = control.env();
+    let deadline = env.stop_deadline_at(clock::now());
+    loop {
+        // A call that has outlasted the stop still gets one attempt.
+        let timeout = match clock::until(deadline) {
+            Duration::ZERO => env.timeout,
+            remaining => remaining.min(env.timeout),
+        };
+        let connection = dial_separate(control, io, timeout);
+        let Err(e) = connection.and_then(|mut c| write(&mut c, timeout)) else {
+            return Ok(());
+        };
+
+        // Progress from another history stays invalid, so a retry cannot help.
+        let is_invalid = control.spec().history.divergence().is_some() || control.has_stale_ids();
+        let has_time = control.has_signal(STOP) && clock::now() + STOP_RETRY_DELAY < deadline;
+        let may_retry = e.is_retryable() && !is_invalid && has_time;
+        if !may_retry || control.spec().interrupt.sleep(STOP_RETRY_DELAY, LOST) {
+            env.counters.record_uncommitted(control.spec().id.number());
+            return Err(e);
+        }
+    }
+}
+
+/// Fails and interrupts the current batch if the lane's progress is invalid on this server.
+#[cold]
+fn verify_history(control: &Control, connection: &mut Connection, timeout: Duration) -> Result<()> {
+    let is_worker = control.is_worker();
+    let is_valid = if is_worker {
+        !control.has_stale_ids()
+    } else {
+        let ordinal = control.stats().read_ordinal();
+        control
+            .spec()
+            .history
+            .verify(connection, control.env().group(), ordinal, timeout)?
+    };
+
+    if is_valid {
+        return Ok(());
+    }
+    if !is_worker {
+        control.interrupt(Interruption::HistoryChanged);
+    }
+
+    let e = Error::new(
+        ErrorKind::Connect,
+        "connect",
+        "the server changed in a failover or restart",
+    );
+    Err(control.error_at(control.key(), e))
+}
