@@ -22,11 +22,12 @@ use crate::{
     config::AclRole,
     error::{Error, ErrorKind, Outcome, Result},
     net::{
-        RedirectState, Repeat,
+        Repeat,
         commands::{
             self,
             lock::{Lock, RELEASE_LOCK},
         },
+        repeat_until,
         scripts::{EvalMode, scripts, with_eval_fallback},
     },
     publisher::{check_marker, check_ttl},
@@ -290,24 +291,21 @@ impl Claim {
         let args = (&self.token, DONE, clock::ceil_ms(ttl));
         let command = |mode| COMPLETE_CLAIM.command(mode, &self.key[..], args);
         let deadline = self.shared.deadline();
-        let mut retries = RedirectState::default();
         let mut may_be_applied = false;
+        let attempt = || {
+            let reply = self.run("complete", command, deadline.for_attempt());
+            reply.map_err(|e| {
+                may_be_applied |= e.outcome() != Outcome::NotApplied;
+                if may_be_applied {
+                    e.with_outcome(Outcome::Unknown)
+                } else {
+                    e
+                }
+            })
+        };
 
         // The script is safe to repeat, and the work would run again after an error.
-        let reply = loop {
-            let mut e = match self.run("complete", command, deadline.for_attempt()) {
-                Ok(reply) => break reply,
-                Err(e) => e,
-            };
-
-            may_be_applied |= e.outcome() != Outcome::NotApplied;
-            if may_be_applied {
-                e = e.with_outcome(Outcome::Unknown);
-            }
-            if !e.is_retryable() || !retries.back_off(&e, deadline) {
-                return Err(e);
-            }
-        };
+        let reply = repeat_until(deadline, Error::is_retryable, |_, later| later, attempt)?;
 
         Ok(match reply {
             Value::Int(WAS_HELD) => Completion::InTime,

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     base::Deadline,
     error::{Error, ErrorKind, Outcome, Result},
-    net::{RedirectState, is_redirect},
+    net::{RedirectState, is_redirect, repeat_until},
 };
 
 /// Publishes to one topic, for one caller at a time.
@@ -146,23 +146,8 @@ impl TopicWriter {
         deadline: Deadline,
         mut attempt: impl FnMut(&mut Self) -> Result<T>,
     ) -> Result<T> {
-        let mut retries = RedirectState::default();
-        let mut earlier = None;
-        loop {
-            let e = match attempt(self) {
-                Err(e) => e,
-                done => return done,
-            };
-            let is_over = !e.is_outage() || !retries.back_off(&e, deadline);
-            let e = match earlier {
-                Some(earlier) => merge_errors(earlier, e, deadline),
-                None => e,
-            };
-            if is_over {
-                return Err(e);
-            }
-            earlier = Some(e);
-        }
+        let merge = |earlier, later| merge_errors(earlier, later, deadline);
+        repeat_until(deadline, Error::is_outage, merge, || attempt(self))
     }
 
     /// Publishes messages in order and appends one result for each to `results`.

@@ -40,6 +40,6 @@ pub(crate) use self::{
     dialer::Dialer,
     key_router::NODE_OF,
     monitor::TopologyProblem,
-    redirect::{RedirectState, follow_redirects, is_redirect, retry_write},
+    redirect::{RedirectState, follow_redirects, is_redirect, repeat_until, retry_write},
     target::Target,
 };

@@ -1,4 +1,4 @@
-//! Retries commands after cluster redirects such as `MOVED` and `ASK`.
+//! Retries commands after cluster redirects such as `MOVED` and `ASK`, and after other temporary errors.
 
 use std::time::Duration;
 
@@ -44,17 +44,37 @@ pub(crate) fn retry_write<T>(
     deadline: Deadline,
     mut write: impl FnMut() -> Result<T>,
 ) -> Result<T> {
+    let lacks_replicas =
+        |e: &Error| e.server_code() == Some("NOREPLICAS") && e.outcome() == Outcome::NotApplied;
+    let attempt = || follow_redirects(target, deadline, &mut write);
+    repeat_until(deadline, lacks_replicas, |_, later| later, attempt)
+}
+
+/// Repeats `attempt` with backoff while `may_repeat` accepts its error, until the deadline. `merge` combines the error
+/// of the earlier attempts with that of a later one.
+#[inline]
+pub(crate) fn repeat_until<T>(
+    deadline: Deadline,
+    may_repeat: impl Fn(&Error) -> bool,
+    merge: impl Fn(Error, Error) -> Error,
+    mut attempt: impl FnMut() -> Result<T>,
+) -> Result<T> {
     let mut retries = RedirectState::default();
+    let mut earlier = None;
     loop {
-        let e = match follow_redirects(target, deadline, &mut write) {
+        let e = match attempt() {
             Err(e) => e,
             done => return done,
         };
-        let lacks_replicas =
-            e.server_code() == Some("NOREPLICAS") && e.outcome() == Outcome::NotApplied;
-        if !lacks_replicas || !retries.back_off(&e, deadline) {
+        let is_over = !may_repeat(&e) || !retries.back_off(&e, deadline);
+        let e = match earlier {
+            Some(earlier) => merge(earlier, e),
+            None => e,
+        };
+        if is_over {
             return Err(e);
         }
+        earlier = Some(e);
     }
 }
 
