@@ -1,13 +1,13 @@
 //! Loads and saves aggregates.
 
-use std::{error::Error as StdError, fmt, marker::PhantomData, ops::Deref, thread, time::Duration};
+use std::{fmt, marker::PhantomData, ops::Deref, thread, time::Duration};
 
 use super::{
     error::{StoreError, check_id},
     event::Event,
 };
 use crate::{
-    error::Error,
+    error::{Error, ErrorKind},
     publisher::Record,
     state::{AppendResult, EventStore},
     wire::StreamId,
@@ -104,7 +104,7 @@ impl<A: Aggregate> Entity<A> {
     fn encode_unsaved(&self) -> Result<Vec<(String, Vec<u8>)>, StoreError> {
         let encoded = self.unsaved.iter().map(|event| {
             let (message_type, body) = event.to_parts()?;
-            decode::<A::Event>(message_type.as_bytes(), &body)?;
+            A::Event::from_parts(message_type.as_bytes(), &body)?.ok_or("unknown event type")?;
             Ok((message_type, body))
         });
 
@@ -130,11 +130,13 @@ impl<A: Aggregate> Entity<A> {
     }
 }
 
-fn decode<E: Event>(
-    message_type: &[u8],
-    body: &[u8],
-) -> Result<E, Box<dyn StdError + Send + Sync>> {
-    Ok(E::from_parts(message_type, body)?.ok_or("unknown event type")?)
+/// Decodes a stored event.
+fn decode<E: Event>(message_type: &[u8], body: &[u8]) -> Result<E, Error> {
+    let event = E::from_parts(message_type, body).map_err(Error::undecodable_state)?;
+    event.ok_or_else(|| {
+        let reason = "unknown event type; deploy a version of this service that has the type";
+        Error::new(ErrorKind::MalformedState, "read state", reason)
+    })
 }
 
 impl<A: Aggregate> Deref for Entity<A> {
@@ -332,7 +334,7 @@ impl<A: Aggregate> Repository<A> {
                     let message_type = stored.message_type.escape_ascii();
                     let subject =
                         format!("event {id} ({message_type}) of {} {:?}", A::NAME, entity.id);
-                    let source = Error::undecodable_state(source).into();
+                    let source = source.into();
                     StoreError::Codec { subject, source }
                 })?;
                 entity.state.apply(&event);

@@ -24,7 +24,7 @@ use streamlane::{
     },
 };
 
-use crate::support::{replication::Replicated, *};
+use crate::support::{case::assert_contains, replication::Replicated, *};
 
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
 #[serde(rename_all = "PascalCase")]
@@ -186,11 +186,20 @@ fn unreadable_events_fail_the_save_and_the_load() {
     }
     assert!(!exists(&server, KEY));
 
-    run_command(&server, &["XADD", KEY, "5-1", "b", "{}", "t", "Future"]);
-    assert_eq!(
-        carts.load("42").unwrap_err().to_string(),
-        r#"invalid event 5-1 (Future) of Cart "42": read state: cannot decode the stored value; if its type has a new field, add #[serde(default)] (after a rollback, the old type drops that field from each value that it rewrites): unknown event type"#
-    );
+    // Columns: message type, body, the remedy, text that would be wrong.
+    let stored = [
+        ("Future", "{}", "unknown event type; deploy", "serde"),
+        ("closed", "null", "unknown event type; deploy", "serde"),
+        ("Discounted", "{}", "add #[serde(default)]", "unknown event"),
+    ];
+    for (message_type, body, remedy, wrong) in stored {
+        run_command(&server, &["DEL", KEY]);
+        run_command(&server, &["XADD", KEY, "5-1", "b", body, "t", message_type]);
+        let error = carts.load("42").unwrap_err().to_string();
+        let subject = format!(r#"invalid event 5-1 ({message_type}) of Cart "42": read state: "#);
+        assert_contains(&error, &[&subject, remedy]);
+        assert!(!error.contains(wrong), "{error}");
+    }
     assert!(
         Item::from_parts(b"Id", b"7")
             .unwrap_err()
