@@ -60,7 +60,7 @@ fn kill_with_commit_per_message_redelivers_at_most_one_message() {
 }
 
 #[test]
-fn each_consumer_has_one_connection_for_positions_and_resets() {
+fn each_consumer_has_at_most_one_connection_for_positions_and_resets() {
     let _serial = serial_guard();
     let server = PrivateServer::start().unwrap();
     let streams = open(&server.url(), PARTITIONS);
@@ -82,8 +82,23 @@ fn each_consumer_has_one_connection_for_positions_and_resets() {
         assert!(eventually(WAIT_TIMEOUT, flushed), "{:?}", lazy.partitions());
     }
 
-    let clients = server.command(&["CLIENT", "LIST"]).unwrap().text();
-    assert!(clients.contains("name=streams-positions:"), "{clients}");
+    let clients = || server.command(&["CLIENT", "LIST"]).unwrap().text();
+    let count = |clients: &str, role| clients.matches(&format!(" name=streams-{role}")).count();
+    let lanes = 2 * PARTITIONS as usize;
+    let has_all_lanes = || count(&clients(), "rd:") == lanes;
+    assert!(eventually(WAIT_TIMEOUT, has_all_lanes), "{}", clients());
+
+    // The flushers share a connection, unless their steps overlap.
+    let clients = clients();
+    let flushers = count(&clients, "positions:");
+    assert!((1..=2).contains(&flushers), "{clients}");
+
+    // No further connection commits positions or polls for resets.
+    let others = [
+        "credit:", "delays:", "leases:", "pub:", "sampler:", "topics:", "wakeups:",
+    ];
+    let others: usize = others.map(|role| count(&clients, role)).iter().sum();
+    assert_eq!(count(&clients, ""), lanes + flushers + others, "{clients}");
 }
 
 struct Scenario {
