@@ -34,7 +34,7 @@ use streamlane::{
     *,
 };
 
-use crate::source_tree::{Export, SourceTree, library};
+use crate::source_tree::{Export, Module, SourceTree, library};
 
 fn send_and_sync<T: Send + Sync>() {}
 fn send<T: Send>() {}
@@ -351,32 +351,14 @@ fn is_documented(export: &Export<'_>) -> bool {
     export.path[0] != "__private" && !export.item.has_attribute("doc(hidden)")
 }
 
-/// Returns the public fields and method signatures of `source` that are not hidden, outside the `hidden` types.
-fn documented_signatures<'a>(source: &'a str, hidden: &[&str]) -> Vec<&'a str> {
-    let mut signatures = Vec::new();
-    let mut is_in_hidden_type = false;
-    let mut previous = "";
-    let mut rest = source;
-    for line in source.split_inclusive('\n') {
-        if line.starts_with(char::is_alphabetic) {
-            is_in_hidden_type = words(line).any(|word| hidden.contains(&word));
-        } else if line.starts_with("    pub ")
-            && !is_in_hidden_type
-            && !previous.contains("doc(hidden)")
-        {
-            let end = if line.contains(" fn ") {
-                ['{', ';']
-            } else {
-                ['\n'; 2]
-            };
-            signatures.extend(rest.split(end).next());
-        }
-
-        previous = line;
-        rest = &rest[line.len()..];
-    }
-
-    signatures
+/// Returns the members of `module` that mention one of the `hidden` types, and do not belong to one.
+fn mentions_of(module: &Module, hidden: &[&str]) -> Vec<String> {
+    let members = module.members.iter();
+    members
+        .filter(|member| !hidden.contains(&&*member.owner))
+        .filter(|member| words(&member.signature).any(|word| hidden.contains(&word)))
+        .map(|member| format!("{}: {}", member.owner, member.signature))
+        .collect()
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
@@ -409,18 +391,18 @@ fn documented_signatures_mention_no_hidden_type() {
             .map(|e| &*e.item.name)
             .collect();
 
-        let source = fs::read_to_string(&module.file).unwrap();
-        let signatures = documented_signatures(&source, &names).into_iter();
-        let found = signatures.filter(|s| words(s).any(|word| names.contains(&word)));
-        mentions.extend(found.map(str::to_owned));
+        mentions.extend(mentions_of(module, &names));
     }
     assert!(mentions.is_empty(), "{mentions:#?}");
 
-    let source = "impl A {\n    pub fn a() -> H {}\n    #[doc(hidden)]\n    pub fn b() -> H {}\n}\n\
-                  impl H {\n    pub fn c() -> H {}\n}";
+    let tree = SourceTree::parse(
+        "struct A { pub a: Vec<H>, b: H }
+        impl A { pub fn c() -> H {} #[doc(hidden)] pub fn d() -> H {} pub fn e() { H } }
+        impl H { pub fn f() -> H {} }",
+    );
     assert_eq!(
-        documented_signatures(source, &["H"]),
-        ["    pub fn a() -> H "]
+        mentions_of(&tree.modules[&Vec::new()], &["H"]),
+        ["A: Vec < H >", "A: fn c () -> H"]
     );
 }
 
@@ -478,10 +460,6 @@ fn public_enums_and_plain_structs_are_non_exhaustive() {
 
 /// Returns whether the macro `name` marks the type that it declares as `#[non_exhaustive]`.
 fn adds_non_exhaustive(library: &SourceTree, name: &str) -> bool {
-    library.modules.values().any(|module| {
-        let source = fs::read_to_string(&module.file).unwrap();
-        let definition = source.split(&format!("macro_rules! {name} ")).nth(1);
-        let definition = definition.and_then(|rest| rest.split("\n}\n").next());
-        definition.is_some_and(|text| text.contains("#[non_exhaustive]\n        pub "))
-    })
+    let mut definitions = library.modules.values().filter_map(|m| m.macros.get(name));
+    definitions.any(|rules| rules.contains("#[non_exhaustive]pub"))
 }

@@ -213,6 +213,9 @@ fn cycle_check_reports_every_form_of_import() {
         "#[cfg(test)] mod tests {} use super::b::B;",
         "struct S { #[cfg(test)] x: u8, y: super::b::B }",
         "#[cfg(not(test))] use super::b::B;",
+        "macro_rules! m { () => { use $crate::{outer::b::B}; }; }",
+        "fn f() { #[cfg(test)] let x = 1; m!(x, [super::b::B]); }",
+        "fn f(_: Vec<super::b::B>) {}",
     ] {
         assert_eq!(cyclic_imports(&fixture(code)).len(), 2, "{code}");
     }
@@ -230,9 +233,12 @@ fn cycle_check_reports_every_form_of_import() {
 #[test]
 fn cycle_check_ignores_comments_strings_tests_and_other_crates() {
     for code in [
-        "/// [`super::b::B`]\n /* super::b::B */",
+        "/// [`super::b::B`]\n /* super::b::B */ struct S;",
         r##"const S: [&str; 2] = ["\" super::b::B", r#"" super::b::B"#];"##,
         "#[cfg(test)] mod tests { use crate::Renamed; }",
+        "fn f() { #[cfg(test)] super::b::B::new(); S { #[cfg(test)] x: super::b::B }; }",
+        "impl A { #[cfg(all(test, unix))] fn f() { m!(super::b::B); } }",
+        "pub(in crate::outer::b) struct S;",
         "use b::B;",
     ] {
         assert_none(&cyclic_imports(&fixture(code)));
@@ -249,6 +255,11 @@ fn impl_check_reports_only_inherent_impls_of_internal_types() {
         ),
         ("mod inner { use super::A; #[cfg(unix)] impl A {} }", 1),
         ("type Alias = super::b::B; impl Alias {}", 1),
+        (
+            "macro_rules! m { () => { impl $crate::Renamed { $($x)* } }; }",
+            1,
+        ),
+        ("m!(fn f() -> impl super::b::Trait {});", 0),
         ("impl A {}", 0),
         ("impl crate::Public {}", 0),
         ("impl From<A> for super::b::B {}", 0),
