@@ -139,9 +139,8 @@ fn ctrl_c_finishes_a_batch_of_lines_and_ends_a_wait_for_input() {
         printed.extend(lines.map(Result::unwrap));
         assert_eq!(printed, ids(&server, "re:s:{t}:0"));
         let note = interrupted(output).stderr(130);
-        if is_sending {
-            assert!(note.contains("first 4 lines"), "{note}");
-        }
+        let count = if is_sending { 4 } else { 1 };
+        assert!(note.contains(&format!("first {count} lines")), "{note}");
     }
 }
 
@@ -222,7 +221,7 @@ const COMMANDS: [(&str, Phase, &str); 15] = [
         Phase::Streaming,
         "first 2 ",
     ),
-    ("publish lost --type T --lines", Phase::Running, ""),
+    ("publish lost --type T --lines", Phase::Running, "first 1 "),
     ("trim lost --max-len 0 --discard", Phase::Writing, STOPPED),
     ("topics delete t --discard", Phase::Writing, STOPPED),
     ("delayed run lost --all", Phase::Writing, STOPPED),

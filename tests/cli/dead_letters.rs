@@ -1,5 +1,11 @@
 //! `streamlane dead-letters`.
 
+use std::{
+    fs,
+    io::{BufRead, BufReader},
+    process::Stdio,
+};
+
 use streamlane::{
     Message, Settings, Streams,
     config::{OnError, TopicSettings},
@@ -392,4 +398,36 @@ fn deleting_dead_letters_logs_an_admin_change() {
         let line = format!("(event=admin_change topic=lost consumer=billing count={count})");
         assert_eq!(log.matches(&line).count(), usize::from(count > 0), "{log}");
     }
+}
+
+#[test]
+fn json_listing_does_not_keep_its_rows_in_memory() {
+    const LETTERS: usize = 8000;
+    const ERROR_KIB: usize = 2;
+
+    let server = with_dead_letters(1);
+    let copy = format!(
+        "local f = redis.call('XRANGE', KEYS[1], '-', '+')[1][2] \
+         for i = 1, #f, 2 do if f[i] == '!error' then f[i + 1] = string.rep('e', {ERROR_KIB} * 1024) end end \
+         for n = 2, {LETTERS} do redis.call('XADD', KEYS[1], '*', unpack(f)) end"
+    );
+    server.command(&["EVAL", &copy, "1", DEAD_LETTERS]).unwrap();
+
+    let args = "dead-letters list lost billing --json --limit 100000";
+    let mut command = program_for(&server, &args.split(' ').collect::<Vec<_>>());
+    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+    let mut rows = BufReader::new(child.stdout.take().unwrap()).lines();
+
+    // The unread rows exceed the capacity of the pipe, so the process still runs.
+    let mut peak_kib_after = |count| -> usize {
+        assert_eq!(rows.by_ref().take(count).count(), count);
+        let status = fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
+        let (_, peak) = status.split_once("VmHWM:").unwrap();
+        peak.split_whitespace().next().unwrap().parse().unwrap()
+    };
+    let early = peak_kib_after(1600);
+    let growth = peak_kib_after(6000).saturating_sub(early);
+    assert_eq!(rows.count(), LETTERS - 7600);
+    assert!(child.wait().unwrap().success());
+    assert!(growth < 6000 * ERROR_KIB / 2, "{growth} KiB");
 }

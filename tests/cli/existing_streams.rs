@@ -42,7 +42,6 @@ fn limits_are_refused_but_can_be_removed() {
     for limit in [
         "--max-len 1",
         "--max-len 1 --dry-run",
-        "--max-len 1 --trim none",
         "--trim exact",
         "--retention 1h",
         "--clamp-release-threshold 0.5",

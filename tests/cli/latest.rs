@@ -28,7 +28,7 @@ fn keys_are_read_deleted_copied_and_purged() {
     tool("publish a --delete").stderr(64);
     assert!(
         tool("publish a --type T keyless")
-            .stderr(2)
+            .stderr(64)
             .contains("needs a key")
     );
 

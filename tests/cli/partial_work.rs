@@ -242,7 +242,7 @@ fn skip_finds_a_job_that_moves_during_the_search() {
         ("1-0", 2, u32::MAX, "waiting"),
         ("1-0", 3, u32::MAX, "waiting"),
         ("1-0", 1, 6, "waiting"),
-        ("2-0", 1, 12, "passed"),
+        ("0-2", 1, 12, "passed"),
     ] {
         for _ in 0..3 {
             eval(&mut server.client().unwrap(), MOVE);

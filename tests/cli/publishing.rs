@@ -141,7 +141,8 @@ fn publish_reports_server_errors() {
     let args = ["publish", "full", "--type", "T"];
     let error = run(&server, &[&args[..], &["x"]].concat()).stderr(2);
     assert!(error.contains("maxmemory"), "{error}");
-    let error = run_with(&server, &[&args[..], &["--lines"]].concat(), b"a\nb\n").stderr(2);
+    let lines = [&args[..], &["--lines", "--max-wait", "1ms"]].concat();
+    let error = run_with(&server, &lines, b"a\nb\n").stderr(2);
     assert!(
         error.contains("line 1") && error.contains("maxmemory"),
         "{error}"
@@ -252,7 +253,7 @@ fn publish_reads_what_tail_writes() {
 }
 
 #[test]
-fn publishing_lines_to_a_full_topic_names_the_lines_that_are_missing() {
+fn topic_that_stays_full_ends_the_wait_and_the_missing_lines_are_named() {
     let server = server();
     run(
         &server,
@@ -270,8 +271,16 @@ fn publishing_lines_to_a_full_topic_names_the_lines_that_are_missing() {
 
     let output = run_with(
         &server,
-        &["publish", "t", "--type", "T", "--lines"],
-        "x\n".repeat(3000).as_bytes(), // More than one batch.
+        &[
+            "publish",
+            "t",
+            "--type",
+            "T",
+            "--lines",
+            "--max-wait",
+            "300ms",
+        ],
+        "line\n".repeat(3000).as_bytes(), // More than one batch.
     );
     let stored = ids(&server, "re:s:{t}:0");
     assert_eq!(

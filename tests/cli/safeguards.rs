@@ -326,7 +326,10 @@ fn skip_changes_nothing_unless_the_message_is_waiting() {
             "consumer=typo",
         ),
         (
-            format!("billing {waiting}9 --partition 0 -y"),
+            format!(
+                "billing {}-99 --partition 0 -y",
+                waiting.split_once('-').unwrap().0
+            ),
             1,
             "no such message",
         ),
@@ -365,7 +368,7 @@ fn grow_previews_the_reordering_and_needs_force_for_a_backlog() {
 #[test]
 fn list_of_stream_keys_is_never_taken_for_one_key() {
     let server = server();
-    refused(&server, r#"topics create t --stream-keys ["a","b"]"#, 2);
+    refused(&server, r#"topics create t --stream-keys ["a","b"]"#, 64);
     cli(&server, "topics create t --stream-keys a,b").stdout(0);
     assert_eq!(number(&server, "HGET re:m:{t} partitions"), 2);
 }

@@ -60,7 +60,7 @@ fn table_is_listed_read_exported_and_deleted_only_on_request() {
             ("get typo 7", 1, "or does not exist"),
             ("export typo", 1, "no values"),
             ("delete typo --all -y --discard --force", 1, "no values"),
-            ("delete balances}:1 --all -y --discard --force", 2, "braces"),
+            ("delete balances}:1 --all -y --discard", 64, "braces"),
             (
                 "delete balances --all -y --force",
                 2,
@@ -246,8 +246,8 @@ fn invalid_or_unconfirmed_change_writes_nothing() {
         (r#"{"key":"a","value":1,"malformed":"x"}"#, 64, "either"),
         (r#"{"key":"a","value":1,"ttl":"1h"}"#, 64, "unknown field"),
         (r#"{"key":"a","value":1,"expires_at":"1h"}"#, 64, "RFC 3339"),
-        (r#"{"key":"","value":1}"#, 2, "entry 301, the key is empty"),
-        (r#"{"key":"7","value":1}"#, 2, "same as in entry 8"),
+        (r#"{"key":"","value":1}"#, 64, "line 301 has an empty key"),
+        (r#"{"key":"7","value":1}"#, 64, "same key as line 8"),
         (r#"{"key":"ann","value":2}"#, 2, "needs --discard"),
     ] {
         let input = format!("{}\n{last}", valid.join("\n"));
@@ -258,15 +258,15 @@ fn invalid_or_unconfirmed_change_writes_nothing() {
     for (line, status, text) in [
         ("import t -y", 64, "no lines"),
         ("import t missing.jsonl -y", 64, "missing.jsonl"),
-        ("set t ann text -y --discard", 2, "not JSON"),
-        ("set t ann -y --discard", 2, "not JSON"),
+        ("set t ann text -y --discard", 64, "not JSON"),
+        ("set t ann -y --discard", 64, "not JSON"),
         ("set t ann 2 -y", 2, "needs --discard"),
         ("set t ann 2 --discard", 3, "--yes"),
         ("set t ann 2 -y --discard --dry-run", 0, ""),
         ("delete t ann -y", 2, "needs --discard"),
         ("delete t bob -y --discard", 1, "no value"),
         ("delete t -y --discard --force", 64, "<KEY>"),
-        ("delete t  -y --discard --force", 2, "the key is empty"),
+        ("delete t  -y --discard --force", 64, "the key is empty"),
         ("delete t ann --all -y --discard", 64, "cannot be used with"),
     ] {
         assert_refused(cli(&server.url(), &format!("state {line}")), status, text);
@@ -282,9 +282,9 @@ fn set_accepts_only_the_depth_that_a_handler_can_read() {
     let nested = |open: &str, close: &str, n| open.repeat(n) + "1" + &close.repeat(n);
     for (value, status) in [
         (nested("[", "]", 127), 0),
-        (nested("[", "]", 128), 2),
+        (nested("[", "]", 128), 64),
         (nested(r#"{"\"]":"#, "}", 127), 0),
-        (nested(r#"{"\"]":"#, "}", 128), 2),
+        (nested(r#"{"\"]":"#, "}", 128), 64),
         (json!("[".repeat(200)).to_string(), 0),
         (json!(vec![[1]; 200]).to_string(), 0),
     ] {

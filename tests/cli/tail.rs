@@ -686,7 +686,7 @@ fn export_reports_a_trimmed_start() {
         };
         let all = tail("start --partition 0").objects(0);
         let field = |n: usize, name: &str| all[n][name].as_str().unwrap();
-        for from in ["start", "24h", "2020-01-01T00:00:00Z", "1-0"] {
+        for from in ["start", "24h", "2020-01-01T00:00:00Z", "0-1"] {
             check(from, 0, 40, "");
         }
 

@@ -523,10 +523,10 @@ fn age_limit_needs_a_chosen_length_limit_or_no_trimming() {
         ),
         ("--retention 24h --trim exact", 64, "--max-len"),
         ("--retention 24h --stream-keys a", 64, "--stream-keys"),
-        ("--trim none --max-len 5", 2, "no effect"),
+        ("--trim none --max-len 5", 64, "no effect"),
         (
             "--trim none --retention 24h --when-full drop_oldest",
-            2,
+            64,
             "no effect",
         ),
     ] {

@@ -2,7 +2,7 @@
 
 use std::{fmt, io, process::ExitCode};
 
-use streamlane::{__private::Escaped, ErrorKind, ServerErrorKind};
+use streamlane::{__private::Escaped, ErrorKind, Outcome, ServerErrorKind};
 
 use crate::suggestion::command_line;
 
@@ -68,6 +68,24 @@ impl CliError {
         Self::Failed(message.into())
     }
 
+    /// Converts the error of a call that has no safety check, so that [`ErrorKind::Argument`] means an invalid argument.
+    pub(crate) fn from_argument(e: streamlane::Error) -> Self {
+        match (e.kind(), e.outcome()) {
+            (ErrorKind::Argument | ErrorKind::TooLarge, Outcome::NotApplied) => {
+                Self::Usage(Escaped(e).to_string())
+            }
+            _ => e.into(),
+        }
+    }
+
+    /// Converts the error of a call that validates settings before it uses the server.
+    pub(crate) fn from_settings(e: streamlane::Error) -> Self {
+        match (e.kind(), e.operation()) {
+            (ErrorKind::Config, "settings") => Self::Usage(e.to_string()),
+            _ => e.into(),
+        }
+    }
+
     /// The command would discard unprocessed messages.
     pub(crate) fn needs_discard(message: impl fmt::Display) -> Self {
         Self::failed(format!(
@@ -118,6 +136,9 @@ impl From<streamlane::Error> for CliError {
     fn from(e: streamlane::Error) -> Self {
         match e.kind() {
             ErrorKind::NotFound => Self::NotFound(Escaped(e).to_string()),
+            ErrorKind::Argument if e.operation() == "check a name" => {
+                Self::Usage(Escaped(e).to_string())
+            }
             // These have one line for each problem.
             ErrorKind::Config => Self::Failed(e.to_string()),
             _ if e.server_error_kind() == Some(ServerErrorKind::Migrating) => {

@@ -56,7 +56,7 @@ pub(crate) fn defer() -> bool {
 }
 
 /// Lets Ctrl-C exit immediately. Returns `false` if the process has already received one.
-pub(crate) fn allow_exit() -> bool {
+fn allow_exit() -> bool {
     // In the other order, a signal between the two steps would be missed.
     EXITS_AT_ONCE.store(true, SeqCst);
     !is_received()

@@ -1,7 +1,7 @@
 //! The `streamlane` command-line tool.
 //!
-//! `commands` has one module per subcommand. They share the options in `args`, the formatting in
-//! `output` and the exit statuses in `exit`. `overview` gathers the state of all consumers.
+//! `commands` has one module per subcommand. They share the options in `args`, the readers in
+//! `input`, the formatting in `output` and the exit statuses in `exit`. `overview` gathers the state of all consumers.
 //! `suggestion` builds suggested commands, `topic_keys` reads a topic's metadata with a publisher's
 //! permissions, `interrupt` handles Ctrl-C, and `clock` has the clocks.
 #![allow(
@@ -13,6 +13,7 @@ mod args;
 mod clock;
 mod commands;
 mod exit;
+mod input;
 mod interrupt;
 mod output;
 mod overview;
@@ -21,7 +22,7 @@ mod topic_keys;
 
 use std::process::ExitCode;
 
-use clap::{Parser, error::ErrorKind};
+use clap::{CommandFactory, FromArgMatches, error::ErrorKind};
 
 use self::{
     commands::Cli,
@@ -30,7 +31,7 @@ use self::{
 };
 
 fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let cli = match parse_args() {
         Ok(cli) => cli,
         Err(e) => {
             // A failure to print cannot be reported.
@@ -55,6 +56,11 @@ fn main() -> ExitCode {
 
     interrupt::exit_if_received();
     code
+}
+
+fn parse_args() -> std::result::Result<Cli, clap::Error> {
+    let command = args::allow_negative_numbers(Cli::command());
+    Cli::from_arg_matches(&command.try_get_matches()?)
 }
 
 fn run(cli: &Cli) -> Result {

@@ -1,13 +1,13 @@
 //! The arguments that `publish` and `request` share.
 
-use std::io::{self, Read};
+use std::io;
 
 use streamlane::{Record, Streams};
 
 use super::{BuilderExt, GlobalArgs, parse_header};
 use crate::{
     exit::{CliError, Result},
-    topic_keys,
+    input, topic_keys,
 };
 
 // The topic that a command writes to.
@@ -18,7 +18,7 @@ pub(crate) struct TopicArgs {
     pub(crate) name: String,
 
     /// Wait until this many replicas have each message, instead of all that are in sync
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(..=100))]
     wait_for_replicas: Option<u32>,
 
     /// Wait until each message is flushed to disk (Redis 7.2 or later)
@@ -51,7 +51,8 @@ impl TopicArgs {
         // The name of a custom partitioner is enough for keyless messages and explicit partitions.
         topic.partitioner_name = recorded.partitioner.unwrap_or(topic.partitioner_name);
         if topic != settings.topic(&self.name) {
-            streams = Streams::open(settings.with_topic(&self.name, topic))?;
+            streams = Streams::open(settings.with_topic(&self.name, topic))
+                .map_err(CliError::from_settings)?;
         }
         Ok(streams)
     }
@@ -65,7 +66,7 @@ pub(crate) struct MessageArgs {
     body: Option<String>,
 
     /// Message key; messages with the same key are handled in order
-    #[arg(long, allow_negative_numbers = true)]
+    #[arg(long)]
     key: Option<String>,
 
     /// Add a header (repeatable)
@@ -82,15 +83,12 @@ pub(crate) struct MessageArgs {
 }
 
 impl MessageArgs {
-    /// Returns the argument, or blocks to read all of stdin.
-    pub(crate) fn read_body(&self) -> io::Result<Vec<u8>> {
-        if let Some(text) = self.body.as_deref().filter(|text| *text != "-") {
-            return Ok(text.into());
+    /// Returns the argument, or blocks to read all of stdin. `remedy` ends the error for more than `max_bytes`.
+    pub(crate) fn read_body(&self, max_bytes: u32, remedy: &str) -> Result<Vec<u8>> {
+        match self.body.as_deref() {
+            None | Some("-") => input::read_all(io::stdin(), max_bytes, remedy),
+            Some(text) => Ok(text.into()),
         }
-
-        let mut body = Vec::new();
-        io::stdin().lock().read_to_end(&mut body)?;
-        Ok(body)
     }
 
     /// Returns the key, which is empty if there is none.

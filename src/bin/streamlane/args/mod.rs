@@ -1,6 +1,7 @@
-//! Global options and connection setup. `time` parses durations, timestamps and positions, and `message` has the
-//! arguments of the commands that send a message. `settings_file` loads `--settings`.
+//! Global options and connection setup. `time` parses durations, timestamps and positions, `id` parses IDs, and
+//! `message` has the arguments of the commands that send a message. `settings_file` loads `--settings`.
 
+pub(crate) mod id;
 pub(crate) mod message;
 mod settings_file;
 pub(crate) mod time;
@@ -20,6 +21,8 @@ const MASK: &str = "***";
 /// Caps the connect timeout regardless of `--timeout`.
 /// A long timeout for a slow command must not delay the error for an unreachable server.
 const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The upper limit of `publish_timeout`, and of the timeout of a request.
+const MAX_TIMEOUT: Duration = Duration::from_hours(1);
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Global options")]
@@ -62,8 +65,8 @@ pub(crate) struct GlobalArgs {
     #[arg(long, short, global = true)]
     pub(crate) yes: bool,
 
-    /// Timeout for server requests, such as 500ms, 10s or 2m
-    #[arg(long, global = true, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
+    /// Timeout for server requests, such as 500ms, 10s or 2m; up to 1h
+    #[arg(long, global = true, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout)]
     pub(crate) timeout: Duration,
 
     /// Also print library warnings
@@ -178,7 +181,7 @@ impl GlobalArgs {
     }
 
     pub(crate) fn open(&self) -> Result<Streams> {
-        Ok(Streams::open(self.settings()?)?)
+        Streams::open(self.settings()?).map_err(CliError::from_settings)
     }
 
     pub(crate) fn admin(&self) -> Result<Admin> {
@@ -205,6 +208,26 @@ fn with_url(settings: Settings, url: &str, known: &[ConnectionString]) -> Result
         .password(password))
 }
 
+/// Lets every argument of `command` and its subcommands take a value such as `-1007`. No flag is a digit.
+pub(crate) fn allow_negative_numbers(command: clap::Command) -> clap::Command {
+    let allow = |arg: clap::Arg| {
+        let takes_values = arg.get_action().takes_values();
+        arg.allow_negative_numbers(takes_values)
+    };
+    command
+        .mut_args(allow)
+        .mut_subcommands(allow_negative_numbers)
+}
+
+/// Parses the value of `--timeout`.
+pub(crate) fn parse_timeout(text: &str) -> std::result::Result<Duration, String> {
+    let timeout = parse_duration(text)?;
+    if timeout > MAX_TIMEOUT {
+        return Err("the timeout must be at most 1h".into());
+    }
+    Ok(timeout)
+}
+
 /// Parses a number of bytes, such as `4096` or `256MiB`.
 pub(crate) fn parse_size(text: &str) -> std::result::Result<u64, &'static str> {
     streamlane::__private::parse_size(text)
@@ -216,4 +239,15 @@ pub(crate) fn parse_size(text: &str) -> std::result::Result<u64, &'static str> {
 pub(crate) fn parse_header(text: &str) -> std::result::Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok((name.into(), value.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn header_is_split_at_the_first_equals_sign() {
+        assert_eq!(parse_header("a=b=c"), Ok(("a".into(), "b=c".into())));
+        assert!(parse_header("a").is_err());
+    }
 }

@@ -5,18 +5,18 @@ use std::time::{Duration, SystemTime};
 use jiff::Timestamp;
 use streamlane::admin::reset::ResetTo;
 
+use super::id::{EXPECTED_POSITION, parse_id};
 use crate::clock::now;
 
 /// Parses the value of `--from` or `--to`.
 pub(crate) fn parse_position(text: &str) -> Result<ResetTo, &'static str> {
-    match (text, text.parse()) {
+    match (text, parse_id(text)) {
         ("start", _) => Ok(ResetTo::Start),
         ("end", _) => Ok(ResetTo::End),
         (_, Ok(id)) => Ok(ResetTo::Id(id)),
-        _ => parse_time(text).map(ResetTo::Date).map_err(|_| {
-            "expected start, end, an ID (1726000000000-0), an RFC 3339 timestamp \
-             (2026-01-31T08:00:00Z) or an age (90m)"
-        }),
+        _ => parse_time(text)
+            .map(ResetTo::Date)
+            .map_err(|_| EXPECTED_POSITION),
     }
 }
 

@@ -14,7 +14,7 @@ use streamlane::{
 };
 
 use crate::{
-    args::{BuilderExt, ConfirmArgs, GlobalArgs, LimitArgs, time::parse_time},
+    args::{BuilderExt, ConfirmArgs, GlobalArgs, LimitArgs, id::parse_id, time::parse_time},
     exit::{CliError, Exit, Result},
     output::{
         Output, entry,
@@ -124,6 +124,7 @@ struct Selection {
     /// Dead-letter IDs
     #[arg(
         value_name = "ID",
+        value_parser = parse_id,
         required_unless_present = "all",
         conflicts_with = "all"
     )]
@@ -210,6 +211,7 @@ pub(crate) struct Show {
     #[command(flatten)]
     source: ConsumerArgs,
     /// Dead-letter ID
+    #[arg(value_parser = parse_id)]
     id: StreamId,
 }
 
@@ -302,19 +304,25 @@ impl List {
 
         let mut from = None;
         let mut left = self.limit.get();
-        let mut found = Vec::new();
+        let mut is_empty = true;
+        let mut rows = Vec::new();
         loop {
             let page = query.page(from, left.min(PAGE_LEN))?;
             left -= page.items.len().min(left);
+            is_empty &= page.items.is_empty();
             for mut letter in page.items {
-                out.object(&to_json(&letter))?;
+                if out.is_json() {
+                    out.object(&to_json(&letter))?;
+                    continue;
+                }
+
                 // Keep only the fields of the table, because bodies can be large.
                 // Existing streams have their own field names, so compare the values.
                 let shown = [letter.message_type(), letter.key()].map(|v| v.map(<[u8]>::to_vec));
                 letter
                     .fields
                     .retain(|(_, value)| shown.iter().flatten().any(|v| v == value));
-                found.push(letter);
+                rows.push(letter);
             }
 
             from = page.next;
@@ -324,11 +332,11 @@ impl List {
         }
 
         // Check the names only now: dead letters can outlive their topic and consumer.
-        if found.is_empty() {
+        if is_empty {
             self.source.check(admin)?;
         }
 
-        out.lines(table(&found))?;
+        out.lines(table(&rows))?;
         if from.is_some() {
             out.report_truncation(&self.limit)?;
         }

@@ -20,14 +20,14 @@ pub(crate) struct Latest {
     /// Topic name
     topic: String,
     /// Message key
-    #[arg(allow_negative_numbers = true)]
     key: String,
 }
 
 impl Latest {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let Self { topic, key } = self;
-        let Some(found) = global.admin()?.latest(topic, key)? else {
+        let found = global.admin()?.latest(topic, key);
+        let Some(found) = found.map_err(CliError::from_argument)? else {
             return Err(CliError::NotFound(format!(
                 "key {key:?} is unknown or was deleted (topic={topic})"
             )));

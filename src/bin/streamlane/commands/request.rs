@@ -8,9 +8,10 @@ use crate::{
     args::{
         GlobalArgs,
         message::{MessageArgs, TopicArgs},
-        time::parse_duration,
+        parse_timeout,
     },
     exit::{CliError, Exit, Result},
+    input::RAISE_LIMIT,
     output::{Output, entry, format::escape},
 };
 
@@ -48,7 +49,7 @@ pub(crate) struct Request {
 
     // Replaces the help and the default of the global option. Both fields receive the same value.
     /// Time to wait for the reply, up to 1h; a reply handler does not start the request later
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_timeout)]
     timeout: Duration,
 
     /// Print the exact bytes of the reply's body, without a newline
@@ -64,7 +65,9 @@ impl Request {
         let streams = self.topic.open(global)?;
         let requester = streams.requester(&self.topic.name)?;
 
-        let record = Record::new(&self.message_type, self.message.read_body()?);
+        let max_bytes = streams.settings().max_message_bytes;
+        let body = self.message.read_body(max_bytes, RAISE_LIMIT)?;
+        let record = Record::new(&self.message_type, body);
         let record = self.message.apply(record, self.message.key());
         let reply = requester.request(&record, self.timeout);
         let reply = reply.map_err(classify)?;
@@ -94,7 +97,7 @@ fn classify(e: streamlane::Error) -> CliError {
     match e.kind() {
         ErrorKind::Rejected => CliError::Rejected(text),
         ErrorKind::Handler => CliError::HandlerFailed(text),
-        _ if e.outcome() == Outcome::NotApplied => e.into(),
+        _ if e.outcome() == Outcome::NotApplied => CliError::from_argument(e),
         _ => CliError::NoReply(text),
     }
 }

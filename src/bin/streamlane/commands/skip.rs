@@ -4,7 +4,10 @@ use serde_json::json;
 use streamlane::{StreamId, admin::consumers::SkipState};
 
 use crate::{
-    args::{ConfirmArgs, GlobalArgs},
+    args::{
+        ConfirmArgs, GlobalArgs,
+        id::{check_id, parse_id},
+    },
     exit::{Exit, Result},
     output::{Output, progress},
 };
@@ -31,6 +34,7 @@ pub(crate) struct Skip {
     /// Consumer name
     consumer: String,
     /// Message ID; a replay or retry keeps its original ID
+    #[arg(value_parser = parse_id)]
     id: StreamId,
     /// The message's partition
     #[arg(long, value_name = "N")]
@@ -44,8 +48,13 @@ impl Skip {
         let topic = &self.topic;
         let consumer = &self.consumer;
         let id = self.id;
-        let skip = global.admin()?.skip(topic, consumer, self.partition, id);
+        let admin = global.admin()?;
+        let skip = admin.skip(topic, consumer, self.partition, id);
         let mut state = skip.preview()?;
+        if state == SkipState::Passed {
+            check_id(&admin, topic, id)?; // Every consumer has passed an ID from 1970.
+        }
+
         let action = format!("This dead-letters message {id} of {consumer} on topic {topic}.");
         if state == SkipState::Waiting {
             if !out.confirm(global, &self.confirm, &action)? {

@@ -13,7 +13,12 @@ use streamlane::{
 };
 
 use crate::{
-    args::{GlobalArgs, parse_header, time::parse_position},
+    args::{
+        GlobalArgs,
+        id::{check_position, parse_id},
+        parse_header,
+        time::parse_position,
+    },
     clock::sleep,
     exit::{CliError, Exit, Result},
     output::{
@@ -89,7 +94,7 @@ pub(crate) struct Tail {
     partition: Option<u32>,
 
     /// Show only the message with this ID
-    #[arg(long, requires = "partition", conflicts_with_all = ["follow", "from", "lines", "key", "message_type", "headers"])]
+    #[arg(long, value_parser = parse_id, requires = "partition", conflicts_with_all = ["follow", "from", "lines", "key", "message_type", "headers"])]
     id: Option<StreamId>,
 
     /// Filter by message key
@@ -140,7 +145,9 @@ impl Tail {
             out.disable_buffering();
         }
 
-        let mut reader = admin.tail(&self.topic, self.from.unwrap_or(ResetTo::End))?;
+        let from = self.from.unwrap_or(ResetTo::End);
+        check_position(&admin, &self.topic, from)?;
+        let mut reader = admin.tail(&self.topic, from)?;
         if let Some(partition) = self.partition
             && reader.position(partition).is_none()
         {

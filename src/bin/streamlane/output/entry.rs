@@ -81,7 +81,12 @@ pub(crate) fn reply_to_json(reply: &Reply) -> Value {
 
 /// Parses a line in the format of [`to_json`]. The error completes the sentence "line N".
 pub(crate) fn from_json(line: &[u8]) -> Result<Record<'static>, String> {
-    let object: Value = serde_json::from_slice(line).map_err(|e| format!("is not JSON: {e}"))?;
+    let object: Value = serde_json::from_slice(line)
+        .map_err(|e| format!("is not JSON {}", json::locate_error(line, &e)))?;
+    if !object.is_object() {
+        return Err(format!("is not an object; {}", json::ONE_OBJECT_PER_LINE));
+    }
+
     let get = |name| json::get(&object, name);
     let require = |object, name| json::get(object, name)?.ok_or_else(|| format!("has no {name:?}"));
     let mut record = Record::new(require(&object, "type")?, require(&object, "body")?)

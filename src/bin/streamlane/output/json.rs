@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+pub(crate) const ONE_OBJECT_PER_LINE: &str =
+    "each line needs one whole object, as `jq -c` prints it";
+
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -28,6 +31,15 @@ pub(crate) fn get(object: &Value, name: &str) -> Result<Option<Vec<u8>>, String>
         }
         _ => Err(invalid()),
     }
+}
+
+/// Describes where a line is invalid. The position in serde's own text would always be in line 1.
+pub(crate) fn locate_error(line: &[u8], e: &serde_json::Error) -> String {
+    let column = e.column();
+    if e.is_eof() || line.trim_ascii().starts_with(b"[") {
+        return format!("at column {column}; {ONE_OBJECT_PER_LINE}");
+    }
+    format!("at column {column}")
 }
 
 #[cfg(test)]

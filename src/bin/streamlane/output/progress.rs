@@ -38,7 +38,10 @@ pub(crate) fn bar(action: &str, messages: u64) -> ProgressBar {
 
 /// Shows a count that has no known total.
 pub(crate) fn counter(action: &str) -> ProgressBar {
-    show(ProgressBar::hidden(), &format!("{action} {{human_pos}}"))
+    show(
+        ProgressBar::hidden(),
+        &format!("{action} {{human_pos}} {{msg}}"),
+    )
 }
 
 pub(crate) fn with_spinner<T>(action: &str, work: impl FnOnce() -> T) -> T {

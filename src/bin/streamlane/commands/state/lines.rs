@@ -2,7 +2,10 @@
 //!
 //! The text of a value is copied in both directions, because parsing it would round large numbers.
 
-use std::{collections::BTreeMap, io::BufRead, time::SystemTime};
+use std::{
+    collections::{BTreeMap, HashMap},
+    time::SystemTime,
+};
 
 use jiff::Timestamp;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -10,7 +13,8 @@ use serde_json::{Value, json};
 use streamlane::{__private::escape_json, admin::state::StateEntry};
 
 use crate::{
-    exit::{CliError, Result},
+    exit::Result,
+    input::{LineError, LineReader},
     output::{format::format_time, json},
 };
 
@@ -32,30 +36,44 @@ pub(super) fn format(entry: &StateEntry) -> String {
         object["expires_at"] = format_time(time).into();
     }
 
-    let line = match str::from_utf8(&entry.value) {
-        Ok(text) if serde_json::from_str::<IgnoredAny>(text).is_ok() => {
-            // In JSON, these characters occur only between tokens.
-            let value = text.replace(['\n', '\r', '\t'], "");
-            let fields = object.to_string();
-            format!("{},\"value\":{value}}}", fields.trim_end_matches('}'))
-        }
-        _ => {
-            json::insert(&mut object, "malformed", Some(&entry.value));
-            object.to_string()
-        }
+    let line = if let Some(value) = to_single_line(&entry.value) {
+        let fields = object.to_string();
+        format!("{},\"value\":{value}}}", fields.trim_end_matches('}'))
+    } else {
+        json::insert(&mut object, "malformed", Some(&entry.value));
+        object.to_string()
     };
     escape_json(&line) + "\n"
 }
 
+/// Returns `value` without line breaks and tabs, or `None` if it is not JSON.
+pub(super) fn to_single_line(value: &[u8]) -> Option<String> {
+    let text = str::from_utf8(value).ok()?;
+    serde_json::from_str::<IgnoredAny>(text).ok()?;
+
+    // In JSON, these characters occur only between tokens.
+    Some(text.replace(['\n', '\r', '\t'], ""))
+}
+
 /// Reads all lines, and skips blank ones.
-pub(super) fn read(input: impl BufRead) -> Result<Vec<StateEntry>> {
+pub(super) fn read(mut input: LineReader) -> Result<Vec<StateEntry>> {
+    let refuse = |e: LineError| e.with_effect("nothing was changed");
     let mut entries = Vec::new();
-    for (n, line) in (1_u64..).zip(input.split(b'\n')) {
-        let line = line?;
-        if !line.trim_ascii().is_empty() {
-            let error = |reason| CliError::usage(format!("nothing was changed: line {n} {reason}"));
-            entries.push(parse(&line).map_err(error)?);
+    let mut line_of_key = HashMap::new();
+    while let Some(line) = input.read_line().map_err(refuse)? {
+        if line.trim_ascii().is_empty() {
+            continue;
         }
+
+        let n = input.number();
+        let invalid = |reason| refuse(LineError::Invalid(n, reason));
+        let entry = parse(&line).map_err(invalid)?;
+
+        // The import checks the keys too, but it numbers the entries instead of the lines.
+        if let Some(first) = line_of_key.insert(entry.key.clone(), n) {
+            return Err(invalid(format!("has the same key as line {first}")));
+        }
+        entries.push(entry);
     }
     Ok(entries)
 }
@@ -63,8 +81,12 @@ pub(super) fn read(input: impl BufRead) -> Result<Vec<StateEntry>> {
 /// The error completes the sentence "line N".
 fn parse(line: &[u8]) -> std::result::Result<StateEntry, String> {
     let line = str::from_utf8(line).map_err(|_| "is not UTF-8")?;
-    serde_json::from_str::<IgnoredAny>(line)
-        .map_err(|e| format!("is not valid JSON at column {}", e.column()))?;
+    serde_json::from_str::<IgnoredAny>(line).map_err(|e| {
+        format!(
+            "is not valid JSON {}",
+            json::locate_error(line.as_bytes(), &e)
+        )
+    })?;
     let mut fields = raw_fields(line).ok_or("is not an object with unique fields")?;
 
     let text = fields.remove("value");
@@ -79,6 +101,10 @@ fn parse(line: &[u8]) -> std::result::Result<StateEntry, String> {
     }
 
     let key = json::get(&object, "key")?.ok_or("has no \"key\"")?;
+    if key.is_empty() {
+        return Err("has an empty key".into());
+    }
+
     let value = match (text, json::get(&object, "malformed")?) {
         (Some(text), None) => text.into(),
         (None, Some(bytes)) => bytes,

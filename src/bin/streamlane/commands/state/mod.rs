@@ -5,7 +5,7 @@ mod lines;
 use std::{
     ffi::{OsStr, OsString},
     fs::File,
-    io::{self, BufReader, Read},
+    io,
     os::unix::ffi::OsStrExt,
     path::PathBuf,
     time::Duration,
@@ -23,6 +23,7 @@ use streamlane::{
 use crate::{
     args::{BuilderExt, ConfirmArgs, GlobalArgs, time::parse_duration},
     exit::{CliError, Exit, Result},
+    input::{self, LineReader, RAISE_LIMIT},
     output::{
         Output,
         format::{counted, format_bytes, with_commas},
@@ -100,6 +101,7 @@ struct ChangeArgs {
 /// old value has blocked resumes by itself.
 ///
 /// The value must be JSON. The tool cannot check that it has the handler's type.
+/// Standard input is limited to max_message_bytes.
 ///
 /// JSON output: one object, as for `state import`.
 #[derive(Debug, clap::Args)]
@@ -110,7 +112,6 @@ pub(crate) struct Set {
     /// Key of the value
     key: OsString,
     /// The value as JSON (default: standard input)
-    #[arg(allow_negative_numbers = true)]
     value: Option<String>,
     /// KEY is hexadecimal, like "key_hex" in `state export`
     #[arg(long)]
@@ -151,6 +152,9 @@ pub(crate) struct Export {
 /// Replacing values requires --discard, and any running transactional consumer
 /// --force. Stop the consumers first: they would see a partial import, and it
 /// would overwrite their changes. After a failure, repeat it with --discard.
+///
+/// The input is UTF-8, or UTF-16 with a byte order mark. Blank lines are skipped.
+/// The length of a line is limited, to fit a value of max_message_bytes.
 ///
 /// Keys that are not in the input stay. A value expires at its "expires_at", and
 /// is skipped if that time has passed. Consumers keep their positions.
@@ -201,13 +205,15 @@ pub(crate) struct Delete {
 
 impl State {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
-        let admin = global.admin()?;
+        let streams = global.open()?;
+        let admin = streams.admin().with_timeout(global.timeout);
+        let max_bytes = streams.settings().max_message_bytes;
         match self {
             Self::List(List) => List::run(&admin, out),
             Self::Get(get) => get.run(&admin, out),
-            Self::Set(set) => set.run(&admin, global, out),
+            Self::Set(set) => set.run(&admin, max_bytes, global, out),
             Self::Export(export) => export.run(&admin, out),
-            Self::Import(import) => import.run(&admin, global, out),
+            Self::Import(import) => import.run(&admin, max_bytes, global, out),
             Self::Delete(delete) => delete.run(&admin, global, out),
         }
     }
@@ -236,14 +242,17 @@ impl List {
 impl Get {
     fn run(&self, admin: &Admin, out: &mut Output) -> Result {
         let table = &self.table;
-        let Some(entry) = admin.state_value(table, parse_key(&self.key, self.hex)?)? else {
+        let entry = admin.state_value(table, parse_key(&self.key, self.hex)?);
+        let Some(entry) = entry.map_err(CliError::from_argument)? else {
             return Err(no_value(table));
         };
 
         if out.is_json() {
             out.raw(lines::format(&entry).as_bytes())?;
         } else {
-            out.line(escape_json(&String::from_utf8_lossy(&entry.value)))?;
+            let text = lines::to_single_line(&entry.value);
+            let text = text.unwrap_or_else(|| String::from_utf8_lossy(&entry.value).into());
+            out.line(escape_json(&text))?;
         }
         Ok(Exit::Success)
     }
@@ -252,23 +261,23 @@ impl Get {
 impl Export {
     fn run(&self, admin: &Admin, out: &mut Output) -> Result {
         let mut result = Err(no_table(&self.table));
-        admin.export_state(&self.table, |entry| {
-            result = out.raw(lines::format(&entry).as_bytes());
-            result.is_ok() && !out.is_closed()
-        })?;
+        admin
+            .export_state(&self.table, |entry| {
+                result = out.raw(lines::format(&entry).as_bytes());
+                result.is_ok() && !out.is_closed()
+            })
+            .map_err(CliError::from_argument)?;
         result.map(|()| Exit::Success)
     }
 }
 
 impl Set {
-    fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
+    fn run(&self, admin: &Admin, max_bytes: u32, global: &GlobalArgs, out: &mut Output) -> Result {
         let key = parse_key(&self.key, self.hex)?;
-        let mut value = Vec::new();
-        if let Some(text) = &self.value {
-            value.extend_from_slice(text.as_bytes());
-        } else {
-            io::stdin().lock().read_to_end(&mut value)?;
-        }
+        let value = match &self.value {
+            Some(text) => text.clone().into_bytes(),
+            None => input::read_all(input::decode(io::stdin()), max_bytes, RAISE_LIMIT)?,
+        };
 
         let set =
             |admin: Admin| admin.set_state_value(&self.table, key, value.trim_ascii(), self.ttl);
@@ -277,14 +286,16 @@ impl Set {
 }
 
 impl Import {
-    fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
+    fn run(&self, admin: &Admin, max_bytes: u32, global: &GlobalArgs, out: &mut Output) -> Result {
         let entries = match &self.file {
             Some(path) if path != "-" => {
                 let file = File::open(path)
                     .map_err(|e| CliError::usage(format!("cannot read {}: {e}", path.display())))?;
-                progress::with_spinner("reading", || lines::read(BufReader::new(file)))?
+                progress::with_spinner("reading", || {
+                    lines::read(LineReader::json(file, max_bytes))
+                })?
             }
-            _ => lines::read(io::stdin().lock())?,
+            _ => lines::read(LineReader::json(io::stdin(), max_bytes))?,
         };
         if entries.is_empty() {
             return Err(CliError::usage(
@@ -310,7 +321,8 @@ impl ChangeArgs {
         let change = build(job.attach(admin))
             .flag(self.discard, ChangeState::discard)
             .flag(self.force, ChangeState::force);
-        let preview = progress::with_spinner("checking keys", || change.preview())?;
+        let preview = progress::with_spinner("checking keys", || change.preview());
+        let preview = preview.map_err(CliError::from_argument)?;
         let table = &preview.table;
         let mut values = preview.changed();
         if values + preview.expired == 0 {
@@ -378,7 +390,8 @@ impl Delete {
             .delete_state(table)
             .flag(*discard, DeleteState::discard)
             .flag(*force, DeleteState::force);
-        let preview = progress::with_spinner("scanning keys", || delete.preview())?;
+        let preview = progress::with_spinner("scanning keys", || delete.preview());
+        let preview = preview.map_err(CliError::from_argument)?;
         if preview.values == 0 {
             return Err(no_table(table));
         }

@@ -13,9 +13,12 @@ use streamlane::{
 
 use crate::{
     args::{BuilderExt, ConfirmArgs, GlobalArgs, parse_size, time::parse_duration},
-    exit::{Exit, Result},
+    exit::{CliError, Exit, Result},
     output::{Output, format::with_commas, progress},
 };
+
+pub(super) const MAX_LEN_WITHOUT_TRIM: &str =
+    "--max-len has no effect with --trim none; remove one of the two";
 
 /// Change how many messages a topic keeps, and for how long
 ///
@@ -101,8 +104,13 @@ fn parse_fraction(text: &str) -> std::result::Result<f64, &'static str> {
 
 impl Alter {
     pub(super) fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
+        if self.max_len.is_some() && self.trim == Some(Trim::None) {
+            return Err(CliError::usage(MAX_LEN_WITHOUT_TRIM));
+        }
+
         let alter = self.build(admin);
-        let preview = progress::with_spinner("counting", || alter.preview())?;
+        let preview = progress::with_spinner("counting", || alter.preview());
+        let preview = preview.map_err(CliError::from_settings)?;
         out.lines(&preview)?;
         let has_changes = self.max_len.is_some()
             || self.trim.is_some()

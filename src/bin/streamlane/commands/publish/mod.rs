@@ -1,0 +1,229 @@
+//! `streamlane publish`: publishes messages from arguments or stdin.
+
+mod batch;
+
+use std::time::Duration;
+
+use serde_json::json;
+use streamlane::{Publisher, Record, publisher::DeliveryTime};
+
+use self::batch::BatchSender;
+use crate::{
+    args::{
+        BuilderExt, GlobalArgs,
+        message::{MessageArgs, TopicArgs},
+        time::parse_duration,
+    },
+    exit::{CliError, Exit, Result},
+    input::{LineError, LineReader, Stdin},
+    interrupt,
+    output::{
+        Output, entry,
+        format::{escape, format_time, truncate},
+        stderr::print_err,
+    },
+};
+
+/// Messages per batch. It has several chunks, so that one is encoded while the server stores another. A partition can exceed
+/// its backlog limit by one batch.
+const BATCH_LINES: usize = 2048;
+
+/// Publish one message, or one per line of standard input
+///
+/// The body is the BODY argument or all of standard input. With --lines or
+/// --keyed, each input line is a message. Prints the ID of each message.
+/// Messages without a key are spread across the partitions and are not ordered.
+///
+///   streamlane publish orders --type OrderPlaced --key customer-7 '{"id":1}'
+///   streamlane publish orders --type OrderPlaced < order.json
+///   streamlane publish ticks --type Tick --keyed < ticks.tsv
+///   streamlane publish orders --type Reminder --delay 10m '{"id":1}'
+///   streamlane publish prices --key sku-7 --delete
+///   streamlane tail a --from start --json | streamlane publish b --from-json
+///
+/// Lines end in LF or CR LF, and blank lines are skipped. A byte order mark is
+/// removed, and UTF-16 that has one is converted to UTF-8. A single body is
+/// published unchanged. No message can exceed max_message_bytes.
+///
+/// While the topic is full, lines wait and keep their order per key. After an
+/// error or Ctrl-C, standard error shows which lines were published.
+///
+/// A copy is incomplete if `tail` fails, so run that pipe with `set -o pipefail`.
+/// If `a` was trimmed, pass --allow-trimmed on the first run, because a second
+/// run would copy the messages again.
+///
+/// JSON output: one line per message with "id", or with "delayed" and "due" if
+/// --delay is set.
+#[derive(Debug, clap::Args)]
+#[command(verbatim_doc_comment)]
+#[allow(clippy::struct_excessive_bools, reason = "independent flags")]
+pub(crate) struct Publish {
+    /// Message type
+    #[arg(
+        long = "type",
+        value_name = "TYPE",
+        required_unless_present_any = ["from_json", "delete"]
+    )]
+    message_type: Option<String>,
+
+    #[command(flatten)]
+    message: MessageArgs,
+
+    /// Publish a deletion of --key, for a topic with `keep_latest`
+    #[arg(long, requires = "key", conflicts_with_all = ["body", "message_type", "lines", "keyed", "from_json"])]
+    delete: bool,
+
+    /// Read one body per line
+    #[arg(long, group = "by_line", conflicts_with = "body")]
+    lines: bool,
+
+    /// Read one tab-separated key and body per line; quotes are kept
+    #[arg(long, group = "by_line", conflicts_with_all = ["body", "key"])]
+    keyed: bool,
+
+    /// Read one message per line, as `tail --json` prints them; they get new IDs and are routed by key
+    #[arg(long, group = "by_line", conflicts_with_all = ["body", "message_type", "key", "headers", "correlation_id", "delay"])]
+    from_json: bool,
+
+    /// Stop if a full topic accepts no line for this long
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_duration, requires = "by_line", conflicts_with_all = ["body", "delete"])]
+    max_wait: Duration,
+
+    /// Delay delivery by this duration, such as 10m
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with_all = ["lines", "keyed"])]
+    delay: Option<Duration>,
+
+    #[command(flatten)]
+    topic: TopicArgs,
+}
+
+impl Publish {
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
+        let streams = self.topic.open(global)?;
+        let max_bytes = streams.settings().max_message_bytes;
+        let publisher = streams.publisher(&self.topic.name)?;
+        if self.lines || self.keyed || self.from_json {
+            return self.publish_lines(&publisher, max_bytes, out);
+        }
+
+        self.publish_one(&publisher, max_bytes, out)?;
+        Ok(Exit::Success)
+    }
+
+    fn publish_one(&self, publisher: &Publisher, max_bytes: u32, out: &mut Output) -> Result<()> {
+        let body = if self.delete {
+            Vec::new()
+        } else {
+            let remedy = "pass --lines to publish one message per line";
+            self.message.read_body(max_bytes, remedy)?
+        };
+
+        let message = self.record(&body, self.message.key());
+        let Some(delay) = self.delay else {
+            let id = publisher
+                .send(&message)
+                .map_err(CliError::from_argument)?
+                .id;
+            return out.show(&json!({ "id": id.to_string() }), id);
+        };
+
+        let delayed = publisher.schedule(&message, DeliveryTime::After(delay));
+        let delayed = delayed.map_err(CliError::from_argument)?;
+        let due = format_time(delayed.due());
+        let object = json!({ "delayed": delayed.to_string(), "due": due });
+        out.show(&object, format_args!("{delayed}  due {due}"))
+    }
+
+    fn record<'a>(&'a self, body: &'a [u8], key: &'a [u8]) -> Record<'a> {
+        let record = if self.delete {
+            Record::deletion(key)
+        } else {
+            Record::new(self.message_type.as_deref().unwrap_or_default(), body)
+        };
+        self.message.apply(record, key)
+    }
+
+    fn publish_lines(&self, publisher: &Publisher, max_bytes: u32, out: &mut Output) -> Result {
+        interrupt::install_handler()?;
+        let mut sender = BatchSender::new(publisher, self.max_wait);
+        let mut input = if self.from_json {
+            LineReader::json(Stdin::open()?, max_bytes)
+        } else {
+            LineReader::plain(Stdin::open()?, max_bytes)
+        };
+
+        while interrupt::defer() {
+            let batch = self.read_batch(&mut input);
+            // Ctrl-C also ends the writer of a pipe, possibly within a line.
+            if interrupt::is_received() {
+                break;
+            }
+
+            let (numbers, lines) = batch.map_err(|e| e.with_effect(sender.summary()))?;
+            if lines.is_empty() {
+                return Ok(Exit::Success);
+            }
+
+            let records = numbers.iter().zip(&lines).map(|(n, line)| {
+                self.parse_line(line)
+                    .map_err(|reason| LineError::Invalid(*n, reason).with_effect(sender.summary()))
+            });
+            let records = records.collect::<Result<_>>()?;
+            sender.send(&numbers, records, out)?;
+        }
+
+        print_err(format_args!("interrupted: {}", sender.summary()));
+        Ok(Exit::Interrupted)
+    }
+
+    /// Returns the numbers and the text of the next lines that are not blank. They are empty at the end of the input.
+    ///
+    /// A batch ends when no complete line is buffered, so that a slow pipe is not held back.
+    fn read_batch(
+        &self,
+        input: &mut LineReader,
+    ) -> std::result::Result<(Vec<u64>, Vec<Vec<u8>>), LineError> {
+        let (mut numbers, mut lines) = (Vec::new(), Vec::new());
+        while lines.is_empty() || lines.len() < BATCH_LINES && input.has_buffered_line() {
+            let Some(line) = input.read_line()? else {
+                break;
+            };
+            if !self.is_blank(&line) {
+                numbers.push(input.number());
+                lines.push(line);
+            }
+        }
+        Ok((numbers, lines))
+    }
+
+    /// Spaces can be a body. A spreadsheet saves an empty row as tabs.
+    fn is_blank(&self, line: &[u8]) -> bool {
+        let has_only = |byte| line.iter().all(|b| *b == byte);
+        if self.from_json {
+            line.trim_ascii().is_empty()
+        } else if self.keyed {
+            has_only(b'\t') || has_only(b' ')
+        } else {
+            line.is_empty()
+        }
+    }
+
+    /// The error completes the sentence "line N".
+    fn parse_line<'a>(&'a self, line: &'a [u8]) -> std::result::Result<Record<'a>, String> {
+        if self.from_json {
+            return Ok(entry::from_json(line)?.option(self.message.partition, Record::partition));
+        }
+        if !self.keyed {
+            return Ok(self.record(line, self.message.key()));
+        }
+
+        let Some(tab) = line.iter().position(|b| *b == b'\t') else {
+            return Err(format!(
+                "has no tab after its key: {}",
+                truncate(&escape(line), 40)
+            ));
+        };
+
+        Ok(self.record(&line[tab + 1..], &line[..tab]))
+    }
+}
