@@ -6,6 +6,7 @@ Checks the pages in that directory, and the repository's Markdown files.
 """
 
 import base64
+import os
 import re
 import sys
 from functools import cache
@@ -64,30 +65,30 @@ def is_broken(page, link):
     return unquote(url.fragment) not in anchors(target)
 
 
-def label_problems(page):
-    """Checks that each label of a guide's page leads to the same place in the repository and in rustdoc."""
-    guide = page.with_name("guide.rs")
-    names = {other.stem.replace("-", " ") for other in page.parent.glob("*.md")}
+def label_problems(page, guide):
+    """Checks that each label of a page leads to the same place in the repository and in rustdoc."""
+    names = {other.stem.replace("-", " ") for other in guide.glob("*.md")}
+    items = dict(definitions(guide / "links.txt"))
+    paths = {label.lower(): target for label, target in definitions(page)}
     labels = re.findall(r"\[([^][]+)\](?![\[(:])", prose(page))
 
     for label in sorted({" ".join(label.lower().split()) for label in labels}):
         name, mark, section = label.partition("#")
-        if not mark and name not in names:
-            continue
-
-        path = f"{name.replace(' ', '-')}.md{mark}{section}"
-        item = f"crate::guide::{name.replace(' ', '_')}{mark}{section}"
-        for file, expected in [(page, path), (guide, item)]:
-            targets = [target for defined, target in definitions(file) if defined.lower() == label]
-            if set(targets) != {expected}:
-                yield f"{file}: define the label only as `[{label}]: {expected}`"
+        if mark or name in names:
+            path = os.path.relpath(guide / f"{name.replace(' ', '-')}.md", page.parent) + mark + section
+            item = f"crate::guide::{name.replace(' ', '_')}{mark}{section}"
+            for file, defined, expected in [(page, paths, path), (guide / "links.txt", items, item)]:
+                if defined.get(label) != expected:
+                    yield f"{file}: define the label as `[{label}]: {expected}`"
+        elif label in items and label not in paths:
+            yield f"{page}: define the label `[{label}]`"
 
 
 def problems(source, doc):
-    for page in source.glob("src/docs/*.md"):
-        yield from label_problems(page)
+    for page in source.glob("src/**/*.md"):
+        yield from label_problems(page, source / "src/docs")
 
-    patterns = ["*.md", ".github/*.md", "fuzz/*.md", "src/**/*.md"]
+    patterns = ["*.md", ".github/*.md", "benches/*.md", "fuzz/*.md", "tests/*/*.md", "src/**/*.md"]
     markdown = [page for pattern in patterns for page in source.glob(pattern)]
     for page in [*markdown, *doc.rglob("*.html")]:
         for link in sorted(set(links(page))):

@@ -3,8 +3,7 @@
 //! streamlane provides partitioned topics with per-key ordering and at-least-once delivery, and
 //! work queues with retries and dead letters. It requires Redis 7.0 or later, or Valkey.
 //!
-//! In a benchmark over loopback, at 1,697 messages per second with the AOF, the median blocking publish takes 90 µs, against 89 µs on a bare socket.
-//! The [performance](guide::performance) page has the method, and the pauses that the AOF, deployments and failovers add.
+//! The [performance](guide::performance) page compares its latency with that of a bare socket.
 //!
 //! # Example
 //!
@@ -48,7 +47,7 @@
 //!
 //! # Where to start
 //!
-//! The [tutorial](guide::tutorial) builds a complete service, and the [production checklist](guide::checklist)
+//! The [tutorial](guide::tutorial) builds a complete service, and the [production checklist](guide::services#checklist)
 //! prepares it for deployment. The [guide] sorts its pages by task, and lists the
 //! [guarantees and their limits](guide::guarantees).
 //!
@@ -68,14 +67,17 @@
 //! | `tls` | [TLS connections](guide::security#tls) (`rediss://`), with rustls |
 //! | `prometheus` | Metrics as Prometheus text, or as a collector for your `prometheus-client` registry |
 //! | `http` | `Streams::serve_http`, for Prometheus metrics and health probes |
-//! | `msgpack` | The MessagePack [codec](guide::codecs), with LZ4 compression |
-//! | `event-sourcing` | [Aggregates, projections and views](guide::event_sourcing) |
-//! | `tracing` | [Spans](guide::tracing) for the `tracing` crate |
-//! | `testing` | The `testing` module: [unit tests without Redis](guide::testing), temporary servers and fault injection |
-//! | `cli` | The [`streamlane` command-line tool](guide::tool) |
+//! | `msgpack` | The MessagePack [codec](guide::publishing#message-types-and-codecs), with LZ4 compression |
+//! | `event-sourcing` | [Aggregates, projections and views](crate::guide::state#event-sourcing) |
+//! | `tracing` | [Spans](guide::monitoring#tracing) for the `tracing` crate |
+//! | `testing` | The `testing` module: [unit tests without Redis](crate::guide::tutorial#test-without-redis), temporary servers and fault injection |
+//! | `cli` | The [`streamlane` command-line tool](guide::runbooks#the-tool) |
 //!
 //! If your application also uses simd-json 0.17 or 0.18, enable the `128bit` feature of that version, or it will not compile.
 //! streamlane enables that feature of simd-json 0.19, and the versions share a dependency that it changes.
+//!
+//! The default features need no async runtime. If your host names are ASCII, `cargo update idna_adapter --precise 1.0.0` removes
+//! about 20 Unicode crates from your build, which the `redis` crate needs only for URLs.
 
 // On docs.rs, each item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]

@@ -103,7 +103,7 @@ impl fmt::Display for ThreadRole {
 /// continues.
 ///
 /// If the starting thread is pinned and has a real-time priority, the hook cannot run until that thread blocks. Open
-/// all handles on an ordinary thread, and follow the other rules for [latency-critical processes](crate::guide::low_latency).
+/// all handles on an ordinary thread, and follow the other rules for [latency-critical processes](crate::guide::performance#hot-threads).
 ///
 /// # Examples
 ///

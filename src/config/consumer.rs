@@ -97,7 +97,7 @@ section! {
         /// consumer keeps the order per key. If unset, each partition runs one call at a time.
         ///
         /// A [work queue](crate::guide::work_queues#worker-pool) has no order. A handler factory is called for each
-        /// worker and partition. See the [guide](crate::guide::concurrency).
+        /// worker and partition. See the [guide](crate::guide::consuming#concurrency).
         ///
         /// In an ordered consumer, the position cannot pass a waiting message, so each commit also records which later
         /// messages are processed. Those count as lag and cannot be trimmed. An instance without `concurrency` runs
@@ -112,7 +112,7 @@ section! {
         /// Maximum handler calls per period across all instances, such as `"20/1s"`. Retries count,
         /// and a batch counts as one call. Unlimited by default.
         ///
-        /// The calls are evenly spaced. See the [guide](crate::guide::concurrency#rate-limit).
+        /// The calls are evenly spaced. See the [guide](crate::guide::consuming#rate-limit).
         ///
         /// Waiting uses no attempt. No calls start while Redis is unreachable, and a transactional handler commits each
         /// message separately.
@@ -157,7 +157,7 @@ section! {
         ///
         /// A thread cannot be killed, so the handler must call [`check_cancelled`](crate::Message::check_cancelled). Only a
         /// work queue with [`concurrency`](field@Self::concurrency) and a rebalance continue without the call. See
-        /// [error handling](crate::guide::error_handling#handler-timeout).
+        /// [error handling](crate::guide::consuming#handler-timeout).
         ///
         /// A batch is one call. If it has recorded progress, its remaining messages do not fail, and get a new call.
         ///
@@ -208,7 +208,7 @@ section! {
         /// `work_queue`. Unset: 6 s, or `lease_ttl` with RedisEvents settings.
         ///
         /// The calls of a silent instance are [cancelled](crate::Message::check_cancelled) before its partitions move.
-        /// See [deployment](crate::guide::deployment#silent-instances-and-outages).
+        /// See [deployment](crate::guide::services#silent-instances-and-outages).
         ///
         /// No call starts after this time without a renewal, even if no other instance exists. A lower value needs more
         /// renewals, and gives each a third of it to complete. Below 1 s, mild packet loss moves partitions. Below 2 s,
@@ -225,7 +225,7 @@ section! {
         shutdown_timeout: Duration = 10 * SECOND, duration(MILLISECOND, DAY);
         /// A partition is Degraded if its messages have waited longer than this. 0 disables the check.
         ///
-        /// The lag is the age of the [oldest unfinished message](crate::guide::health#lag), including retries, replays and
+        /// The lag is the age of the [oldest unfinished message](crate::health#lag), including retries, replays and
         /// delayed messages that are due.
         degraded_lag: Duration = 2 * MINUTE, duration(ZERO, TEN_YEARS);
         /// A partition is Degraded if a handler call runs for this long. 0 disables the check.
@@ -501,7 +501,7 @@ choices! {
         Immediate = "immediate",
         /// Entries are deleted a second or two after every known consumer of the topic has processed
         /// them: those of this library, `RedisEvents` consumers, and all groups. On a
-        /// [shared topic](crate::guide::interoperability#sharing-a-topic), a periodic `SCAN` finds the `RedisEvents` consumers.
+        /// [shared topic](crate::guide::formats#sharing-a-topic), a periodic `SCAN` finds the `RedisEvents` consumers.
         AllGroups = "all_groups",
     }
 }
@@ -527,7 +527,7 @@ pub enum StartFrom {
     Timestamp(SystemTime),
     /// With the latest message of every key, however old it is, and then with each later message.
     ///
-    /// Only for a [live reader](crate::guide::live_readers#the-latest-message-per-key) of a topic with `keep_latest`, without
+    /// Only for a [live reader](crate::guide::state#the-latest-message-per-key) of a topic with `keep_latest`, without
     /// `filter` or `concurrency`. The reader keeps every key in memory.
     LatestPerKey,
 }
@@ -582,7 +582,7 @@ choices! {
     ///
     /// By default, an ordered consumer dead-letters a failed message without retrying, and a queue uses
     /// [`Retry`](Self::Retry). No policy applies to an error of this library that the message has not caused,
-    /// which blocks the message instead. See [error handling](crate::guide::error_handling#error-policies).
+    /// which blocks the message instead. See [error handling](crate::guide::consuming#error-policies).
     pub enum OnError {
         /// The message is logged and skipped without a dead letter, and is therefore lost to this consumer.
         Discard = "discard",

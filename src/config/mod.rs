@@ -5,9 +5,12 @@
 //! [`Commit`].
 //!
 //! Settings come from code, or from any format that Serde reads. See the [configuration
-//! guide](crate::guide::configuration).
+//! guide](crate::guide::services#configuration).
 //!
 //! [`on_thread_start`] configures the library's threads, for the whole process.
+//!
+#![doc = include_str!("../docs/links.txt")]
+#![doc = include_str!("tls.md")]
 
 // Declarations: `root`, `topic`, `consumer` and `publisher`, written with `section`, `codec` and `units`.
 // Loading: `load` reads a `document`, and `redis_events` imports that library's files. `file` limits their size.

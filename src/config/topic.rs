@@ -218,7 +218,7 @@ pub(crate) fn expiry_interval(age: Duration) -> Duration {
 }
 
 choices! {
-    /// How a topic stores its messages. See [packed topics](crate::guide::packed_topics).
+    /// How a topic stores its messages. See [packed topics](crate::guide::publishing#packed-topics).
     pub enum EntryFormat {
         /// One message per stream entry. RedisEvents services read only this format.
         Plain = "plain",

@@ -25,7 +25,7 @@ use crate::{
 ///
 /// Dropping it stops the consumer, which blocks for up to the shutdown timeout. That logs a warning, unless
 /// [`stop`](Self::stop), [`drain`](Self::drain) or [`Streams::stop`](crate::Streams::stop) was called first.
-/// Without such a call, [health](crate::guide::health) is also Degraded until the same client starts that name again, or
+/// Without such a call, [health](crate::health#causes) is also Degraded until the same client starts that name again, or
 /// Unhealthy and not live if a panic has caused the drop. Health ignores a dropped live reader.
 ///
 /// # Examples
@@ -158,7 +158,7 @@ impl Consumer {
     /// instance of a queue, scheduled retries. Partitions added before the call are included. The pending entries of other
     /// client libraries are not awaited, and runs that overlap can leave a job to the next run.
     ///
-    /// [Delayed messages](crate::guide::timers) that are due at the call are published first, and are included. Later
+    /// [Delayed messages](crate::guide::publishing#timers) that are due at the call are published first, and are included. Later
     /// ones cause no wait. The call can also wait for the due messages of the topic's other partitions. A live reader
     /// neither publishes them nor waits for them.
     ///
@@ -209,7 +209,7 @@ impl Consumer {
         self.wait_until_loaded(timeout)
     }
 
-    /// Blocks until a [live reader](crate::guide::live_readers#loading-state) has handled every message that the topic held
+    /// Blocks until a [live reader](crate::guide::state#loading-state) has handled every message that the topic held
     /// when the reader started, for at most `timeout`. Later messages do not delay it.
     ///
     /// With [`StartFrom::LatestPerKey`], it waits for the latest message of every key. It waits again while that reader

@@ -17,11 +17,14 @@ use crate::{
 /// A consumer without a handler. The application polls it for batches and commits them.
 ///
 /// Created by [`start_polling`](crate::consumer::ConsumerBuilder::start_polling); see the
-/// [guide](crate::guide::polling). Dropping it stops the consumer, which blocks for up to the shutdown timeout.
+/// [guide](crate::guide::consuming#polling). Dropping it stops the consumer, which blocks for up to the shutdown timeout.
 /// As for a [`Consumer`], health reports a drop without [`stop`](Self::stop).
 ///
 /// It is not ready until the first poll. A batch that waits for longer than `degraded_stalled` counts as a stalled
 /// handler.
+///
+#[doc = include_str!("../docs/links.txt")]
+#[doc = include_str!("polling.md")]
 #[must_use = "dropping it stops the consumer"]
 pub struct PollingConsumer {
     consumer: Consumer,

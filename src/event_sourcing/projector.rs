@@ -18,7 +18,7 @@ type Projection<E> = dyn Fn(&E, &Message<'_>) -> HandlerResult + Send + Sync;
 ///
 /// Call [`handle`](Self::handle) from the handler of an ordered consumer. Events can be redelivered,
 /// so projections must be idempotent. To accumulate values in Redis, use a
-/// [transactional handler](crate::guide::event_sourcing#projections) instead.
+/// [transactional handler](crate::event_sourcing#projections) instead.
 ///
 /// A new or rebuilt projection needs every event, which the topic of an event store keeps by default. If the consumer starts
 /// at the beginning of a trimmed partition, the projector logs the error `projection_incomplete`, and continues.

@@ -67,7 +67,7 @@ fn check_fence(message: &Message<'_>) -> Result<(), StoreError> {
 /// # Limits
 ///
 /// A view is not committed together with the consumer's progress. **To accumulate values, such as a total, use a
-/// [transactional handler](crate::guide::event_sourcing#projections) instead.**
+/// [transactional handler](crate::event_sourcing#projections) instead.**
 ///
 /// - A write waits for replicas like a publish to the outbox's topic. If Redis [loses it](crate::guide::guarantees#durability)
 ///   anyway, its event is not redelivered, and the view is outdated until it is replaced.

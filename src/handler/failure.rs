@@ -50,7 +50,7 @@ pub enum Action {
 /// This type does not implement [`std::error::Error`], which allows `?` to convert any error into
 /// it. The consumer's `classify` hook can choose the action of such a failure. Otherwise an
 /// [`Error`] of this library blocks the message, unless the message can have caused it; see
-/// [outages](crate::guide::error_handling#outages). The error policy applies to all others.
+/// [outages](crate::guide::consuming#outages). The error policy applies to all others.
 /// Use [`OrAction`] to set an action explicitly.
 ///
 /// An [`Error`] with the outcome [`Applied`](Outcome::Applied) is never retried, because that would repeat its effect.
@@ -83,7 +83,7 @@ impl Failure {
         }
     }
 
-    /// Refuses a [request](crate::guide::requests), for example because an account lacks funds.
+    /// Refuses a [request](crate::guide::work_queues#requests), for example because an account lacks funds.
     ///
     /// The caller receives [`ErrorKind::Rejected`] and the first 1 KiB of `reason` at once, and the request counts as
     /// processed. Return it only if the call has had no effect outside its transaction.

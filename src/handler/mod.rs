@@ -13,7 +13,10 @@
 //!
 //! Implement [`Codec`] to decode a format other than JSON. A handler that fails can request an
 //! [`Action`] with [`OrAction`](crate::OrAction). See [error
-//! handling](crate::guide::error_handling).
+//! handling](crate::guide::consuming#errors).
+//!
+#![doc = include_str!("../docs/links.txt")]
+#![doc = include_str!("codecs.md")]
 
 // Handlers: `traits` for raw messages; `typed` for values decoded by a `codec` into `decode_buffers`.
 // Errors: `failure` and `report` (anyhow, eyre); `policy` decides what happens next. A `rejection` refuses a request.

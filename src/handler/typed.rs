@@ -93,7 +93,7 @@ pub fn typed<S: Schema + MessageType>(
 
 /// Like [`typed`], but decodes every message, whatever its type.
 ///
-/// Use it for an [existing stream](crate::guide::existing_streams) without types, or for several types with the same body.
+/// Use it for an [existing stream](crate::guide::consuming#existing-streams) without types, or for several types with the same body.
 pub fn any_type<S: Schema>(
     codec: impl for<'a> Codec<'a, S::Of<'a>> + Send,
     handle: impl FnMut(S::Of<'_>, &Message<'_>) -> HandlerResult + Send,

@@ -6,6 +6,9 @@
 //!
 //! [`PartitionStatus`] has the lag and counters of one partition. [`evaluate`] and
 //! [`diagnose`] apply the rules to statuses that you supply.
+//!
+#![doc = include_str!("../docs/links.txt")]
+#![doc = include_str!("causes.md")]
 
 // Measuring: the `sampler` thread feeds each lane's `lag_tracker`, and parses `group_replies` for queues.
 // It reads `retry_ages` for the messages that have left their partition.

@@ -74,6 +74,9 @@ use crate::{
 /// of the source.
 ///
 /// Cloning is cheap. Clones run [up to 64 calls](crate::guide::publishing#sharing-a-handle) at the same time.
+///
+#[doc = include_str!("../docs/links.txt")]
+#[doc = include_str!("forwarder.md")]
 #[derive(Clone)]
 pub struct Forwarder {
     shared: Arc<ForwarderShared>,

@@ -2,7 +2,7 @@
 //!
 //! [`Idempotency`] records the IDs that were processed, and a [`Claim`] reserves an ID while its
 //! work runs. A [`Forwarder`] publishes the [`Outputs`] of a forwarding handler without
-//! duplicates. See [outbox and idempotency](crate::guide::outbox), and [forwarding](crate::guide::forwarding).
+//! duplicates. See [outbox and idempotency](crate::guide::state#outbox), and [forwarding](crate::guide::state#forwarding).
 
 pub(crate) mod forwarder;
 mod outputs;

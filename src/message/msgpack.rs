@@ -26,7 +26,7 @@ thread_local! {
     static COMPRESS_TABLE: Cell<Option<CompressTable>> = const { Cell::new(None) };
 }
 
-/// The MessagePack [codec](crate::guide::codecs) for serde types. Requires the `msgpack` feature.
+/// The MessagePack [codec](crate::guide::publishing#message-types-and-codecs) for serde types. Requires the `msgpack` feature.
 ///
 /// Decodes structs from maps or arrays, and detects the `Lz4BlockArray` and `Lz4Block` compression
 /// of MessagePack-CSharp. Strings can be borrowed, also from a compressed body. A body must hold
@@ -36,7 +36,33 @@ thread_local! {
 /// the type is therefore decoded again, with each float that has no fraction as an integer and `undefined` as nil.
 /// `Deserialize` can thus run twice.
 ///
-/// A negative number wraps around if it is decoded as a `u128`.
+/// A negative number wraps around if it is decoded as a `u128`. An `IpAddr` cannot be decoded in a tagged enum or a flattened
+/// struct. If that struct is a flattened `Option`, it silently becomes `None`. Send such fields as strings.
+///
+/// # Examples
+///
+/// ```no_run
+/// use streamlane::{Consumer, MessageType, Result, Streams, handler::typed_owned, message::{MessagePack, Scratch}};
+///
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Quote {
+///     price: f64,
+/// }
+///
+/// impl MessageType for Quote {
+///     const MESSAGE_TYPE: &'static str = "Quote";
+/// }
+///
+/// const CODEC: MessagePack = MessagePack::new();
+///
+/// fn start(streams: &Streams, scratch: &mut Scratch) -> Result<Consumer> {
+///     let body = scratch.encode(&CODEC, &Quote { price: 1.08 })?;
+///     streams.publisher("quotes")?.publish("EURUSD", Quote::MESSAGE_TYPE, body)?;
+///
+///     let handler = |_partition| typed_owned(CODEC, |quote: Quote, _| Ok(println!("{}", quote.price)));
+///     streams.consumer("quotes").name("ticker").handler_factory(handler).start()
+/// }
+/// ```
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct MessagePack {

@@ -37,9 +37,12 @@ use crate::{
 /// Values must be nested less than 128 levels deep. Decoding errors never quote the body, so they omit the text of a
 /// custom `Deserialize` error.
 ///
+/// Send exact decimals as strings. Even with the `arbitrary_precision` feature of `serde_json`, a number such as
+/// 1234.123456789012345678 is rounded if its message also has a borrowed string with an escape, or a float in a tagged enum.
+///
 /// # Examples
 ///
-/// Create it with `Json::default()`. The [guide](crate::guide::codecs#codecs-and-adapters) passes it to a handler.
+/// Create it with `Json::default()`. An [adapter](crate::handler#codecs-and-adapters) passes its values to a handler.
 ///
 /// ```
 /// use streamlane::message::{Json, Scratch};
@@ -244,7 +247,7 @@ impl Scratch {
         })
     }
 
-    /// Encodes `value` with a [codec](crate::guide::codecs), for use as the body of a message.
+    /// Encodes `value` with a [codec](crate::guide::publishing#message-types-and-codecs), for use as the body of a message.
     ///
     /// Does not allocate once the buffer is large enough.
     ///

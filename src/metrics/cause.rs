@@ -15,7 +15,7 @@ macro_rules! causes {
     ($($(#[$attribute:meta])* $cause:ident = $name:literal,)+) => {
         /// The cause of a problem. Causes sort before their typical effects.
         ///
-        /// Displays and serializes as its [name](Self::name). The [guide](crate::guide::health) has the thresholds.
+        /// Displays and serializes as its [name](Self::name). The [guide](crate::health#causes) has the thresholds.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
         #[non_exhaustive]
         pub enum Cause { $($(#[$attribute])* $cause,)+ }

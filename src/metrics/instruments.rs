@@ -1,4 +1,4 @@
-//! The metric definitions. A test checks that `docs/metrics.md` matches this table.
+//! The metric definitions. A test checks that `reference.md` matches this table.
 
 use std::{collections::BTreeMap, time::Duration};
 

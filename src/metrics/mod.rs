@@ -2,7 +2,10 @@
 //!
 //! [`Streams::metrics`](crate::Streams::metrics) returns a [`Metrics`] handle. Use
 //! [`Metrics::visit`] to export each [`Sample`] to any monitoring system. The
-//! [guide](crate::guide::metrics) lists all metrics and covers Prometheus.
+//! [reference](#reference) lists all metrics.
+//!
+#![doc = include_str!("../docs/links.txt")]
+#![doc = include_str!("reference.md")]
 
 // Recording: `lane_stats`, `publish_stats`, `request_stats` and `trim_stats` hold the counters. `loss` counts and logs
 // missing messages, and `gap` describes them for the user. `cause` names the problems, and `lane_id` the lanes.

@@ -15,7 +15,7 @@ use crate::{
 /// permission, plus `XPENDING` in the queue modes, and logs a warning if it is denied. Counters
 /// start at 0 each time the partition is assigned to this instance.
 ///
-/// [`diagnose`](crate::health::diagnose) returns its problems, and the [metrics](crate::guide::metrics) have more counters.
+/// [`diagnose`](crate::health::diagnose) returns its problems, and the [metrics](crate::metrics#reference) have more counters.
 /// The `Default` value has no sample and the default thresholds, for use in tests.
 #[derive(Clone, Default, Debug)]
 #[non_exhaustive]
@@ -71,7 +71,7 @@ pub struct PartitionStatus {
     /// cannot be determined, for example after `XDEL`.
     pub lag_entries: Option<u64>,
     /// The age of the oldest unfinished message, counted from when it was due, which `degraded_lag` limits. The
-    /// [guide](crate::guide::health#lag) lists the messages that count.
+    /// [guide](crate::health#lag) lists the messages that count.
     ///
     /// For unread messages it is an upper bound, and zero if [caught up](Self::caught_up). If the stream's IDs are
     /// [not times](StreamId::checked_timestamp), this is the time since a sample first showed the backlog.

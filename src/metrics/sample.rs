@@ -5,7 +5,7 @@
 #[non_exhaustive]
 pub enum InstrumentKind {
     /// A monotonic count. It starts at 0 with the client or the consumer or, for
-    /// [most lane metrics](crate::guide::metrics#interpreting-the-values), when the partition is assigned.
+    /// [most lane metrics](crate::metrics#interpreting-the-values), when the partition is assigned.
     Counter,
     /// A current value. If it is unknown or not applicable, the series is omitted instead of
     /// reporting 0.

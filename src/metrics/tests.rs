@@ -358,10 +358,10 @@ fn documented_metric_table_matches_code() {
         );
     }
 
-    let page = include_str!("../docs/metrics.md");
+    let page = include_str!("reference.md");
     assert!(
         page.contains(&table),
-        "docs/metrics.md is out of date; expected:\n{table}"
+        "reference.md is out of date; expected:\n{table}"
     );
 }
 
@@ -392,7 +392,7 @@ fn promtool_accepts_every_series() {
 #[test]
 fn documented_alert_rules_are_valid_and_use_existing_metrics() {
     let rules = include_str!("../examples/production/alerts.yml");
-    let text = [rules, include_str!("../docs/operations.md")].concat();
+    let text = [rules, include_str!("../docs/monitoring.md")].concat();
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     // The dashboard's tests check its own metrics.
     let is_ours = |w: &&str| w.starts_with("streams_") && !w.starts_with("streams_dashboard_");

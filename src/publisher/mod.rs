@@ -10,7 +10,7 @@
 //! which returns before the message is stored. See [publishing](crate::guide::publishing).
 //!
 //! Code that takes a [`Publish`] or [`Enqueue`] implementation can be [tested without
-//! Redis](crate::guide::testing).
+//! Redis](crate::guide::tutorial#test-without-redis).
 
 // Publishers: `shared` (over the `multiplexer`) and `buffered`. All topics share
 // the `connections`. Blocking calls that are not multiplexed use a `topic_writer`. It and the buffered

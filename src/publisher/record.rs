@@ -110,7 +110,7 @@ impl<'a> Record<'a> {
     /// Creates a message from a value. Its type is the value's [`MessageType`], and its body is the value as JSON.
     ///
     /// The body's buffer is reused after the record is dropped, so this does not allocate in steady state. Each
-    /// thread keeps up to 1 MiB of such buffers. For other formats, see [codecs](crate::guide::codecs).
+    /// thread keeps up to 1 MiB of such buffers. For other formats, see [codecs](crate::guide::publishing#message-types-and-codecs).
     ///
     /// ```no_run
     /// # use streamlane::{MessageType, Record};
@@ -176,7 +176,7 @@ impl<'a> Record<'a> {
         })
     }
 
-    /// Creates a message that deletes `key` from a topic with [`keep_latest`](crate::guide::live_readers#the-latest-message-per-key).
+    /// Creates a message that deletes `key` from a topic with [`keep_latest`](crate::guide::state#the-latest-message-per-key).
     ///
     /// It has the type `streamlane-deletion` and an empty body. Consumers receive it like any other message, and
     /// recognize it with [`Message::is_deletion`](crate::Message::is_deletion).

@@ -53,7 +53,7 @@ use crate::{
 /// arrive during a wait are sent together after it. Topics with different `wait_for_replicas` have different connections.
 ///
 /// On the shared connection, a caller that waits for a CPU can delay the others. Give each
-/// [latency-critical thread](crate::guide::low_latency) a [`dedicated`](Self::dedicated) publisher.
+/// [latency-critical thread](crate::guide::performance#hot-threads) a [`dedicated`](Self::dedicated) publisher.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
@@ -317,6 +317,9 @@ impl Publisher {
     /// ahead. [`ErrorKind::TopicFull`] means that the server is nearly full. A full backlog does not fail the call.
     ///
     /// After an unknown outcome the message may be scheduled. Set a [dedupe ID](Record::dedupe) to make retries safe.
+    ///
+    #[doc = include_str!("../docs/links.txt")]
+    #[doc = include_str!("timers.md")]
     pub fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
         let shared = &*self.shared;
         let _timer = shared.context.counts.time_call();
@@ -329,7 +332,7 @@ impl Publisher {
     /// Like [`schedule`](Self::schedule), but replaces the topic's delayed message with this `name`, if there is one.
     ///
     /// The new message can have another time, key and partition. A name has 1 to 1024 bytes, and is free again once its
-    /// message is published or cancelled. Messages with the same future due time are ordered by name. See [timers](crate::guide::timers).
+    /// message is published or cancelled. Messages with the same future due time are ordered by name. See [timers](crate::guide::publishing#timers).
     ///
     /// # Errors
     ///
@@ -385,7 +388,7 @@ impl Publisher {
     /// Creates a publisher with the same timeout, whose small, plain messages have their own connection to each server.
     ///
     /// They then do not wait for the I/O of other publishers' callers. Create one for each
-    /// [latency-critical thread](crate::guide::low_latency), because clones share the connection.
+    /// [latency-critical thread](crate::guide::performance#hot-threads), because clones share the connection.
     ///
     /// It does not speed up an uncontended call. Calls that borrow a connection, such as batches, still use the shared pool.
     /// A call also takes a short shared lock, and can wait for a measurement of the topic's backlog.

@@ -13,7 +13,7 @@ use crate::{error::Result, wire::StreamId};
 
 /// A blocking publisher for one topic.
 ///
-/// Take an `impl Publish` or store an `Arc<dyn Publish>`, so that [unit tests](crate::guide::testing)
+/// Take an `impl Publish` or store an `Arc<dyn Publish>`, so that [unit tests](crate::guide::tutorial#test-without-redis)
 /// can pass a `testing::MemoryPublisher` instead of a [`Publisher`].
 pub trait Publish: Send + Sync {
     /// Publishes a record and blocks until it is stored.
@@ -78,7 +78,7 @@ pub trait Publish: Send + Sync {
 
 /// A buffered publisher for one topic.
 ///
-/// Take a `&impl Enqueue`, so that [unit tests](crate::guide::testing) can pass a `testing::MemoryPublisher` instead of
+/// Take a `&impl Enqueue`, so that [unit tests](crate::guide::tutorial#test-without-redis) can pass a `testing::MemoryPublisher` instead of
 /// a [`BufferedPublisher`]. To [`flush`](Self::flush), take a `&mut impl Enqueue` or store a `Box<dyn Enqueue>`.
 pub trait Enqueue: Send + Sync {
     /// Copies a message into the queue. May block while the queue is full.

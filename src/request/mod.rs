@@ -2,9 +2,9 @@
 //!
 //! A [`Requester`] publishes a request and returns its [`Reply`]. A consumer with a
 //! [reply handler](crate::consumer::ConsumerBuilder::reply_handler) executes it, unless the caller has already timed out.
-//! See [requests](crate::guide::requests).
+//! See [requests](crate::guide::work_queues#requests).
 //!
-//! Code that takes a [`Request`] implementation can be [tested without Redis](crate::guide::testing).
+//! Code that takes a [`Request`] implementation can be [tested without Redis](crate::guide::tutorial#test-without-redis).
 
 // Callers: a `requester` publishes, and waits in its `inbox` for a `reply`. `calls` matches replies to callers, which
 // take turns with the `reader` of the reply stream.

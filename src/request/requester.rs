@@ -22,7 +22,7 @@ use crate::{
 
 const MAX_TIMEOUT: Duration = Duration::from_hours(1);
 
-/// Publishes requests to one topic, and waits for their replies. See [requests](crate::guide::requests).
+/// Publishes requests to one topic, and waits for their replies. See [requests](crate::guide::work_queues#requests).
 ///
 /// Created by [`Streams::requester`](crate::Streams::requester). Create it once and share it between threads. Cloning is
 /// cheap. A requester and its clones have one reply stream, one connection that reads it, and one background thread.
@@ -38,6 +38,9 @@ const MAX_TIMEOUT: Duration = Duration::from_hours(1);
 /// let price: f64 = quotes.request(&request, Duration::from_millis(50))?.json()?;
 /// # Ok(()) }
 /// ```
+///
+#[doc = include_str!("../docs/links.txt")]
+#[doc = include_str!("reply_streams.md")]
 #[derive(Clone)]
 pub struct Requester(Arc<Shared>);
 
@@ -213,7 +216,7 @@ impl fmt::Debug for Requester {
 
 /// Makes requests to one topic.
 ///
-/// Take an `impl Request` or store an `Arc<dyn Request>`, so that [unit tests](crate::guide::testing) can pass a
+/// Take an `impl Request` or store an `Arc<dyn Request>`, so that [unit tests](crate::guide::tutorial#test-without-redis) can pass a
 /// `testing::MemoryRequester` instead of a [`Requester`].
 pub trait Request: Send + Sync {
     /// Publishes a request, and blocks until its reply arrives, for at most `timeout`.

@@ -204,7 +204,7 @@ impl<'a> HandlerTransaction<'a> {
         self.backend.send(topic, record)
     }
 
-    /// Adds a message to publish to `topic` at a later time. A delay counts from the commit. See [timers](crate::guide::timers).
+    /// Adds a message to publish to `topic` at a later time. A delay counts from the commit. See [timers](crate::guide::publishing#timers).
     ///
     /// Blocks like [`send`](Self::send).
     ///

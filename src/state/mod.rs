@@ -3,7 +3,7 @@
 //! - A consumer's [`HandlerTransaction`] updates [`KeyedState`] and publishes exactly once; see the
 //!   [guide](crate::guide::state). A [`StateReader`] reads that state from any client.
 //! - An [`Outbox`] creates a [`Transaction`] of [`Command`]s and messages, which runs only if its
-//!   [`Condition`]s hold. See [outbox and idempotency](crate::guide::outbox).
+//!   [`Condition`]s hold. See [outbox and idempotency](crate::guide::state#outbox).
 //! - An [`EventStore`] appends events to one stream per entity, with optimistic concurrency, and
 //!   publishes them.
 //! - A [`LatestReader`] reads the latest message of a key from a topic with `keep_latest`.

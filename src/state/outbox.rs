@@ -60,6 +60,9 @@ pub(crate) fn conflict_backoff(conflicts: u32) -> Duration {
 /// outbox.
 ///
 /// Cloning is cheap. Clones run [up to 64 calls](crate::guide::publishing#sharing-a-handle) at the same time.
+///
+#[doc = include_str!("../docs/links.txt")]
+#[doc = include_str!("outbox.md")]
 #[derive(Clone)]
 pub struct Outbox {
     context: Arc<PublishContext>,
@@ -176,7 +179,7 @@ impl Outbox {
     ///
     /// If a value read with [`Update::read`] has changed, nothing is applied and `decide` runs again
     /// after a short backoff. It should therefore have no side effects. See the
-    /// [guide](crate::guide::outbox) for an example.
+    /// [guide](crate::guide::state#outbox) for an example.
     ///
     /// An attempt blocks for one round trip per read and two for the commit. Retries end after
     /// `publish_timeout` (default 5 s), which also limits each read and commit.
@@ -284,7 +287,7 @@ impl Transaction {
         self
     }
 
-    /// Copies a message to [schedule](crate::Publisher::schedule) at the commit. See [timers](crate::guide::timers).
+    /// Copies a message to [schedule](crate::Publisher::schedule) at the commit. See [timers](crate::guide::publishing#timers).
     pub fn schedule(mut self, record: &Record<'_>, when: DeliveryTime) -> Self {
         let timer = Timer::schedule(None, record, when);
         self.parts.timers.push(timer);
@@ -408,7 +411,7 @@ impl Update {
         self
     }
 
-    /// Copies a message to [schedule](crate::Publisher::schedule) at the commit. See [timers](crate::guide::timers).
+    /// Copies a message to [schedule](crate::Publisher::schedule) at the commit. See [timers](crate::guide::publishing#timers).
     pub fn schedule(&mut self, record: &Record<'_>, when: DeliveryTime) -> &mut Self {
         let timer = Timer::schedule(None, record, when);
         self.0.parts.timers.push(timer);

@@ -143,7 +143,7 @@ impl Streams {
     /// close when the last publisher is dropped.
     ///
     /// Blocks for up to `connect_timeout` (default 5 s) to connect and to create the topic, so that the first call
-    /// takes one round trip. During an outage it succeeds, and the [set-up](crate::guide::publishing#creating-a-handle)
+    /// takes one round trip. During an outage it succeeds, and the [set-up](crate::guide::publishing#sharing-a-handle)
     /// finishes in the background.
     ///
     /// If a set-up in the background finds wrong settings, each call fails, and health reports `failing`.
@@ -305,7 +305,7 @@ impl Streams {
         ConsumerBuilder::for_topic(&self.context, topic.into())
     }
 
-    /// Returns a builder for a [live reader](crate::guide::live_readers) of `topic`.
+    /// Returns a builder for a [live reader](crate::guide::state#live-readers) of `topic`.
     ///
     /// It reads all partitions, from the moment that it starts or [after given IDs](ConsumerBuilder::start_after).
     /// It needs no name, stores nothing in Redis and does not keep messages from being trimmed. By default, a failed

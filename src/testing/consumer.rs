@@ -48,7 +48,7 @@ const MAX_ROUNDS_AT_ONE_TIME: usize = 10_000;
 /// but not waited for. `on_assigned` is called, but `on_revoked`, `on_gap` and `on_fail` are not.
 ///
 /// As in production, a panic in the handler is an ordinary failure. **A failed assertion inside the
-/// handler does not fail the test**, so check the report. See [testing](crate::guide::testing) for
+/// handler does not fail the test**, so check the report. See [testing](crate::testing) for
 /// an example.
 pub struct TestConsumer {
     resources: Arc<LaneResources>,

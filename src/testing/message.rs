@@ -91,7 +91,7 @@ impl TestMessage {
         Self::from_entry(&entry, record.partition.unwrap_or(0))
     }
 
-    /// Creates a [request](crate::guide::testing#requests). After its delivery,
+    /// Creates a [request](crate::testing#test-requests). After its delivery,
     /// [`TestConsumer::reply`](super::TestConsumer::reply) returns the caller's result.
     ///
     /// The timeout counts from the message's timestamp. For a request that has expired, set an older [ID](Self::with_id).

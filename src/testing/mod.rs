@@ -1,4 +1,4 @@
-//! Tools for [testing](crate::guide::testing) your services (Cargo feature `testing`).
+//! Tools for testing your services (Cargo feature `testing`).
 //!
 //! # Without a server
 //!
@@ -16,6 +16,9 @@
 //!
 //! Calls block, timeouts are generous and failures are [`std::io::Error`]s. All traffic is local.
 //! These tools have their own protocol code, so a bug in the library cannot hide itself.
+//!
+#![doc = include_str!("../docs/links.txt")]
+#![doc = include_str!("examples.md")]
 
 mod consumer;
 mod listener;

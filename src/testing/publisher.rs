@@ -39,7 +39,7 @@ use crate::{
 ///   [`publish_scheduled`](Self::publish_scheduled).
 /// - Dedupe IDs do not expire, messages are not trimmed, and the queue has no limit.
 ///
-/// See [testing](crate::guide::testing) for an example.
+/// See [testing](crate::testing) for an example.
 #[derive(Clone, Debug)]
 pub struct MemoryPublisher(Arc<Mutex<MemoryTopic>>);
 

@@ -21,7 +21,7 @@ use crate::{
 /// without a reply fails at once with [`ErrorKind::Timeout`](crate::ErrorKind::Timeout). Clones share all state.
 ///
 /// The handler must not call a requester whose consumer [shares its state](TestConsumer::with_shared_state), because that
-/// blocks forever. See [testing](crate::guide::testing#requests) for an example.
+/// blocks forever. See [testing](crate::testing#test-requests) for an example.
 #[derive(Clone, Debug)]
 pub struct MemoryRequester(Arc<Mutex<State>>);
 

@@ -2,7 +2,7 @@
 //!
 //! [`Streams::trace_with`](crate::Streams::trace_with) attaches the current [`Traceparent`] to
 //! published messages. [`SpanHooks`] receive a [`Span`] for each publish and handler call. Without
-//! hooks, no span data is collected and no clock is read. See [tracing](crate::guide::tracing).
+//! hooks, no span data is collected and no clock is read. See [tracing](crate::guide::monitoring#tracing).
 
 // `tracing_hooks` implements the hooks for the `tracing` crate.
 
@@ -182,7 +182,7 @@ impl<'a> Span<'a> {
 
     /// Calls `visit` with the name and the value of each attribute that is known at the start.
     ///
-    /// The [guide](crate::guide::tracing) lists the attributes.
+    /// The documentation of `TracingHooks` lists the attributes.
     pub fn attributes(&self, visit: &mut dyn FnMut(&'static str, SpanValue<'_>)) {
         use SpanValue::{Id, Number};
 

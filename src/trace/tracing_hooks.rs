@@ -30,7 +30,8 @@ type StartCallback = dyn Fn(&tracing::Span, &Span<'_>) + Send + Sync;
 /// [`SpanHooks`] that enter a [`tracing::Span`] for each publish and handler call. Requires the
 /// `tracing` feature.
 ///
-/// See [tracing](crate::guide::tracing) for an example and the fields.
+#[doc = include_str!("../docs/links.txt")]
+#[doc = include_str!("tracing_hooks.md")]
 #[derive(Default)]
 pub struct TracingHooks {
     on_start: Option<Box<StartCallback>>,

@@ -161,7 +161,7 @@ pub enum DecodeError {
     /// An entry of an existing stream lacks the topic's `type_field`, so the consumer's filter cannot
     /// be applied.
     NoTypeField,
-    /// An entry of a [packed topic](crate::guide::packed_topics) is corrupt, so its messages cannot be read.
+    /// An entry of a [packed topic](crate::guide::publishing#packed-topics) is corrupt, so its messages cannot be read.
     Packed,
 }
 

@@ -60,7 +60,7 @@ impl StreamId {
         self.ms
     }
 
-    /// The sequence number within the millisecond. In a [packed topic](crate::guide::packed_topics), it counts all
+    /// The sequence number within the millisecond. In a [packed topic](crate::guide::publishing#packed-topics), it counts all
     /// messages of the partition instead.
     pub const fn seq(self) -> u64 {
         self.seq
@@ -75,7 +75,7 @@ impl StreamId {
 
     /// Returns the [`timestamp`](Self::timestamp), or `None` if it is not in the years 2001 to 2099.
     ///
-    /// The owner of an [existing stream](crate::guide::existing_streams) may assign IDs that are not
+    /// The owner of an [existing stream](crate::guide::consuming#existing-streams) may assign IDs that are not
     /// times, such as `1-0`.
     pub fn checked_timestamp(self) -> Option<SystemTime> {
         TIME_RANGE_MS.contains(&self.ms).then(|| self.timestamp())

@@ -493,11 +493,12 @@ mod tests {
 
     #[test]
     fn documented_key_table_is_up_to_date() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/docs/keys.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/docs/formats.md");
         let mut page = std::fs::read_to_string(path).unwrap();
         let table = keys_table();
         if std::env::var_os("STREAMLANE_WRITE").is_some() {
-            let rows = page.find('|').unwrap()..=page.find("|\n\n").unwrap();
+            let start = page.find("| key |").unwrap();
+            let rows = start..=start + page[start..].find("|\n\n").unwrap();
             page.replace_range(rows, table.trim_end());
             std::fs::write(path, &page).unwrap();
         }

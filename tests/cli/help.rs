@@ -1,7 +1,5 @@
 //! Help output and shell completions.
 
-use std::{env, fmt::Write, fs, path::Path};
-
 use crate::support::*;
 
 /// Discovers all subcommands from the help output.
@@ -62,40 +60,6 @@ fn help_fits_into_80_columns_and_each_command_has_an_example() {
     assert!(help(&[]).contains("Exit status:"));
 }
 
-/// The page has a hand-written introduction followed by generated help.
-#[test]
-fn cli_reference_matches_help_output() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/docs/tool.md");
-    let existing = fs::read_to_string(&path).unwrap();
-    let head = existing.split("\n<!-- generated").next().unwrap();
-    let mut page = format!(
-        "{head}\n<!-- generated from --help; run the CLI tests with STREAMLANE_WRITE=1 to \
-         update -->\n"
-    );
-    for command in commands() {
-        let help = help(&command);
-        // List the global options only once.
-        let (own, global) = help.split_once("\nGlobal options:\n").unwrap();
-        let name = format!("streamlane {}", command.join(" "));
-        let name = name.trim();
-        let own = trimmed(own);
-        let _ = write!(page, "\n## `{name}`\n\n```text\n{own}\n```\n");
-
-        if command.is_empty() {
-            let global = trimmed(global);
-            let _ = write!(page, "\nGlobal options:\n\n```text\n{global}\n```\n");
-        }
-    }
-
-    if env::var_os("STREAMLANE_WRITE").is_some() {
-        fs::write(&path, &page).unwrap();
-    }
-    assert!(
-        fs::read_to_string(&path).unwrap() == page,
-        "src/docs/tool.md is out of date; set STREAMLANE_WRITE=1 to update it"
-    );
-}
-
 #[test]
 fn table_lists_every_command_that_writes_with_its_guards() {
     const READ_ONLY: &str = "completions, consumers list, dead-letters list, dead-letters show, delayed list, \
@@ -104,8 +68,7 @@ fn table_lists_every_command_that_writes_with_its_guards() {
     const GUARDS: &str =
         "--allow-missing-payload --create --dead-letters --discard --force --pending --repeat";
 
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/docs/tool.md");
-    let page = fs::read_to_string(path).unwrap();
+    let page = include_str!("../../src/docs/runbooks.md");
     let rows = page.lines().skip_while(|l| !l.starts_with("| Command |"));
     let mut listed: Vec<_> = rows.skip(2).take_while(|l| !l.is_empty()).collect();
     listed.sort_unstable();
@@ -130,12 +93,7 @@ fn table_lists_every_command_that_writes_with_its_guards() {
     }
 
     expected.sort_unstable();
-    assert_eq!(listed, expected, "update src/docs/tool.md, or READ_ONLY");
-}
-
-fn trimmed(text: &str) -> String {
-    let lines: Vec<_> = text.trim_end().lines().map(str::trim_end).collect();
-    lines.join("\n")
+    assert_eq!(listed, expected, "update runbooks.md, or READ_ONLY");
 }
 
 #[test]

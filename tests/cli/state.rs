@@ -331,8 +331,8 @@ fn import_writes_in_chunks_and_replaces_no_value_that_appears_meanwhile() {
 fn documented_repair_resumes_a_blocked_partition() {
     let page = include_str!("../../src/docs/state.md");
     let section = page
-        .split("\n## ")
-        .find(|s| s.starts_with("Repair a value"))
+        .split("\n##")
+        .find(|s| s.starts_with("# Repair a value"))
         .unwrap();
     let commands: Vec<_> = section
         .lines()

@@ -97,23 +97,23 @@ macro_rules! exceptions {
 
 exceptions! { $
     NEEDS_SERVER: double double_transactional double_pool double_leased_batch double_keyed,
-        "docs/testing.md", "Neither do the stored progress, external payloads, status and lifecycle of a consumer.";
+        "testing/examples.md", "Neither do the stored progress, external payloads, status and lifecycle of a consumer.";
     NO_CLAIM_CHECK: packed,
-        "docs/packed-topics.md", "Dedupe IDs, delayed messages and `claim_check_above`.";
+        "docs/publishing.md", "Dedupe IDs, delayed messages and `claim_check_above`.";
     NO_OTHER_WRITERS: packed,
-        "docs/packed-topics.md", "other clients must not write to its streams";
+        "docs/publishing.md", "other clients must not write to its streams";
     UNORDERED: work_queue pool polling_queue batch_queue retry_lane pool_retry_lane leased_retry_lane double_pool,
         "docs/guarantees.md", "In a `work_queue`, or for scheduled retries in a `leased_queue`.";
     NEEDS_MEMORY: transactional,
-        "docs/exactly-once.md", "Redis is low on [memory][retention#server-memory] | The partition waits";
+        "docs/state.md", "Redis is low on [memory][retention#server-memory] | The partition waits";
     REPEATS_CALLS: transactional,
-        "docs/exactly-once.md", "because the handler is called again after a conflict or a lost connection";
+        "docs/state.md", "because the handler is called again after a conflict or a lost connection";
     ONE_OWNER: ordered keyed leased_queue transactional polling batch packed leased_retry_lane,
         "docs/consuming.md", "Instances with the same topic and consumer name divide the partitions between them.";
     NO_OWNERS: work_queue pool polling_queue batch_queue retry_lane pool_retry_lane,
         "docs/consuming.md", "not in a `work_queue`, which has no assignments";
     NO_SCHEDULED_RETRIES: ordered keyed transactional polling batch packed,
-        "docs/error-handling.md", "Only for [work queues].";
+        "docs/consuming.md", "Only for [work queues].";
     NO_JOBS: ordered keyed transactional polling batch packed,
         "docs/work-queues.md", "Every instance reads every partition through a Redis consumer group";
     POLLED_COMMIT: polling_queue,
@@ -123,23 +123,23 @@ exceptions! { $
     POOL_CONTINUES: pool pool_retry_lane double_pool,
         "docs/work-queues.md", "A job that blocks or is retried in place occupies one worker.";
     NO_WINDOW: ordered transactional polling batch packed leased_queue leased_retry_lane double double_transactional double_leased_batch,
-        "docs/concurrency.md", "Without it, a partition has one handler call at a time, and a waiting message delays all later ones.";
+        "docs/consuming.md", "Without it, a partition has one handler call at a time, and a waiting message delays all later ones.";
     NO_POOL: work_queue polling_queue batch_queue retry_lane,
         "docs/work-queues.md", "Without a pool, an instance runs one call at a time per partition";
     BATCHES_OF_ONE: keyed double_keyed,
-        "docs/concurrency.md", "A batch handler receives one message at a time.";
+        "docs/consuming.md", "A batch handler receives one message at a time.";
     BATCHES_ARE_FULL: polling polling_queue batch batch_queue,
         "config/consumer.rs", "With a batch handler or polling, only this setting limits the reads.";
     MARKS_DECIDE: batch batch_queue double_leased_batch,
         "docs/consuming.md", "**Only the messages that a batch handler marks are processed.**";
     ONE_POLLING_THREAD: polling polling_queue,
-        "docs/polling.md", "A poll returns a batch of one partition";
+        "consumer/polling.md", "A poll returns a batch of one partition";
     NO_HANDLER: polling polling_queue,
-        "docs/polling.md", "Use `start_polling` instead of a handler";
+        "docs/consuming.md", "Use `start_polling` instead of a handler";
     POLLED_DRAIN: polling polling_queue,
         "consumer/polling.rs", "times out if there is a backlog, because the application cannot poll";
     STOP_WAITS_FOR_A_BATCH: polling polling_queue,
-        "docs/polling.md", "`Streams::stop` waits for a batch that you hold";
+        "consumer/polling.md", "`Streams::stop` waits for a batch that you hold";
     SHARED_RETRY_LANE: retry_lane pool_retry_lane leased_retry_lane,
         "config/consumer.rs", "A retry that blocks or stops that lane holds up the other retries";
     RETRIES_PAUSE_TOGETHER: retry_lane pool_retry_lane,

@@ -1,5 +1,5 @@
 //! Checks the guide against the library: log events, the names of settings, the architecture page, the tutorial and
-//! the page for other languages.
+//! the page about formats.
 
 use std::{
     collections::BTreeSet,
@@ -12,10 +12,10 @@ use std::{
 
 use streamlane::{Record, Settings, Streams, config::TopicSettings, testing::PrivateServer};
 
-const ARCHITECTURE: &str = include_str!("../../src/docs/architecture.md");
-const COMING_FROM: &str = include_str!("../../src/docs/coming-from.md");
-const LOG_EVENTS: &str = include_str!("../../src/docs/log-events.md");
-const OTHER_LANGUAGES: &str = include_str!("../../src/docs/other-languages.md");
+const ARCHITECTURE: &str = include_str!("../../.github/ARCHITECTURE.md");
+const FORMATS: &str = include_str!("../../src/docs/formats.md");
+const IMPORT: &str = include_str!("../../src/config/redis_events/import.md");
+const LOG_EVENTS: &str = include_str!("../../src/base/log_events.md");
 
 /// Calls whose message, including its event name, is formatted elsewhere.
 const PREFORMATTED: [&str; 1] = [r#"log::warn!("{warning}")"#];
@@ -84,13 +84,13 @@ fn macro_call(code: &str) -> &str {
 #[test]
 fn every_event_is_documented() {
     let missing = &events_in_source() - &documented_events();
-    assert!(missing.is_empty(), "add to log-events.md: {missing:?}");
+    assert!(missing.is_empty(), "add to log_events.md: {missing:?}");
 }
 
 #[test]
 fn every_documented_event_exists() {
     let stale = &documented_events() - &events_in_source();
-    assert!(stale.is_empty(), "remove from log-events.md: {stale:?}");
+    assert!(stale.is_empty(), "remove from log_events.md: {stale:?}");
 }
 
 #[test]
@@ -154,9 +154,7 @@ fn only_the_importer_and_its_guide_have_the_setting_names_of_redis_events() {
     let readme = ("README.md".into(), include_str!("../../README.md").into());
     let mut found = Vec::new();
     for (path, text) in [sources("rs"), sources("md"), vec![readme]].concat() {
-        let is_about_them = |part| {
-            part == "redis_events" || part == "coming-from.md" || part == "interoperability.md"
-        };
+        let is_about_them = |part| part == "redis_events" || part == "formats.md";
         if !path.iter().any(is_about_them) {
             let mentioned = names.iter().filter(|name| text.contains(**name));
             found.extend(mentioned.map(|name| format!("{}: {name}", path.display())));
@@ -234,13 +232,14 @@ fn mapped_names(text: &str) -> impl Iterator<Item = (Vec<&str>, Vec<&str>)> {
 }
 
 #[test]
-fn coming_from_page_maps_to_existing_names() {
+fn migration_tables_map_to_existing_names() {
     let settings = include_str!("../../src/config/keys.md");
-    let tool = include_str!("../../src/docs/tool.md");
     let files = sources("rs");
     let in_source = |test: &dyn Fn(&str) -> bool| files.iter().any(|(_, code)| test(code));
 
-    let names: Vec<_> = mapped_names(COMING_FROM).flat_map(|row| row.1).collect();
+    let (_, maps) = FORMATS.split_once("\n## Kafka").unwrap();
+    let rows = mapped_names(maps).chain(mapped_names(IMPORT));
+    let names: Vec<_> = rows.flat_map(|row| row.1).collect();
     assert!(names.len() > 100, "{names:?}");
 
     let exists = |name: &str| {
@@ -248,7 +247,9 @@ fn coming_from_page_maps_to_existing_names() {
             return in_source(&|code| code.contains(owner) && declares_method(code, owner, method));
         }
 
-        let is_command = tool.contains(&format!("## `{name}`"));
+        // The help of each command has an example.
+        let is_command = name.starts_with("streamlane ")
+            && in_source(&|code| code.contains(&format!("  {name}")));
         let is_setting = ["`", "."].map(|start| format!("{start}{name}`"));
         let is_setting = is_setting.iter().any(|text| settings.contains(text));
         let declarations = ["pub fn", "    fn", "pub struct", "pub trait"]
@@ -261,9 +262,9 @@ fn coming_from_page_maps_to_existing_names() {
 }
 
 #[test]
-fn coming_from_page_maps_settings_like_the_importer() {
+fn migration_tables_map_settings_like_the_importer() {
     let importer = include_str!("../../src/config/redis_events/names.rs");
-    let (_, table) = COMING_FROM.split_once("| RedisEvents setting").unwrap();
+    let (_, table) = IMPORT.split_once("| RedisEvents setting").unwrap();
     let rows: Vec<_> = mapped_names(table.split("\n\n").next().unwrap()).collect();
     assert!(rows.len() > 15, "{rows:?}");
 
@@ -312,7 +313,7 @@ fn partition_vectors() -> Vec<PartitionVector> {
             partition,
         })
     };
-    OTHER_LANGUAGES.lines().filter_map(row).collect()
+    FORMATS.lines().filter_map(row).collect()
 }
 
 /// Returns an interpreter that has the packages. Debian installs them only for its own.
@@ -379,7 +380,7 @@ fn vectors_and_python_client_of_the_guide_match_the_library() {
         return;
     };
 
-    let client = OTHER_LANGUAGES.split("```python").nth(1).unwrap();
+    let client = FORMATS.split("```python").nth(1).unwrap();
     let program = client.split("```").next().unwrap().to_owned() + PYTHON_ECHO;
 
     // If a message is missing, the server stops at the end of the test, and the client then fails.

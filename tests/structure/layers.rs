@@ -61,7 +61,7 @@ fn modules_import_only_lower_layers() {
 
 #[test]
 fn architecture_page_lists_the_layers_in_order() {
-    let page = include_str!("../../src/docs/architecture.md");
+    let page = include_str!("../../.github/ARCHITECTURE.md");
     let section = page
         .split("\n## ")
         .find(|section| section.starts_with("Module map"))

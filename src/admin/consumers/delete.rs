@@ -187,7 +187,7 @@ impl DeleteConsumer {
     /// # Errors
     ///
     /// Same as [`preview`](Self::preview) and [`check`](Self::check). On an
-    /// [existing stream](crate::guide::existing_streams), also fails if the group is not this topic's. Some state
+    /// [existing stream](crate::guide::consuming#existing-streams), also fails if the group is not this topic's. Some state
     /// may already be deleted after other errors. Safe to retry.
     pub fn apply(&self) -> Result<DeleteConsumerPreview> {
         let operation = &self.operation;

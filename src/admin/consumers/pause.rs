@@ -57,7 +57,7 @@ impl Admin {
     ///
     /// Same as [`pause`](Self::pause). Returns [`ErrorKind::Argument`] for a partition while the whole consumer is paused.
     /// Also returns it, after ending the pauses, if a partition stays stopped because Redis has
-    /// [rejected effects](crate::guide::exactly_once#rejected-commands) of a transactional handler.
+    /// [rejected effects](crate::guide::state#rejected-commands) of a transactional handler.
     pub fn resume(
         &self,
         topic: impl AsRef<str>,

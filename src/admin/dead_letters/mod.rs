@@ -236,7 +236,7 @@ impl DeadLetter {
         self.field(b"p")
     }
 
-    /// Returns `true` if the topic consists of [existing streams](crate::guide::existing_streams). Returns `false`
+    /// Returns `true` if the topic consists of [existing streams](crate::guide::consuming#existing-streams). Returns `false`
     /// once the topic is deleted.
     pub fn is_from_existing_stream(&self) -> bool {
         self.existing.is_some()

@@ -154,7 +154,7 @@ impl DeadLetters {
     ///
     /// Every consumer receives it, including those that already processed the original. If one of them is
     /// transactional or forwards, the replay needs [`repeat`](Self::repeat). It fails on an
-    /// [existing stream](crate::guide::existing_streams) whose IDs are not times, because the new ID could collide with
+    /// [existing stream](crate::guide::consuming#existing-streams) whose IDs are not times, because the new ID could collide with
     /// the owner's next one. It also fails on a topic with `keep_latest`, where the old message would become the latest.
     pub fn to_all_consumers(mut self) -> Self {
         self.replay_to = ReplayTo::AllConsumers;
@@ -162,7 +162,7 @@ impl DeadLetters {
     }
 
     /// Allows a replay [to all consumers](Self::to_all_consumers) although another consumer of the topic is
-    /// [transactional](crate::guide::exactly_once) or uses a [`Forwarder`](crate::idempotency::Forwarder). That consumer
+    /// [transactional](crate::guide::state#transactional-handlers) or uses a [`Forwarder`](crate::idempotency::Forwarder). That consumer
     /// applies the effects of each message again.
     ///
     /// The check misses a forwarder whose target has another server or key prefix.

@@ -1,7 +1,7 @@
 //! Reads and tails the entries of a topic without a consumer.
 //!
 //! Use [`Admin::entry`] for one entry, [`Admin::entries`] to page through a partition, and
-//! [`Admin::tail`] to follow new entries. Each message of a [packed topic](crate::guide::packed_topics) appears as an
+//! [`Admin::tail`] to follow new entries. Each message of a [packed topic](crate::guide::publishing#packed-topics) appears as an
 //! entry of its own.
 
 // `stored` has the entry type, `tail` follows new entries, and `gaps` counts those that it misses. `payloads` selects

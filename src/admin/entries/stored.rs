@@ -141,7 +141,7 @@ impl StoredEntry {
     }
 
     /// Returns the reason the entry is not a valid message in the standard format, if any. Always `None` for an
-    /// [existing stream](crate::guide::existing_streams).
+    /// [existing stream](crate::guide::consuming#existing-streams).
     pub fn malformed(&self) -> Option<DecodeError> {
         self.message()
             .err()
@@ -182,7 +182,7 @@ impl StoredEntry {
         FieldMap::find(None, &self.fields, name.as_ref()).map(Text::from)
     }
 
-    /// Returns `true` if the entry is from an [existing stream](crate::guide::existing_streams).
+    /// Returns `true` if the entry is from an [existing stream](crate::guide::consuming#existing-streams).
     pub fn is_from_existing_stream(&self) -> bool {
         self.field_map.is_some()
     }

@@ -18,7 +18,7 @@ pub struct ResetPreview {
     pub consumer: String,
     /// The reset target.
     pub to: ResetTo,
-    /// Whether a [transactional handler](crate::guide::exactly_once) has processed these partitions. A reset does not
+    /// Whether a [transactional handler](crate::guide::state#transactional-handlers) has processed these partitions. A reset does not
     /// change its state.
     pub is_transactional: bool,
     /// The unreplayed dead letters of a transactional consumer, and 0 for other consumers. A message that is both

@@ -54,7 +54,7 @@ pub struct TopicDescription {
     /// Whether the topic is in the registry that [`Admin::topics`] lists. `None` if the registry cannot be read, as
     /// when its cluster node is down.
     pub listed: Option<bool>,
-    /// Whether the partitions are [existing streams](crate::guide::existing_streams).
+    /// Whether the partitions are [existing streams](crate::guide::consuming#existing-streams).
     pub has_existing_streams: bool,
     /// Whether all partitions share a hash slot.
     pub co_located: bool,
@@ -233,7 +233,7 @@ impl Admin {
         })
     }
 
-    /// Marks a topic as [shared with RedisEvents](crate::guide::interoperability#sharing-a-topic), whose consumers do not register.
+    /// Marks a topic as [shared with RedisEvents](crate::guide::formats#sharing-a-topic), whose consumers do not register.
     ///
     /// Services then look for those consumers with a periodic `SCAN`, and keep the messages that they have not processed.
     /// A topic that RedisEvents has created needs no mark. Blocks for a few round trips, at most the

@@ -31,7 +31,7 @@ impl Settings {
     /// Imports a JSON settings file of RedisEvents, and that library's environment variables, which override it.
     ///
     /// The result has most defaults of RedisEvents, which **can lose messages**: a failed message is skipped, and a full
-    /// topic drops its oldest messages. See [interoperability](crate::guide::interoperability#importing-settings).
+    /// topic drops its oldest messages.
     ///
     /// - The variables are `Streams__*` in any case, `STREAMS_KEY_PREFIX`, `STREAMS_INSTANCE_COUNT` and
     ///   `STREAMS_INSTANCE_INDEX`. A topic name in a variable matches a topic of the file regardless of case.
@@ -47,6 +47,9 @@ impl Settings {
     ///
     /// Fails if the file cannot be read, is not JSON in UTF-8, or exceeds 16 MiB or 64 levels of nesting.
     /// Unknown keys and invalid values are reported together.
+    ///
+    #[doc = include_str!("../../docs/links.txt")]
+    #[doc = include_str!("import.md")]
     pub fn import_redis_events(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
         let named = |e: Error| e.with_operation(format!("settings in {}", path.display()));

@@ -107,7 +107,7 @@ impl ConsumerBuilder {
     /// [`handler_factory`](Self::handler_factory), which creates a handler for each partition.
     ///
     /// `?` accepts any error, including `anyhow::Error`, so wrap a function with its own error type as
-    /// `|message| Ok(audit(message)?)`. See [error handling](crate::guide::error_handling).
+    /// `|message| Ok(audit(message)?)`. See [error handling](crate::guide::consuming#errors).
     ///
     /// `anyhow::bail!` does not convert its error, so it compiles only in such a function, and not in the closure.
     pub fn handler<F>(self, handle: F) -> Self
@@ -143,7 +143,7 @@ impl ConsumerBuilder {
     }
 
     /// Like [`json_handler`](Self::json_handler), for an enum whose variants name the message types. See
-    /// [`Message::variant`] for the names, and [codecs](crate::guide::codecs) for an example.
+    /// [`Message::variant`] for the names, and [codecs](crate::guide::publishing#message-types-and-codecs) for an example.
     ///
     /// The error policy applies to a type that has no variant. If `E` is not such an enum, the first message blocks.
     pub fn variant_handler<E, F>(self, handle: F) -> Self
@@ -199,7 +199,7 @@ impl ConsumerBuilder {
     }
 
     /// Sets a handler whose state changes and outputs take effect exactly once. See [state](crate::guide::state) for
-    /// an example, and [exactly once](crate::guide::exactly_once#limits) for the limits.
+    /// an example, and [exactly once](crate::guide::state#limits-of-transactional-handlers) for the limits.
     ///
     /// In a cluster, the source and all keys and topics that the handler uses must share a slot. A hash tag in
     /// [`key_prefix`](crate::Settings::key_prefix) does that. On one server, the handler can use any keys and topics.
@@ -233,7 +233,7 @@ impl ConsumerBuilder {
     }
 
     /// Sets a handler whose outputs are published once to the topic of `forwarder`, which can be on another server or in
-    /// another cluster slot. See [forwarding](crate::guide::forwarding) for an example.
+    /// another cluster slot. See [forwarding](crate::guide::state#forwarding) for an example.
     ///
     /// When the closure returns `Ok`, one request publishes all its outputs or none. That blocks the lane for one round trip.
     /// It times out after the target's `publish_timeout`, unless a [slow transfer](crate::guide::guarantees) is in progress.
@@ -254,7 +254,7 @@ impl ConsumerBuilder {
         builder
     }
 
-    /// Starts a consumer without a handler, which the application [polls](crate::guide::polling) from its own loop.
+    /// Starts a consumer without a handler, which the application [polls](crate::guide::consuming#polling) from its own loop.
     ///
     /// Blocks like [`start`](ConsumerBuilder::start). The partitions are not read until the first poll.
     ///
@@ -311,7 +311,7 @@ impl ConsumerBuilder {
     /// Sets a function that chooses the [`Action`] for errors returned with a bare `?`.
     ///
     /// It runs on the lane or worker after a failure. If it returns `None` or panics, an error of this library
-    /// [blocks the message](crate::guide::error_handling#outages) unless the message can have caused it, and the error
+    /// [blocks the message](crate::guide::consuming#outages) unless the message can have caused it, and the error
     /// policy applies to all others. Return [`Action::ApplyPolicy`] to apply the policy to both.
     ///
     /// It is not called when a forward or a transaction waits, for example for a full topic.

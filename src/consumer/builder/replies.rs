@@ -15,7 +15,7 @@ use crate::{
     wire::REQUEST_HEADER,
 };
 
-/// Handlers that reply to [requests](crate::guide::requests).
+/// Handlers that reply to [requests](crate::guide::work_queues#requests).
 impl ConsumerBuilder {
     /// Like [`json_handler`](Self::json_handler), but sends the returned value as JSON to the
     /// [`Requester`](crate::request::Requester) that waits for it.
@@ -107,7 +107,7 @@ impl ConsumerBuilder {
     /// a message of the topic. A [rejection](crate::Failure::reject) discards the effects of the call, and is committed
     /// in their place. Deadlines and other failures are handled as in [`reply_handler`](Self::reply_handler).
     ///
-    /// See [requests](crate::guide::requests#executing-an-order-once) for an example.
+    /// See [requests](crate::guide::work_queues#executing-an-order-once) for an example.
     pub fn transactional_reply_handler<R, F>(mut self, handle: F) -> Self
     where
         R: Serialize,

@@ -430,7 +430,7 @@ fn only_exited_or_stalled_lanes_fail_liveness() {
 /// Compares the names, order and default thresholds.
 #[test]
 fn documented_causes_match_code() {
-    let page = include_str!("../../docs/health.md");
+    let page = include_str!("../causes.md");
     let rows: Vec<Vec<&str>> = page
         .lines()
         .filter(|l| l.starts_with("| `"))

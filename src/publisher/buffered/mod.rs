@@ -55,7 +55,7 @@ use crate::{
 /// in `buffered_publishers`. All handles for a topic share one queue, thread and connection.
 ///
 /// On one core, threads with different scheduling policies or real-time priorities must not share a buffered publisher.
-/// That includes its background thread; see [latency-critical processes](crate::guide::low_latency).
+/// That includes its background thread; see [latency-critical processes](crate::guide::performance#hot-threads).
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {

@@ -14,8 +14,7 @@ use crate::{
     support::*,
 };
 
-const GUIDE: &str = include_str!("../../../src/docs/deployment.md");
-const ALERTS: &str = include_str!("../../../src/docs/operations.md");
+const GUIDE: &str = include_str!("../../../src/docs/monitoring.md");
 
 /// Stores five messages that `billing` has not read, after its only instance has stopped.
 fn scaled_to_zero() -> PrivateServer {
@@ -86,7 +85,7 @@ fn consumers_without_instances_have_a_lag_and_the_cause_of_status() {
         );
     }
 
-    let words = GUIDE.split('`').chain(ALERTS.split(['`', '{']));
+    let words = GUIDE.split(['`', '{']);
     let documented: BTreeSet<_> = words
         .filter(|word| word.starts_with("streams_dashboard_"))
         .collect();
@@ -134,7 +133,7 @@ fn documented_alert_ignores_a_consumer_without_instances_and_messages() {
         .collect();
 
     let is_alert = |code: &&str| code.starts_with("streams_dashboard_problems");
-    let alert = ALERTS.split('`').find(is_alert).unwrap();
+    let alert = GUIDE.split('`').find(is_alert).unwrap();
     let query = format!("count by (consumer) ({alert})");
     let expected = json!([{ "labels": r#"{consumer="billing"}"#, "value": 1 }]);
     let check = json!({ "expr": query, "eval_time": "0m", "exp_samples": expected });

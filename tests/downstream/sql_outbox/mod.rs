@@ -125,9 +125,9 @@ impl<F: Fn(&[u8]) + Send + Sync> Publish for AfterSend<F> {
 
 #[test]
 fn guide_shows_the_tested_code() {
-    let page = include_str!("../../../src/docs/sql-outbox.md");
+    let page = include_str!("../../../src/docs/recipes.md");
     assert!(page.contains(&format!("```sql\n{SCHEMA}```")));
-    assert!(page.contains(&format!("```rust\n{}```", include_str!("recipe.rs"))));
+    assert!(page.contains(&format!("```rust,ignore\n{}```", include_str!("recipe.rs"))));
 }
 
 #[test]

@@ -147,7 +147,7 @@ impl Sink {
 
 #[test]
 fn guide_shows_the_tested_code() {
-    let page = include_str!("../../../src/docs/consuming.md");
+    let page = include_str!("../../../src/docs/recipes.md");
     assert!(page.contains(&format!("```sql\n{SCHEMA}```")));
     assert!(page.contains(&format!("\n{}```", include_str!("recipe.rs"))));
 }

@@ -30,7 +30,7 @@ fn assert_totals(streams: &Streams, cents: u64) {
 
 #[test]
 fn guide_shows_the_tested_projection() {
-    let page = include_str!("../../../src/docs/event-sourcing.md");
+    let page = include_str!("../../../src/event_sourcing/examples.md");
     assert!(page.contains(&format!("```rust\n{}```", include_str!("totals.rs"))));
 }
 

@@ -10,7 +10,7 @@ use crate::support::*;
 
 #[test]
 fn guide_shows_the_tested_code() {
-    let polling = include_str!("../../../../src/docs/polling.md");
+    let polling = include_str!("../../../../src/consumer/polling.md");
     for code in [include_str!("frames.rs"), include_str!("short_job.rs")] {
         assert!(polling.contains(&format!("```rust\n{code}```")), "{code}");
     }

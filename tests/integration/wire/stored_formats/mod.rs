@@ -70,7 +70,7 @@ fn read_snapshots(folder_name: &str) -> impl Iterator<Item = Snapshot> {
     })
 }
 
-/// Returns the first column of the table in keys.md.
+/// Returns the first column of the guide's table of keys.
 fn documented_kinds() -> BTreeSet<String> {
     let table = keys_table();
     let rows = table.lines().skip(2);

@@ -66,7 +66,7 @@ impl Snapshot {
         }
     }
 
-    /// Returns the rows of keys.md that the keys match.
+    /// Returns the rows of the guide's table that the keys match.
     pub fn kinds(&self) -> BTreeSet<String> {
         self.commands.iter().filter_map(kind_of).collect()
     }
