@@ -108,6 +108,10 @@ check_links() {
     fi
 }
 
+# Only the harness is quiet, so cargo names each test binary, and its result then has the seconds.
 # Some tests panic on purpose, and symbolizing their backtraces takes seconds.
-cargo_test_with() { RUST_BACKTRACE=0 cargo test --quiet --locked --no-fail-fast "$@"; }
+cargo_test_with() {
+    [[ " $* " == *" -- "* ]] || set -- "$@" --
+    RUST_BACKTRACE=0 cargo test --locked --no-fail-fast "$@" --quiet
+}
 cargo_test() { cargo_test_with --all-features "$@"; }
