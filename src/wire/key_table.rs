@@ -99,7 +99,7 @@ key_table! {
          jobs. Written when an instance joins, stops or releases one.";
     States: "st:{T}:C", "hash", Persistent, Consumer,
         "The state, last error and counts of each instance's lanes. Written by the instance \
-         when they change, and every 5 s.";
+         when they change, and every 2 s.";
     Pauses: "pa:{T}:C", "hash", Persistent, Consumer,
         "The partitions that an operator has paused, or `all`, skip requests, and poison messages that wait for `Admin::resume`.";
     Retries: "rt:{T}:C", "stream", Persistent, Consumer,
