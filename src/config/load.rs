@@ -23,7 +23,7 @@ const SECTIONS: [&str; 3] = ["topics", "consumers", "buffered_publishers"];
 /// comma-separated string, as in environment variables. Tables and lists may be nested 64 levels deep.
 ///
 /// A string setting does not accept a number or a boolean, because the format would turn `1.10` into `1.1`. Write
-/// `key_prefix = "1.10"`. The `figment` crate also parses environment variables, so write `APP__PASSWORD='"007"'` there.
+/// `password = "1234"`. The `figment` crate also parses environment variables, so write `APP__PASSWORD='"007"'` there.
 ///
 /// The error lists every unknown key and invalid value on its own line, with a remedy.
 impl<'de> Deserialize<'de> for Settings {

@@ -143,7 +143,7 @@ impl ConsumerBuilder {
     }
 
     /// Like [`json_handler`](Self::json_handler), for an enum whose variants name the message types. See
-    /// [`Message::variant`] for the names, and [codecs](crate::guide::publishing#message-types-and-codecs) for an example.
+    /// [`Message::variant`] for the names, and the [tutorial](crate::guide::tutorial#define-the-messages) for an example.
     ///
     /// The error policy applies to a type that has no variant. If `E` is not such an enum, the first message blocks.
     pub fn variant_handler<E, F>(self, handle: F) -> Self
