@@ -368,7 +368,7 @@ fn group_of_another_client_can_have_any_name() {
     let server = with_dead_letters(3);
     query(&server, &format!("HSET {DEAD_LETTERS}:meta 1-0 replayed"));
     let metadata = format!("EXISTS re:p:{{lost}}:billing:meta {DEAD_LETTERS}:meta");
-    let error = run(&server, &["status", "lost", "{absent}"]).stderr(2);
+    let error = run(&server, &["status", "lost", "{absent}"]).stderr(64);
     assert!(error.contains("braces"), "{error}");
 
     let streams = Streams::connect(server.url()).unwrap();

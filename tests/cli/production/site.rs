@@ -118,7 +118,7 @@ impl Site {
         }
         site.wait_for_sentinels();
 
-        site.run(0, documented("topics create"));
+        site.run(0, documented("topics create orders"));
         site
     }
 
