@@ -45,8 +45,8 @@ impl Settings {
     ///
     /// # Errors
     ///
-    /// Fails if the file cannot be read, is not JSON in UTF-8, or exceeds 16 MiB or 64 levels of nesting.
-    /// Unknown keys and invalid values are reported together.
+    /// Fails if the file cannot be read, is not JSON, or exceeds 16 MiB or 64 levels of nesting. It must be UTF-8, or
+    /// UTF-16 with a byte order mark. Unknown keys and invalid values are reported together.
     ///
     #[doc = include_str!("../../docs/links.txt")]
     #[doc = include_str!("import.md")]

@@ -37,7 +37,7 @@ pub(crate) struct GlobalArgs {
 
     /// TOML file with the settings, at the top level or in a [streamlane] table
     ///
-    /// It must be UTF-8, with at most 16 MiB and 64 levels of nesting.
+    /// It must be UTF-8, or UTF-16 with a byte order mark. It can have 16 MiB and 64 levels of nesting.
     #[arg(long, global = true, value_name = "FILE")]
     settings: Option<PathBuf>,
 

@@ -12,7 +12,7 @@ use rustls::{
 use super::verifier::Verifier;
 use crate::{
     base::{clock, fork::PerProcess},
-    config::{PemSource, TlsOptions, file::read_bytes},
+    config::{PemSource, TlsOptions, file::read_pem_file},
     error::{Error, ErrorKind, Result},
 };
 
@@ -114,15 +114,13 @@ fn load_certificates(key: &str, pem: &PemSource) -> Result<Vec<CertificateDer<'s
 }
 
 fn read(key: &str, pem: &PemSource) -> Result<Vec<u8>, String> {
-    let bytes = match pem.path() {
-        Some(path) => read_bytes(path),
-        None => Ok(pem.reveal().into()),
+    let text = match pem.path() {
+        Some(path) => read_pem_file(path).map_err(|e| format!("{key}: cannot read {pem}: {e}"))?,
+        None => pem.reveal(),
     };
-    let bytes = bytes.map_err(|e| format!("{key}: cannot read {pem}: {e}"))?;
 
     // A byte order mark would hide the first certificate from the parser.
-    let text = bytes.strip_prefix("\u{feff}".as_bytes());
-    Ok(text.unwrap_or(&bytes).to_vec())
+    Ok(text.trim_start_matches('\u{feff}').into())
 }
 
 /// One side has rejected the certificate of the other.
