@@ -233,6 +233,17 @@ impl Settings {
         topic
     }
 
+    /// Returns settings with one topic, and only those values that affect its defaults and its validation.
+    #[cfg(feature = "admin")]
+    pub(crate) fn for_topic(&self, name: &str, topic: TopicSettings) -> Self {
+        Self {
+            key_prefix: self.key_prefix.clone(),
+            has_redis_events_defaults: self.has_redis_events_defaults,
+            ..Self::default()
+        }
+        .with_topic(name, topic)
+    }
+
     /// Returns the consumer entry with this topic and name, or the defaults.
     ///
     /// # Errors

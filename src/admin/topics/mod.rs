@@ -205,16 +205,13 @@ impl Admin {
     pub fn create(&self, topic: impl AsRef<str>, settings: TopicSettings) -> Result<bool> {
         let topic = topic.as_ref();
         check_topic(topic)?;
-        let mut all = self.context.settings.clone();
-        all.consumers = Vec::new();
-        all.buffered_publishers.clear();
-        all = all.with_topic(topic, settings);
-        all.check()?;
+        let own = self.context.settings.for_topic(topic, settings);
+        own.check()?;
 
         Operation::new(self, topic).run("create a topic", |client| {
             let layout = client.layout()?;
             let is_new = !layout.has_metadata;
-            let mut settings = all.topic(topic);
+            let mut settings = own.topic(topic);
             if layout.partitions > 0 && !layout.has_existing_streams() {
                 // Existing streams override only the default. A request for a spread topic must fail instead.
                 settings.co_locate_partitions &= layout.co_located;
