@@ -6,7 +6,7 @@ use super::{Admin, client::TopicClient};
 use crate::{
     base::Escaped,
     error::{Error, ErrorKind, Result},
-    wire::check_consumer,
+    wire::{NAME_CHECK, check_consumer},
 };
 
 /// The subject and options of an admin call.
@@ -150,7 +150,7 @@ impl Operation {
         })
     }
 
-    /// Validates the names, connects and calls `f`. Errors get `name` as their operation.
+    /// Validates the names, connects and calls `f`. Errors get `name` as their operation, except those for an invalid name.
     ///
     /// An existing group can have any name, because another client may have created it.
     pub(super) fn run<T>(
@@ -181,7 +181,10 @@ impl Operation {
             context.release(connection);
             Ok(value)
         });
-        result.map_err(|e| e.with_operation(name))
+        result.map_err(|e| match e.operation() {
+            NAME_CHECK => e,
+            _ => e.with_operation(name),
+        })
     }
 }
 

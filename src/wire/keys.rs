@@ -521,9 +521,12 @@ fn check_name(label: &str, name: &str) -> Result<(), Error> {
     Err(invalid_name(reason))
 }
 
+/// The operation of the error for an invalid name. It distinguishes that error from a refused change, which has the same kind.
+pub(crate) const NAME_CHECK: &str = "check a name";
+
 /// This is not a configuration error, because a handler may have taken the name from its message.
 fn invalid_name(reason: String) -> Error {
-    Error::new(ErrorKind::Argument, "check a name", reason)
+    Error::new(ErrorKind::Argument, NAME_CHECK, reason)
 }
 
 /// A partition of a topic, and the key of its stream.

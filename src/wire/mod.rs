@@ -63,8 +63,8 @@ pub(crate) use self::{
     identity::{InstanceId, client_name, host_name, pod_name},
     key_table::{KeyKind, KeyName, KeyOwner, KeyRow},
     keys::{
-        ConsumerKeys, DEFAULT_PREFIX, Keys, PartitionStream, check_consumer, check_new_topic,
-        check_scope, check_topic, escape_glob, hash_tag, position_owner, slot_of,
+        ConsumerKeys, DEFAULT_PREFIX, Keys, NAME_CHECK, PartitionStream, check_consumer,
+        check_new_topic, check_scope, check_topic, escape_glob, hash_tag, position_owner, slot_of,
     },
     latest::{DELETION, LatestEntry},
     lease::{LeaseHolder, PRESENCE, PROCESS, STAMP, SUMMARY},

@@ -116,9 +116,9 @@ fn list_count_and_show_match_stored_dead_letters() {
         "3"
     );
     assert!(
-        dead_letters(&server, "show", &["1-1"])
+        dead_letters(&server, "show", &["1726000000000-1"])
             .stderr(1)
-            .contains("1-1")
+            .contains("1726000000000-1")
     );
 }
 
@@ -181,7 +181,7 @@ fn preview_counts_what_the_replay_does() {
     assert!(text.contains("at least 2.5 s at 2 per second"), "{text}");
 
     let table: [(&[&str], u64); _] = [
-        (&[&stored[0], &stored[0], "9-9"], 1),
+        (&[&stored[0], &stored[0], "1726000000000-9"], 1),
         (&[&stored[0], &stored[1], &stored[6]], 1),
         (&["--all"], 4),
         (&["--all"], 0),
@@ -252,9 +252,16 @@ fn replay_requires_confirmation_and_publishes_once() {
     let one = dead_letters(
         &server,
         "replay",
-        &[&stored[0], "9-9", "--to", "everyone", "--yes", "--json"],
+        &[
+            &stored[0],
+            "1726000000000-9",
+            "--to",
+            "everyone",
+            "--yes",
+            "--json",
+        ],
     )
-    .expect_stderr("dead letter 9-9 not found")
+    .expect_stderr("dead letter 1726000000000-9 not found")
     .object(1);
     assert_eq!(
         (&one["replayed"], &one["not_found"]),

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Read},
+    io::{self, Read, Write},
     process::Stdio,
 };
 
@@ -37,7 +37,8 @@ fn stored(server: &PrivateServer, command: &str) -> Value {
     cli(server, line, "").objects(0).iter().map(pair).collect()
 }
 
-fn utf16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+/// Encodes `text` with a byte order mark.
+pub(crate) fn utf16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
     let units = [0xfeff].into_iter().chain(text.encode_utf16());
     units.flat_map(to_bytes).collect()
 }
@@ -71,6 +72,27 @@ fn encodings_line_endings_and_blank_lines_do_not_change_the_result() {
             cli(&server, command, input).stdout(0);
             assert_eq!(stored(&server, command), expected, "{command}: {name}");
         }
+    }
+}
+
+#[test]
+fn first_line_of_a_slow_pipe_is_published_at_once() {
+    let server = server();
+    for first in [
+        &b"1\n"[..],
+        b"\xe4\n",
+        b"\xff\n",
+        b"\xef\xbb\xbf1\n",
+        b"\xff\xfe1\0\n\0",
+    ] {
+        clear(&server);
+        let mut command = program_for(&server, &LINES.split(' ').collect::<Vec<_>>());
+        command.stdin(Stdio::piped()).stdout(Stdio::null());
+        let mut child = command.spawn().unwrap();
+        child.stdin.as_mut().unwrap().write_all(first).unwrap();
+
+        let is_published = eventually(TIMEOUT, || number(&server, "XLEN re:s:{t}:0") == 1);
+        assert!(child.wait().unwrap().success() && is_published, "{first:?}");
     }
 }
 
@@ -112,6 +134,7 @@ fn invalid_line_is_reported_with_its_number_in_the_file() {
         (FROM_JSON, "{}\r{}\r".into(), carriage_returns),
         (IMPORT, format!("{value}\r{value}\r"), carriage_returns),
         (KEYED, "\n\na\t1\n\nb\n".into(), "line 5 has no tab"),
+        (KEYED, "a\t\nb\n".into(), "line 2 has no tab"),
         (
             FROM_JSON,
             "\r\n\r\n{x\r\n".into(),
@@ -208,20 +231,24 @@ fn unreadable_input_is_reported() {
 fn date_is_not_taken_for_an_id() {
     let server = with_dead_letters(2);
     let cli = |line: &str| cli(&server, line, "");
-    for (command, dates) in [
-        ("tail lost --from", 4),
-        ("reset lost billing -y --repeat --to", 4),
-        ("skip lost billing -y --partition 0", 4),
-        // These report that any other ID does not exist.
-        ("tail lost --partition 0 --id", 2),
-        ("dead-letters show lost billing", 2),
-        ("dead-letters replay lost billing -y", 2),
+    let stored = cli("dead-letters list lost billing --json").objects(0);
+    let id = stored[0]["id"].as_str().unwrap();
+    for command in [
+        "tail lost --from",
+        "tail lost --partition 0 --id",
+        "reset lost billing -y --repeat --to",
+        "skip lost billing -y --partition 0",
+        "dead-letters show lost billing",
+        &format!("dead-letters replay lost billing -y {id}"),
+        &format!("dead-letters delete lost billing -y --discard {id}"),
     ] {
-        for date in &["2027-02", "02-2027", "2027-11", "1726000000-0"][..dates] {
+        for date in ["2027-02", "02-2027", "2027-11", "1726000000-0"] {
             let error = cli(&format!("{command} {date}")).stderr(64);
             assert!(error.contains("an ID (1726000000000-0)"), "{error}");
         }
     }
+    let left = cli("dead-letters list lost billing --json").objects(0);
+    assert_eq!(left, stored);
 
     query(&server, "XADD counters 2027-11 b x");
     query(&server, "XADD counters 2028-0 b y");
@@ -230,6 +257,7 @@ fn date_is_not_taken_for_an_id() {
         ("lost --from 0-0", 2),
         ("lost --from 0-1", 2),
         ("cdc --from 2027-11", 1),
+        ("cdc --partition 0 --id 2027-11", 1),
     ] {
         let found = cli(&format!("tail {from} --json")).objects(0);
         assert_eq!(found.len(), count, "{from}");
@@ -279,6 +307,8 @@ fn invalid_value_exits_64_and_names_its_cause() {
         ("request t --type T x --partition 9", "out of range"),
         ("tail a{b", "braces"),
         ("pause t a{b", "braces"),
+        ("consumers copy t c a{b -y", "braces"),
+        ("consumers copy t c a:meta --dry-run", "reserved"),
         ("state get a{b k", "braces"),
         ("topics list --tls-ca ca.pem", "TLS"),
     ] {

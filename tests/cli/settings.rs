@@ -12,7 +12,7 @@ use streamlane::{
     testing::{Aof, PrivateServer},
 };
 
-use crate::{certificates::Pki, support::*};
+use crate::{certificates::Pki, input::utf16, support::*};
 
 #[test]
 fn ambiguous_arguments_are_refused_and_delete_nothing() {
@@ -73,7 +73,7 @@ fn settings_file_is_refused_with_its_cause() {
         (nested(10_000, 1).as_bytes(), "invalid TOML in line 1"),
         (b"key_prefix = 1.10", "quote the value"),
         (b"\n# caf\xe9", "line 2 is not UTF-8"),
-        (b"\xff\xfe#\0", "save the file as UTF-8"),
+        (b"\xff\xfe\n\0\0\xd8", "line 2 is not UTF-16LE"),
     ] {
         let error = list_with(bytes).stderr(64);
         assert!(error.contains(expected), "{expected}: {error}");
@@ -81,19 +81,47 @@ fn settings_file_is_refused_with_its_cause() {
     assert!(list("/dev/zero").stderr(64).contains("limit of 16MiB"));
 
     list_with(nested(9, 7).as_bytes()).stdout(0);
-    list_with(b"\xef\xbb\xbfkey_prefix = '1.10'\r\n").stdout(0);
+}
+
+/// Returns `text` in the encodings with a byte order mark, as Windows programs save it.
+fn saved_on_windows(text: &str) -> [Vec<u8>; 3] {
+    let text = text.replace('\n', "\r\n");
+    [
+        format!("\u{feff}{text}").into_bytes(),
+        utf16(&text, u16::to_le_bytes),
+        utf16(&text, u16::to_be_bytes),
+    ]
+}
+
+#[test]
+fn encoding_of_a_settings_file_does_not_change_the_result() {
+    let server = server();
+    run(&server, &["topics", "create", "t", "--key-prefix", "ü🚀:"]).stdout(0);
+    let file = server.dir().join("settings");
+    let describe = [
+        "topics",
+        "describe",
+        "t",
+        "--settings",
+        file.to_str().unwrap(),
+    ];
+    for bytes in saved_on_windows("# Büro\nkey_prefix = 'ü🚀:'\n") {
+        fs::write(&file, bytes).unwrap();
+        run(&server, &describe).stdout(0);
+    }
+
+    let json = "// Büro\n{ \"Streams\": { \"Consumer\": \"ü🚀\" } }\n";
+    for bytes in saved_on_windows(json) {
+        fs::write(&file, bytes).unwrap();
+        let imported = Settings::import_redis_events(&file).unwrap();
+        assert_eq!(imported.consumer_name.as_deref(), Some("ü🚀"));
+    }
 }
 
 #[test]
 fn pem_files_may_have_a_byte_order_mark_but_no_endless_size() {
     let builder = Pki::new().server_for(&["db.test"], 2999);
     let server = builder.config("tls-auth-clients yes").start().unwrap();
-    for name in ["ca.pem", "certificate.pem", "key.pem"] {
-        let text = fs::read_to_string(server.dir().join(name)).unwrap();
-        let text = format!("\u{feff}{}", text.replace('\n', "\r\n"));
-        fs::write(server.dir().join(format!("saved-{name}")), text).unwrap();
-    }
-
     let url = server.tcp_url() + "?sslHost=db.test";
     let list = |ca| {
         let mut command = program(&["topics", "list", "--url", &url, "--tls-ca", ca]);
@@ -103,7 +131,15 @@ fn pem_files_may_have_a_byte_order_mark_but_no_endless_size() {
         ]);
         CliOutput::of(&command.current_dir(server.dir()).output().unwrap())
     };
-    list("saved-ca.pem").stdout(0);
+    for encoding in 0..4 {
+        for name in ["ca.pem", "certificate.pem", "key.pem"] {
+            let text = fs::read_to_string(server.dir().join(name)).unwrap();
+            let mut files = saved_on_windows(&text).to_vec();
+            files.push([b"friendlyName: B\xfcro\n", text.as_bytes()].concat());
+            fs::write(server.dir().join(format!("saved-{name}")), &files[encoding]).unwrap();
+        }
+        list("saved-ca.pem").stdout(0);
+    }
     assert!(list("/dev/zero").err.contains("limit of 16MiB"));
 }
 
@@ -116,9 +152,9 @@ fn long_topic_name_is_refused_before_any_write() {
         for args in [
             &["topics", "create", &name][..],
             &["topics", "create", &name, "--stream-keys", "cdc"],
+            &["publish", &name, "--create", "--type", "T", "body"],
         ] {
-            let output = run(&server, args);
-            assert!(output.status != 0 && output.err.contains("the limit is 1024"));
+            assert!(run(&server, args).stderr(64).contains("the limit is 1024"));
         }
 
         let streams = Streams::connect(server.url()).unwrap();

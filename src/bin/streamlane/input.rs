@@ -21,6 +21,7 @@ use crate::{
 pub(crate) const RAISE_LIMIT: &str = "raise that limit in the --settings file";
 
 const BUFFER_BYTES: usize = 1 << 20;
+const BYTE_ORDER_MARKS: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
 /// Another thread can receive the signal, so a wait for input also checks for Ctrl-C at this interval.
 const INTERRUPT_POLL_INTERVAL: Timespec = Timespec {
     tv_sec: 0,
@@ -55,12 +56,28 @@ impl Read for Stdin {
 }
 
 /// Removes a byte order mark, and converts UTF-16 that has one to UTF-8. Other input is unchanged.
-pub(crate) fn decode(input: impl Read) -> impl Read {
-    DecodeReaderBytesBuilder::new()
-        .utf8_passthru(true)
-        .strip_bom(true)
-        .build_with_buffer(input, vec![0; BUFFER_BYTES])
-        .expect("the buffer has at least four bytes")
+/// Blocks until the input starts.
+pub(crate) fn decode(input: impl Read + 'static) -> Box<dyn Read> {
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, input);
+    let may_have_mark = |start: &[u8]| {
+        let matches = |mark: &&[u8]| mark.iter().zip(start).all(|(a, b)| a == b);
+        BYTE_ORDER_MARKS.iter().any(matches)
+    };
+
+    // The decoder waits for three bytes, which would hold back a shorter first line.
+    match input.fill_buf() {
+        // A terminal reports its end only once.
+        Ok([]) => Box::new(io::empty()),
+        Ok(start) if !may_have_mark(start) => Box::new(input),
+        // After an error, the next read reports it.
+        _ => Box::new(
+            DecodeReaderBytesBuilder::new()
+                .utf8_passthru(true)
+                .strip_bom(true)
+                .build_with_buffer(input, vec![0; BUFFER_BYTES])
+                .expect("the buffer has at least four bytes"),
+        ),
+    }
 }
 
 /// Reads all of `input`. If it exceeds `max_message_bytes`, stops and returns an error that ends with `remedy`.
@@ -107,7 +124,7 @@ impl LineReader {
     /// Reads lines that each have a body, or a key, a tab and a body.
     pub(crate) fn plain(input: impl Read + 'static, max_message_bytes: u32) -> Self {
         Self {
-            input: BufReader::with_capacity(BUFFER_BYTES, Box::new(decode(input))),
+            input: BufReader::with_capacity(BUFFER_BYTES, decode(input)),
             max_message_bytes,
             max_line_bytes: u64::from(max_message_bytes) + 1,
             number: 0,

@@ -2,7 +2,7 @@
 
 use streamlane::{
     StreamId,
-    admin::{Admin, reset::ResetTo, topics::PartitionDescription},
+    admin::{Admin, dead_letters::DeadLetters, reset::ResetTo, topics::PartitionDescription},
 };
 
 use crate::exit::{CliError, Result};
@@ -32,8 +32,22 @@ pub(crate) fn check_position(admin: &Admin, topic: &str, position: ResetTo) -> R
     }
 }
 
+/// Like [`check_id`], but accepts an ID from before 2001 only if a dead letter has it.
+pub(crate) fn check_dead_letter_id(query: &DeadLetters, id: StreamId) -> Result<()> {
+    if is_too_old(id) && query.get(id)?.is_none() {
+        return Err(CliError::usage(format!(
+            "{id} is an ID from before 2001, and no dead letter has it; {EXPECTED_ID}"
+        )));
+    }
+    Ok(())
+}
+
+fn is_too_old(id: StreamId) -> bool {
+    (StreamId::new(1, 0)..MIN_GENERATED_ID).contains(&id)
+}
+
 fn check(admin: &Admin, topic: &str, id: StreamId, expected: &str) -> Result<()> {
-    if !(StreamId::new(1, 0)..MIN_GENERATED_ID).contains(&id) {
+    if !is_too_old(id) {
         return Ok(());
     }
 

@@ -14,7 +14,11 @@ use streamlane::{
 };
 
 use crate::{
-    args::{BuilderExt, ConfirmArgs, GlobalArgs, LimitArgs, id::parse_id, time::parse_time},
+    args::{
+        BuilderExt, ConfirmArgs, GlobalArgs, LimitArgs,
+        id::{check_dead_letter_id, parse_id},
+        time::parse_time,
+    },
     exit::{CliError, Exit, Result},
     output::{
         Output, entry,
@@ -163,6 +167,10 @@ impl Selection {
         }
 
         let query = self.filter.apply(self.source.query(admin)).until_now()?;
+        for id in &self.ids {
+            check_dead_letter_id(&query, *id)?;
+        }
+
         let count = if self.all {
             query.count()?
         } else {
@@ -346,7 +354,9 @@ impl List {
 
 impl Show {
     fn run(&self, admin: &Admin, out: &mut Output) -> Result {
-        let Some(letter) = self.source.query(admin).get(self.id)? else {
+        let query = self.source.query(admin);
+        check_dead_letter_id(&query, self.id)?;
+        let Some(letter) = query.get(self.id)? else {
             report_not_found(self.id);
             return Ok(Exit::CheckFailed);
         };

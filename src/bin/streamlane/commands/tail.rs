@@ -15,7 +15,7 @@ use streamlane::{
 use crate::{
     args::{
         GlobalArgs,
-        id::{check_position, parse_id},
+        id::{check_id, check_position, parse_id},
         parse_header,
         time::parse_position,
     },
@@ -297,6 +297,7 @@ impl Tail {
 
     fn show_one(&self, admin: &Admin, partition: u32, id: StreamId, out: &mut Output) -> Result {
         let Some(entry) = admin.entry(&self.topic, partition, id)? else {
+            check_id(admin, &self.topic, id)?;
             let message = format!(
                 "entry not found (topic={} partition={partition} id={id})",
                 self.topic

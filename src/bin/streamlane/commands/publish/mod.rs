@@ -145,6 +145,7 @@ impl Publish {
 
     fn publish_lines(&self, publisher: &Publisher, max_bytes: u32, out: &mut Output) -> Result {
         interrupt::install_handler()?;
+        interrupt::defer();
         let mut sender = BatchSender::new(publisher, self.max_wait);
         let mut input = if self.from_json {
             LineReader::json(Stdin::open()?, max_bytes)
@@ -152,7 +153,7 @@ impl Publish {
             LineReader::plain(Stdin::open()?, max_bytes)
         };
 
-        while interrupt::defer() {
+        while !interrupt::is_received() {
             let batch = self.read_batch(&mut input);
             // Ctrl-C also ends the writer of a pipe, possibly within a line.
             if interrupt::is_received() {
