@@ -412,7 +412,7 @@ const INCIDENTS: &[Incident] = &[
             s.start();
         },
         first: "warning: orders / billing: dead_letters: 1 dead letter;",
-        words: &[" dead-letters replay orders billing --all --unreplayed --dry-run"],
+        words: &[" dead-letters replay orders billing --all --unreplayed"],
         ..WARNING
     },
     Incident {
@@ -1330,6 +1330,27 @@ fn status_waits_for_no_handover_if_the_partition_is_owned_or_no_instance_runs() 
         let lines = lines.take_while(|line| !line.contains("ECHO"));
         assert_eq!(lines.filter(|line| line.contains(REPORTS)).count(), 1);
     }
+}
+
+#[test]
+fn wait_for_a_handover_does_not_raise_the_publish_rate() {
+    let mut scene = Scene::new(ERROR);
+    stage_handover(&scene);
+    let ui = Dashboard::start(&scene.server);
+    ui.wait_for("", "billing");
+    let script = "for n = 1, 1000 do redis.call('XADD', KEYS[1], '*', 'b', n) end";
+    let add = ["EVAL", script, "1", STREAM];
+    scene.server.command(&add).unwrap();
+
+    // The wait of 3 s and the interval of 2 s are both between the first two samples.
+    let mut rate = None;
+    scene.wait("the second sample", |_| {
+        let page = ui.wait_for("", "billing");
+        let (_, rest) = page.split_once("Published/s</dt><dd>").unwrap();
+        rate = rest.split('<').next().unwrap().parse::<f64>().ok();
+        rate.is_some()
+    });
+    assert!(rate < Some(250.0), "{rate:?}");
 }
 
 #[test]

@@ -373,7 +373,7 @@ fn add_entries(server: &PrivateServer, partition: usize, [first, step, count, by
 }
 
 /// Returns the number that follows `label` in the server's statistics.
-fn statistic(server: &PrivateServer, label: &str) -> u64 {
+pub(crate) fn statistic(server: &PrivateServer, label: &str) -> u64 {
     let info = query(server, "INFO everything").text();
     let (_, rest) = info.split_once(label).unwrap();
     rest.split([',', '\r']).next().unwrap().parse().unwrap()

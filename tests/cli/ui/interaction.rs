@@ -1,6 +1,8 @@
 //! An operator's jobs in a browser, done with the keyboard.
 
-use streamlane::testing::PrivateServer;
+use std::time::Duration;
+
+use streamlane::testing::{Direction, Fault, PrivateServer, Relay};
 
 use super::{Dashboard, TOKEN, browser::Browser, items::paste, lists::fill};
 use crate::support::*;
@@ -31,8 +33,35 @@ fn operator_jobs_work_in_a_browser() {
     focus_and_selection_survive_updates(&mut browser, &ui, &server);
     assert!(browser.errors.is_empty(), "{:?}", browser.errors);
 
+    problem_offers_a_replay_and_labels_a_preview(&mut browser, &ui, &server);
     error_pages_link_back(&mut browser, &ui);
     lists_report_outages(&mut browser, &ui, &server);
+}
+
+#[test]
+fn search_continues_although_a_step_takes_long() {
+    let Some(mut browser) = Browser::start() else {
+        return;
+    };
+    let server = server();
+    let create = ["topics", "create", "orders", "--partitions", "48"];
+    run(&server, &create).stdout(0);
+    (0..48).for_each(|partition| fill(&server, partition, 3));
+
+    let relay = Relay::to(&server).unwrap();
+    let args = ["ui", "--listen", "127.0.0.1:0", "--url", &relay.url()];
+    let ui = Dashboard::spawn(&mut program(&args));
+    ui.wait_for("", "orders");
+    browser.open(&ui.url("?topic=orders&list=messages&find=other"));
+    browser.tab_to("#progress a");
+    let found = browser.eval(ROWS);
+
+    // The next step has two round trips for each partition.
+    relay.fault(Direction::Replies, Fault::Delay(Duration::from_millis(100)));
+    browser.eval("window.steps = 0; const original = load; load = (url, ...rest) => { steps += url.includes('find='); return original(url, ...rest) }");
+    browser.press("Enter");
+    browser.wait_for(&format!("{ROWS} > {found}"));
+    assert_eq!(browser.eval("steps"), 1);
 }
 
 fn search_continues_by_itself(browser: &mut Browser, ui: &Dashboard) {
@@ -88,6 +117,26 @@ fn copied_command_replays(browser: &mut Browser, ui: &Dashboard, server: &Privat
         let overflows = "[...document.querySelectorAll('html, .card')].some(e => e.scrollWidth > e.clientWidth)";
         assert_eq!(browser.eval(overflows), false, "{width}");
     }
+}
+
+fn problem_offers_a_replay_and_labels_a_preview(
+    browser: &mut Browser,
+    ui: &Dashboard,
+    server: &PrivateServer,
+) {
+    let status = run(server, &["status", "lost"]).out;
+    assert!(status.contains(" --all --unreplayed --dry-run"), "{status}");
+
+    browser.open(&ui.url("?topic=lost&consumer=billing"));
+    let line = browser.copy(".problem.warning .copyable:last-child button");
+    let output = paste(server, &line);
+    assert!(output.starts_with("replayed 2,"), "{output}");
+    browser.wait_for_text("0 (+3 replayed)");
+
+    query(server, "XGROUP CREATE re:s:{orders}:3 python 0");
+    browser.open(&ui.url("?topic=orders"));
+    browser.wait_for_text("consumers delete orders python --dry-run");
+    browser.wait_for_text("Preview, which changes nothing:");
 }
 
 fn focus_and_selection_survive_updates(

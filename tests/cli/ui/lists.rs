@@ -3,7 +3,7 @@
 use streamlane::testing::PrivateServer;
 
 use super::{Dashboard, links};
-use crate::support::*;
+use crate::{support::*, tail::statistic};
 
 /// Adds the messages `1-0` to `count-0` to a partition of `orders`. The first one has the key `oldest`.
 pub(super) fn fill(server: &PrivateServer, partition: u32, count: u32) {
@@ -54,6 +54,32 @@ fn messages_of_all_partitions_are_listed_once_and_newest_first() {
 }
 
 #[test]
+fn page_of_large_messages_reads_little_of_each_partition() {
+    const BODY_BYTES: u64 = 200_000;
+
+    let server = server();
+    run(&server, &["topics", "create", "t", "--partitions", "32"]).stdout(0);
+    let script = "for n = 1, 10 do redis.call('XADD', KEYS[1], n..'-'..ARGV[1], 'b', string.rep('x', ARGV[2]), 't', 'T') end";
+    for partition in (0..32).map(|p| p.to_string()) {
+        let (key, len) = (format!("re:s:{{t}}:{partition}"), BODY_BYTES.to_string());
+        let add = ["EVAL", script, "1", &key, &partition, &len];
+        server.command(&add).unwrap();
+    }
+
+    let ui = Dashboard::start(&server);
+    ui.wait_for("?topic=t", "Messages");
+    query(&server, "CONFIG RESETSTAT");
+    let page = ui.wait_for("?topic=t&list=messages&from=9-31", "class=\"item\"");
+    let items = links(&page, "class=\"item\" ");
+    for (item, partition) in items.iter().zip((0..32).rev()) {
+        assert!(item.ends_with(&format!("&id=9-{partition}")), "{items:?}");
+    }
+
+    let sent_bytes = statistic(&server, "total_net_output_bytes:");
+    assert!(sent_bytes < 120 * BODY_BYTES, "{sent_bytes}");
+}
+
+#[test]
 fn dead_letter_counts_agree_on_all_pages_and_with_the_tool() {
     let server = with_dead_letters(25);
     let letters = ids(&server, DEAD_LETTERS);
@@ -89,6 +115,10 @@ fn dead_letter_counts_agree_on_all_pages_and_with_the_tool() {
         assert!(tool("consumers list lost").contains(&format!(" {count}")));
         let unreplayed = tool("dead-letters list lost billing --unreplayed --count");
         assert_eq!(Some(unreplayed.trim()), count.split(' ').next());
+        for line in ["status lost --json", "consumers list lost --json"] {
+            let field = format!("\"unreplayed_dead_letters\":{}", unreplayed.trim());
+            assert!(tool(line).contains(&field), "{}", tool(line));
+        }
     }
 
     // The list is cached for a short time.

@@ -50,7 +50,8 @@ pub(crate) enum Consumers {
 /// JSON output: one line per consumer with "consumer", "mode", "registered",
 /// "members" (live instances), "committed", "behind_ms", "lag" (null if unknown),
 /// "lag_above" (a lower bound if only a part was counted), "pending",
-/// "last_seen", "dead_letters".
+/// "last_seen", "dead_letters" (including replayed ones),
+/// "unreplayed_dead_letters" (null if unknown).
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct List {
@@ -188,6 +189,7 @@ fn to_json(c: &ConsumerProgress) -> serde_json::Value {
         "pending": c.pending(),
         "last_seen": c.last_seen.map(format_time),
         "dead_letters": c.dead_letters,
+        "unreplayed_dead_letters": c.unreplayed_dead_letters,
     })
 }
 

@@ -74,9 +74,10 @@ use crate::{
 /// only), "oldest" (the oldest unprocessed ID), "oldest_age_ms",
 /// "backlog_percent", "position", "tail", "length", "owner" (null, or "instance",
 /// "pod" and "epoch"), "at" (server time), "problems" (each with "severity",
-/// "cause", "subject", "summary", "effects" and "commands"). "members", "retries"
-/// and "dead_letters" apply to the whole consumer, and "overdue_ms" and
-/// "memory_percent" (or null) to the whole topic.
+/// "cause", "subject", "summary", "effects" and "commands"). "members", "retries",
+/// "dead_letters" (including replayed ones) and "unreplayed_dead_letters" (null if
+/// unknown) apply to the whole consumer, and "overdue_ms" and "memory_percent" (or
+/// null) to the whole topic.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Status {
@@ -302,6 +303,7 @@ fn to_json(
         "pending": p.pending,
         "retries": progress.retries,
         "dead_letters": progress.dead_letters,
+        "unreplayed_dead_letters": progress.unreplayed_dead_letters,
         "overdue_ms": progress.overdue.map(json::millis),
         "oldest": p.oldest,
         "oldest_age_ms": p.oldest_age(progress.at).map(json::millis),

@@ -18,6 +18,8 @@ pub(super) const PAGE_LEN: usize = 20;
 const MAX_SEARCHED: usize = 10_000;
 /// Ends a step early if the messages are large or the link is slow, because other viewers wait for it.
 const MAX_STEP_TIME: Duration = Duration::from_secs(1);
+/// Limits one read of all partitions together, because the order is known only after each of them was read.
+const MAX_ROUND_BYTES: usize = 8 << 20;
 
 #[derive(Default)]
 pub(super) struct Page {
@@ -129,11 +131,13 @@ fn read_messages(
     }
 
     let has_id_match = !items.is_empty();
-    let limit = if find.is_empty() {
+    let readable = unread.len().max(1);
+    let max_limit = if find.is_empty() {
         PAGE_LEN
     } else {
-        PAGE_LEN.max(MAX_SEARCHED / unread.len().max(1))
+        PAGE_LEN.max(MAX_SEARCHED / readable)
     };
+    let mut limit = max_limit;
 
     // Messages at or below the highest unread ID are not complete, because another partition can have newer ones.
     let mut incomplete = BinaryHeap::new();
@@ -143,6 +147,11 @@ fn read_messages(
     while let Some((end, partition)) = unread.pop() {
         let entries = admin.entries(topic, partition).newest_first();
         let chunk = entries.page(Some(end), limit)?;
+        let fields = chunk.items.iter().flat_map(StoredEntry::fields);
+        let bytes: usize = fields.map(|(name, value)| name.len() + value.len()).sum();
+        let fitting = (MAX_ROUND_BYTES / readable * chunk.items.len()).checked_div(bytes);
+        limit = fitting.map_or(limit, |count| count.clamp(1, max_limit));
+
         let is_match = |entry: &&StoredEntry| find.is_empty() || entry.key() == find;
         let mut found = chunk.items.iter().filter(is_match);
         matches.extend(

@@ -3,6 +3,8 @@
 
 const INTERVAL_MS = 2000;
 const TIMEOUT_MS = 8000;
+// A step of a search reads every partition, which takes long if Redis is distant. The updates report an outage.
+const STEP_TIMEOUT_MS = 300000;
 const COPIED_MS = 1500;
 // The browser or this script sets these attributes, so an update must not remove them.
 const LOCAL_ATTRIBUTES = ["open", "data-copied"];
@@ -10,8 +12,8 @@ const LOCAL_ATTRIBUTES = ["open", "data-copied"];
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 // Resolves to the finished request, even if it failed. `fetch` rejects an address that has a password.
-function load(url) {
-  const request = Object.assign(new XMLHttpRequest(), { responseType: "document", timeout: TIMEOUT_MS });
+function load(url, timeout = TIMEOUT_MS) {
+  const request = Object.assign(new XMLHttpRequest(), { responseType: "document", timeout });
   return new Promise((resolve) => {
     request.onloadend = () => resolve(request);
     request.open("GET", url);
@@ -106,7 +108,7 @@ async function runSearch() {
   const search = Symbol();
   setSearch(search);
   while (nextStep()) {
-    const { response } = await load(nextStep().getAttribute("href"));
+    const { response } = await load(nextStep().getAttribute("href"), STEP_TIMEOUT_MS);
     if (currentSearch !== search) return;
 
     const results = document.getElementById("results");

@@ -47,6 +47,8 @@ pub(super) struct Snapshot {
     admin: Option<Admin>,
     error: Option<String>,
     expected_ns: Option<u64>,
+    /// When the topics in `latest` were read, which is before any wait for a handover.
+    read_ns: u64,
 }
 
 /// Refreshes `snapshot` from each request until `idle_after` has passed without another.
@@ -94,7 +96,8 @@ fn refresh(
 
     let started_ns = clock::now_ns();
     let mut overview = Overview::gather(&admin, None, None)?;
-    let elapsed = Duration::from_nanos(clock::now_ns() - started_ns);
+    let read_ns = clock::now_ns();
+    let elapsed = Duration::from_nanos(read_ns - started_ns);
 
     let unassigned = snapshot
         .read()
@@ -112,7 +115,7 @@ fn refresh(
     let interval = next_interval(&overview).max(elapsed).min(MAX_INTERVAL);
     snapshot
         .write()
-        .record(overview, interval + elapsed + MAX_DELAY);
+        .record(overview, read_ns, interval + elapsed + MAX_DELAY);
     Ok(interval)
 }
 
@@ -185,13 +188,13 @@ impl Snapshot {
         }
     }
 
-    fn record(&mut self, overview: Overview, valid_for: Duration) {
+    fn record(&mut self, overview: Overview, read_ns: u64, valid_for: Duration) {
         let at_ns = clock::now_ns();
         self.rates.record(&overview);
         let mut samples = Vec::new();
         let mut topics = Vec::new();
         for topic in &overview.topics {
-            let published = self.publish_rate(topic);
+            let published = self.publish_rate(topic, read_ns);
             let sample = |consumer| Sample {
                 at_ns,
                 published,
@@ -225,19 +228,20 @@ impl Snapshot {
 
         self.expected_ns = Some(at_ns + valid_for.as_nanos() as u64);
         self.latest = Some((overview, clock::now()));
+        self.read_ns = read_ns;
         self.error = None;
     }
 
     /// Does not use the rate tracker, which covers only topics with consumers.
     #[expect(clippy::cast_precision_loss, reason = "the value is only displayed")]
-    fn publish_rate(&self, topic: &TopicStatus) -> Option<f64> {
+    fn publish_rate(&self, topic: &TopicStatus, read_ns: u64) -> Option<f64> {
         let added = |topic: &TopicStatus| -> Option<f64> {
             let partitions = &topic.description.as_ref()?.partitions;
             Some(partitions.iter().map(|p| p.added as f64).sum())
         };
-        let (overview, at) = self.latest.as_ref()?;
+        let (overview, _) = self.latest.as_ref()?;
         let before = overview.topics.iter().find(|t| t.name == topic.name)?;
-        let seconds = clock::now().duration_since(*at).ok()?.as_secs_f64();
+        let seconds = Duration::from_nanos(read_ns - self.read_ns).as_secs_f64();
         Some((added(topic)? - added(before)?).max(0.0) / seconds)
     }
 }

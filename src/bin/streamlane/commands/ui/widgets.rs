@@ -166,7 +166,13 @@ fn problem(problem: &Problem) -> Markup {
                 (escape(&problem.summary))
                 @for effect in &problem.effects { small.effect { (escape(effect.to_string())) } }
             }
-            aside { @for line in problem.commands() { (command(line)) } }
+            aside {
+                @for line in problem.commands() {
+                    @if problem.preview.as_ref() != Some(line) { (command(line)) }
+                    @else if let Some(replay) = &problem.replay { small { "Replay, after a confirmation:" } (command(replay)) }
+                    @else { small { "Preview, which changes nothing:" } (command(line)) }
+                }
+            }
         }
     }
 }
