@@ -23,7 +23,7 @@ use crate::{base::clock, metrics::Cause, topic::Member, wire::StreamId};
 /// An instance rewrites an unchanged report at this interval. It determines how soon operators see a crash.
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// The limit for `max_age_ms`, and its default: releases that do not store it write a report every 5 s.
-const MAX_REPORT_AGE: Duration = Duration::from_secs(15);
+pub(crate) const MAX_REPORT_AGE: Duration = Duration::from_secs(15);
 /// Longer reasons and errors are truncated.
 const MAX_TEXT_CHARS: usize = 500;
 

@@ -12,7 +12,7 @@ use streamlane::{
 };
 
 use super::{Dashboard, browser::Browser};
-use crate::{process::Process, support::*};
+use crate::{harness::PrivateCluster, process::Process, support::*};
 
 const URL_VARIABLE: &str = "STREAMLANE_TEST_SERVICE_URL";
 /// The consumers of [`service`].
@@ -265,4 +265,54 @@ fn scaling_and_a_rolling_restart_are_no_problem() {
         thread::sleep(Duration::from_secs(6));
         assert_eq!(listed(&server, "orders", "members"), [1; 5]);
     });
+}
+
+#[test]
+fn frozen_node_does_not_make_the_consumers_of_other_nodes_look_crashed() {
+    let cluster = PrivateCluster::start(3, 0).unwrap();
+    for node in cluster.nodes() {
+        query(node, "CONFIG SET cluster-require-full-coverage no");
+    }
+    let frozen = cluster.owner("{payments}").unwrap();
+    let is_elsewhere =
+        |topic: &&str| cluster.owner(&format!("{{{topic}}}")).unwrap().port() != frozen.port();
+    let healthy = ["a", "b", "c"].into_iter().find(is_elsewhere).unwrap();
+
+    let streams = Streams::connect(cluster.url()).unwrap();
+    let _consumers = ["payments", healthy].map(|topic| {
+        let builder = streams.consumer(topic).name("c");
+        builder.handler(|_| Ok(())).start().unwrap()
+    });
+
+    // Returns the time of the report, and when it becomes stale.
+    let key = format!("re:st:{{{healthy}}}:c");
+    let node = cluster.owner(&key).unwrap();
+    let report = || {
+        let reports = node.command(&["HVALS", &key]).unwrap();
+        let text = reports.items().first()?.text();
+        let report: serde_json::Value = serde_json::from_str(&text).unwrap();
+        let at = report["at"].as_u64()?;
+        Some((at, at + report["max_age_ms"].as_u64()?))
+    };
+    let next = |last| {
+        assert!(eventually(TIMEOUT, || report() > last));
+        report()
+    };
+
+    let mut last = next(None);
+    frozen.pause().unwrap();
+    let mut max_ages = Vec::new();
+    for _ in 0..4 {
+        let current = next(last);
+        let ((at, stale_at), (_, due)) = (current.unwrap(), last.unwrap());
+        eprintln!("the report is {} ms late", at.saturating_sub(due));
+        max_ages.push(stale_at - at);
+        last = current;
+    }
+    frozen.resume().unwrap();
+
+    // The first report may have been under way.
+    assert_eq!(max_ages[1..], [15_000; 3]);
+    let is_normal = |(at, stale_at)| stale_at - at < 15_000;
+    assert!(eventually(TIMEOUT, || report().is_some_and(is_normal)));
 }
