@@ -5,7 +5,8 @@
 //! [reference](#reference) lists all metrics.
 //!
 #![doc = include_str!("../docs/links.txt")]
-#![doc = include_str!("reference.md")]
+// Hidden from clippy, because the descriptions in its table are Prometheus help texts, which have no backticks.
+#![cfg_attr(any(doc, doctest), doc = include_str!("reference.md"))]
 
 // Recording: `lane_stats`, `publish_stats`, `request_stats` and `trim_stats` hold the counters. `loss` counts and logs
 // missing messages, and `gap` describes them for the user. `cause` names the problems, and `lane_id` the lanes.
