@@ -108,7 +108,14 @@ fn run_again(name: &str, variables: &[(&str, &str)]) {
 fn only_figment_needs_quotes_around_digits_in_a_variable() {
     const NAME: &str = "APP__STREAMLANE__PASSWORD";
     let Ok(value) = env::var(NAME) else {
-        for value in ["007", "1.10", "true", r#""007""#, r#""1.10""#, r#""secret""#] {
+        for value in [
+            "007",
+            "1.10",
+            "true",
+            r#""007""#,
+            r#""1.10""#,
+            r#""secret""#,
+        ] {
             run_again("only_figment_needs_quotes", &[(NAME, value)]);
         }
         return;
@@ -117,7 +124,10 @@ fn only_figment_needs_quotes_around_digits_in_a_variable() {
     let password = |load: Load| load(FILE).map(|app| app.streamlane.password.unwrap());
     assert_eq!(password(with_config).unwrap().reveal(), value);
     if value.starts_with('"') {
-        assert_eq!(password(with_figment).unwrap().reveal(), value.trim_matches('"'));
+        assert_eq!(
+            password(with_figment).unwrap().reveal(),
+            value.trim_matches('"')
+        );
     } else {
         let e = password(with_figment).unwrap_err();
         assert!(e.contains(r#"for figment, '"007"'"#), "{e}");
