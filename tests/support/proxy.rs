@@ -13,20 +13,25 @@ use streamlane::testing::{Client, PrivateServer, Reply};
 
 use super::harness::{Stub, StubResponse};
 
-/// Forwards commands to `server` unless the closure returns a reply. `BLOCK` is emulated in the
-/// proxy.
+/// Forwards commands to `server` unless the closure returns a reply. `BLOCK` is emulated in the proxy.
+///
+/// The closure and each client have their own connection, so that no other command becomes part of a transaction.
 pub fn intercepting_proxy(
     server: &PrivateServer,
     mut intercept: impl FnMut(&[Vec<u8>], &mut Client) -> Option<StubResponse> + Send + 'static,
 ) -> Stub {
+    let socket = server.socket_path().to_owned();
     let mut client = server.client().unwrap();
-    let script = move |args: &[Vec<u8>], _| {
+    let mut connections = BTreeMap::new();
+    let script = move |args: &[Vec<u8>], number| {
         if let Some(replacement) = intercept(args, &mut client) {
             return replacement;
         }
+
+        let connect = || Client::connect_unix(&socket).unwrap();
         match &*args[0].to_ascii_uppercase() {
             b"HELLO" | b"CLIENT" | b"QUIT" => StubResponse::Default,
-            _ => pass_through(&mut client, args),
+            _ => pass_through(connections.entry(number).or_insert_with(connect), args),
         }
     };
     Stub::start(script).unwrap()
@@ -37,17 +42,9 @@ pub fn cutting_proxy(
     server: &PrivateServer,
     cuts: impl Fn(&[Vec<u8>]) -> bool + Send + 'static,
 ) -> Stub {
-    let address = ([127, 0, 0, 1], server.port());
-    let mut connections = BTreeMap::new();
-    let script = move |args: &[Vec<u8>], number| {
-        let connect = || Client::connect(address.into()).unwrap();
-        match &*args[0].to_ascii_uppercase() {
-            b"HELLO" | b"CLIENT" | b"QUIT" => StubResponse::Default,
-            _ if cuts(args) => StubResponse::Close,
-            _ => pass_through(connections.entry(number).or_insert_with(connect), args),
-        }
-    };
-    Stub::start(script).unwrap()
+    intercepting_proxy(server, move |args, _| {
+        cuts(args).then_some(StubResponse::Close)
+    })
 }
 
 /// Forwards commands to `server`, but makes `INFO` fail inside scripts, like a managed service. Supports transactions.
