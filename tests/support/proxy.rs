@@ -20,7 +20,7 @@ pub fn intercepting_proxy(
     server: &PrivateServer,
     mut intercept: impl FnMut(&[Vec<u8>], &mut Client) -> Option<StubResponse> + Send + 'static,
 ) -> Stub {
-    let socket = server.socket_path().to_owned();
+    let socket = server.socket_path();
     let mut client = server.client().unwrap();
     let mut connections = BTreeMap::new();
     let script = move |args: &[Vec<u8>], number| {
