@@ -110,11 +110,16 @@ fn tls_works_before_and_after_the_application_installs_a_provider() {
 }
 
 #[test]
-fn settings_accept_every_form_of_number() {
-    let json = r#"{"max_message_bytes": 2e3, "topics": {"t": {"max_len": 50.0, "clamp_release_threshold": 0.25}}}"#;
-    let quoted = r#"{"max_message_bytes": "2000", "topics": {"t": {"max_len": "50", "clamp_release_threshold": "0.25"}}}"#;
+fn settings_accept_every_unambiguous_number() {
+    let json = r#"{"max_message_bytes": 2e3, "topics": {"t": {"max_len": 5000.0, "clamp_release_threshold": 0.25}}}"#;
+    let quoted = r#"{"max_message_bytes": "2000", "topics": {"t": {"max_len": "5000", "clamp_release_threshold": "0.25"}}}"#;
     let [json, quoted] = [json, quoted].map(|text| serde_json::from_str::<Settings>(text).unwrap());
     assert_eq!(json, quoted);
+
+    // This may mean 50 or 50,000.
+    let ambiguous = r#"{"topics": {"t": {"max_len": 50.000}}}"#;
+    let e = serde_json::from_str::<Settings>(ambiguous).unwrap_err();
+    assert!(e.to_string().contains("max_len"), "{e}");
 }
 
 #[test]
