@@ -69,10 +69,12 @@ pub(crate) enum Durability {
 }
 
 impl Durability {
+    /// By default, a publish waits for the server's replica if it has one.
     pub(crate) fn apply(self, topic: TopicSettings) -> TopicSettings {
-        topic
-            .wait_for_replicas((self != Self::Primary).into())
-            .wait_for_fsync(self == Self::Disks)
+        match self {
+            Self::Primary | Self::Replica => topic,
+            Self::Disks => topic.wait_for_replicas(1).wait_for_fsync(true),
+        }
     }
 }
 
@@ -248,6 +250,9 @@ pub(crate) fn library(bench: &Bench, load: Load, client: &Client) -> BenchResult
         };
 
         let latencies = run(bench, load, vec![send; load.threads], &handled)?;
+        if load.durability == Durability::Replica {
+            setup::check_in_sync(&streams, 1)?;
+        }
         streams.stop()?;
         Ok(latencies)
     })

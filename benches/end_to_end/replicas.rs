@@ -50,14 +50,6 @@ fn open(bench: &Bench, replicas: Option<u32>) -> BenchResult<Streams> {
     Ok(Streams::open(settings.with_topic(TOPIC, topic))?)
 }
 
-/// Fails unless the publishers of `streams` wait for all replicas.
-fn check_in_sync(streams: &Streams, count: u32) -> BenchResult<()> {
-    match &streams.health().replicas[..] {
-        [primary] if primary.in_sync == count => Ok(()),
-        other => Err(format!("expected {count} replicas in sync, but found {other:?}").into()),
-    }
-}
-
 fn compare_sends(
     bench: &Bench,
     title: &str,
@@ -88,7 +80,7 @@ fn compare_sends(
             run_concurrent(bench, 1, callers.collect())
         }),
         Case::new("publish", || {
-            check_in_sync(&streams, count)?;
+            setup::check_in_sync(&streams, count)?;
             run_concurrent(bench, 1, vec![publish; threads])
         }),
     ];
@@ -121,7 +113,7 @@ fn compare_backlogs(bench: &Bench, title: &str, count: u32, body: &[u8]) -> Benc
         }),
         Case::new("enqueue", || {
             let results = run(&confirmed)?;
-            check_in_sync(&confirmed, count)?;
+            setup::check_in_sync(&confirmed, count)?;
             Ok(results)
         }),
     ];

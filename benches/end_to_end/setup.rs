@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use streamlane::{
+    Streams,
     config::StartFrom,
     consumer::ConsumerBuilder,
     testing::{PrivateServer, eventually},
@@ -91,4 +92,12 @@ pub(crate) fn wait_for_replicas(primary: &PrivateServer) -> BenchResult<()> {
         return Err("the replicas do not confirm writes".into());
     }
     Ok(())
+}
+
+/// Fails unless the publishers of `streams` wait for this many replicas.
+pub(crate) fn check_in_sync(streams: &Streams, count: u32) -> BenchResult<()> {
+    match &streams.health().replicas[..] {
+        [primary] if primary.in_sync == count => Ok(()),
+        other => Err(format!("expected {count} replicas in sync, but found {other:?}").into()),
+    }
 }
