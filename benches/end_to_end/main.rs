@@ -29,6 +29,7 @@ mod latency;
 mod latest;
 mod load;
 mod machine;
+mod markers;
 mod meter;
 mod options;
 mod outage;
@@ -102,6 +103,7 @@ const GROUPS: &[fn(&Bench) -> BenchResult<()>] = &[
     outage::measure,
     holds::measure,
     latest::measure,
+    markers::measure,
     persistence::measure,
     durable::measure,
     replicas::measure,

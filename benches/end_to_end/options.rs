@@ -33,7 +33,7 @@ Groups for --only:
   publishing       'one publisher:' 'shared publisher:' buffered: enqueue: outage: 'full topics:' packed: durable:
                    replicas: bulk:
   consuming        drain: group: polling: JSON: read-ahead: lanes: large: workers: spin: 'slow jobs:' requests:
-  state            transactions: wallet timers: positions: latest:
+  state            transactions: wallet timers: positions: latest: markers:
   operations       pauses: holds: persistence: 'round trips:' scale: fleet: idle: renewals: cluster:
 
 Set STREAMLANE_TEST_SERVER to use a server other than `redis-server`.";
