@@ -1,24 +1,21 @@
-//! Checks the guide against the library: log events, the names of settings, the architecture page, the tutorial and
-//! the page about formats.
+//! Checks the guide against the library: the names of settings, the architecture page, the tutorial and the page about
+//! formats.
 
 use std::{
     collections::BTreeSet,
     env, fs,
     path::{Path, PathBuf},
     process::Command,
-    sync::mpsc,
+    sync::{LazyLock, mpsc},
     time::Duration,
 };
 
 use streamlane::{Record, Settings, Streams, config::TopicSettings, testing::PrivateServer};
+use syn::{ImplItem, ItemImpl, ItemTrait, TraitItem, Type, visit::Visit};
 
 const ARCHITECTURE: &str = include_str!("../../.github/ARCHITECTURE.md");
 const FORMATS: &str = include_str!("../../src/docs/formats.md");
 const IMPORT: &str = include_str!("../../src/config/redis_events/import.md");
-const LOG_EVENTS: &str = include_str!("../../src/base/log_events.md");
-
-/// Calls whose message, including its event name, is formatted elsewhere.
-const PREFORMATTED: [&str; 1] = [r#"log::warn!("{warning}")"#];
 
 /// Returns the path and contents of every file in `src` with the extension `kind`.
 pub(crate) fn sources(kind: &str) -> Vec<(PathBuf, String)> {
@@ -34,92 +31,6 @@ pub(crate) fn sources(kind: &str) -> Vec<(PathBuf, String)> {
     }
 
     files
-}
-
-fn event_names(code: &str) -> impl Iterator<Item = &str> {
-    code.split("event=")
-        .skip(1)
-        .filter_map(|rest| {
-            rest.split(|c: char| !c.is_alphanumeric() && c != '_')
-                .next()
-        })
-        .filter(|name| !name.is_empty())
-}
-
-fn events_in_source() -> BTreeSet<String> {
-    sources("rs")
-        .iter()
-        .flat_map(|(_, code)| event_names(code))
-        .map(String::from)
-        .collect()
-}
-
-fn documented_events() -> BTreeSet<String> {
-    LOG_EVENTS
-        .lines()
-        .filter_map(|line| line.strip_prefix("| `")?.split('`').next())
-        .map(String::from)
-        .collect()
-}
-
-/// Returns the macro call at the start of `code`, up to its closing parenthesis.
-fn macro_call(code: &str) -> &str {
-    let mut depth = 0;
-    let mut in_string = false;
-    let mut chars = code.char_indices();
-    while let Some((index, c)) = chars.next() {
-        match c {
-            '\\' => _ = chars.next(),
-            '"' => in_string = !in_string,
-            _ if in_string => {}
-            '(' => depth += 1,
-            ')' if depth == 1 => return &code[..=index],
-            ')' => depth -= 1,
-            _ => {}
-        }
-    }
-    panic!("unterminated macro call: {code:.80}");
-}
-
-#[test]
-fn every_event_is_documented() {
-    let missing = &events_in_source() - &documented_events();
-    assert!(missing.is_empty(), "add to log_events.md: {missing:?}");
-}
-
-#[test]
-fn every_documented_event_exists() {
-    let stale = &documented_events() - &events_in_source();
-    assert!(stale.is_empty(), "remove from log_events.md: {stale:?}");
-}
-
-#[test]
-fn every_warning_and_error_has_an_event_name() {
-    let mut calls = 0;
-    let mut unnamed = Vec::new();
-    for (path, code) in sources("rs") {
-        for name in [
-            "log::warn!(",
-            "log::error!(",
-            "log::warn_throttled!(",
-            "log::error_throttled!(",
-            "log::throttled!(",
-        ] {
-            for (start, _) in code.match_indices(name) {
-                calls += 1;
-                let call = macro_call(&code[start..]);
-                if call.ends_with("$($args)+)") || call.contains("Level::Info") {
-                    continue; // The definition of another log macro, or no warning.
-                }
-                if event_names(call).next().is_none() && !PREFORMATTED.contains(&call) {
-                    let line = code[..=start].lines().count();
-                    unnamed.push(format!("{}:{line}", path.display()));
-                }
-            }
-        }
-    }
-    assert!(calls > 50, "found only {calls} log calls");
-    assert!(unnamed.is_empty(), "no event name: {unnamed:#?}");
 }
 
 #[test]
@@ -190,38 +101,54 @@ fn architecture_page_names_only_existing_files() {
     }
 }
 
-/// Returns whether an `impl` or `trait` block for `owner` declares `method`. Relies on rustfmt's indentation.
-fn declares_method(code: &str, owner: &str, method: &str) -> bool {
-    let mut is_in_block = false;
-    for line in code.lines() {
-        let words: Vec<_> = line
-            .split(|c: char| !c.is_alphanumeric() && c != '_')
-            .collect();
-        if line.starts_with("impl") || (line.starts_with("pub") && words.contains(&"trait")) {
-            is_in_block = words.contains(&owner);
-        } else if line == "}" {
-            is_in_block = false;
-        } else if is_in_block && words.windows(2).any(|pair| pair == ["fn", method]) {
-            return true;
+/// Collects `Owner::method` for each method of an `impl` block or a trait.
+#[derive(Default)]
+struct Methods(BTreeSet<String>);
+
+impl Visit<'_> for Methods {
+    fn visit_item_impl(&mut self, block: &ItemImpl) {
+        let Type::Path(owner) = &*block.self_ty else {
+            return;
+        };
+        let owner = &owner.path.segments.last().unwrap().ident;
+        for item in &block.items {
+            if let ImplItem::Fn(method) = item {
+                self.0.insert(format!("{owner}::{}", method.sig.ident));
+            }
         }
     }
-    false
+
+    fn visit_item_trait(&mut self, owner: &ItemTrait) {
+        for item in &owner.items {
+            if let TraitItem::Fn(method) = item {
+                self.0
+                    .insert(format!("{}::{}", owner.ident, method.sig.ident));
+            }
+        }
+    }
+}
+
+/// Returns whether `src` declares the method `name`, such as `Publisher::send`. It can be private.
+fn is_method(name: &str) -> bool {
+    static METHODS: LazyLock<Methods> = LazyLock::new(|| {
+        let mut methods = Methods::default();
+        for (_, code) in sources("rs") {
+            methods.visit_file(&syn::parse_file(&code).unwrap());
+        }
+        methods
+    });
+    METHODS.0.contains(name)
 }
 
 #[test]
 fn architecture_page_names_only_existing_methods() {
-    let files = sources("rs");
     let mentioned: Vec<_> = code_spans(ARCHITECTURE)
-        .filter(|span| span.starts_with(char::is_uppercase))
-        .filter_map(|span| span.split_once("::"))
+        .filter(|span| span.starts_with(char::is_uppercase) && span.contains("::"))
         .collect();
     assert!(mentioned.len() > 15, "{mentioned:?}");
 
-    for (owner, method) in mentioned {
-        let exists = files
-            .iter()
-            .any(|(_, code)| code.contains(owner) && declares_method(code, owner, method));
-        assert!(exists, "{owner}::{method} does not exist");
+    for name in mentioned {
+        assert!(is_method(name), "{name} does not exist");
     }
 }
 
@@ -243,8 +170,8 @@ fn migration_tables_map_to_existing_names() {
     assert!(names.len() > 100, "{names:?}");
 
     let exists = |name: &str| {
-        if let Some((owner, method)) = name.split_once("::") {
-            return in_source(&|code| code.contains(owner) && declares_method(code, owner, method));
+        if name.contains("::") {
+            return is_method(name);
         }
 
         // The help of each command has an example.

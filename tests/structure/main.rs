@@ -4,4 +4,5 @@
 mod api;
 mod docs;
 mod layers;
+mod log_events;
 mod source_tree;
