@@ -46,8 +46,8 @@ impl PositionValue {
 
 /// The number of entries ever added to the stream up to a position.
 ///
-/// Stored as `<id> <n>` in field `<partition>:ordinal` of the position metadata. Valid only while
-/// `id` equals the stored position.
+/// Stored as `<id> <n>` in field `<partition>:ordinal` of the position metadata, or of a group's checkpoints. It is
+/// exact only for `id`, which can be older than the position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Ordinal {
     pub(crate) id: StreamId,

@@ -1,14 +1,14 @@
 //! Decides when a group's `entries-read` is the ordinal of its last delivered entry.
 //!
-//! The counter is too low after unread entries are trimmed, and a failover of Redis 7.0 leaves it stale. It counts in
-//! these cases:
+//! The counter is too low after unread entries are trimmed, and a failover of Redis 7.0 leaves it stale. It is trusted
+//! as follows:
 //!
-//! | Case | Method | Used by |
+//! | Rule | Method | Used by |
 //! |---|---|---|
-//! | It has advanced beyond the ordinal that a checkpoint stored | `ordinal_since` | Admin, health |
-//! | No entry was removed from the stream | `ordinal_in_complete` | Lag only, in admin and health |
+//! | If it has advanced beyond the ordinal that a checkpoint stored | `ordinal_since` | Admin, health |
+//! | If no entry was removed from the stream | `ordinal_in_complete` | Lag only, in admin and health |
 //! | Only its increase, if no unread entry was trimmed meanwhile | `anchor` | Health, which has an earlier sample |
-//! | The group has read the whole stream | `stream` | Health |
+//! | If the group has read the whole stream | `stream` | Health |
 //! | Always, as an estimate | `estimate_delivered`, `estimate_processed` | Retention |
 //!
 //! `consumer/queue/checkpoint.lua` applies the first rule on the server, and corrects the counter.
@@ -64,7 +64,7 @@ impl GroupSample {
         self.read.filter(|_| stream.removed == 0)
     }
 
-    /// Returns the unchecked number of delivered entries. A number that is too low overstates the backlog. It cannot
+    /// Returns the unchecked number of delivered entries. A wrong number misstates the backlog. It cannot
     /// delete an unprocessed message, because IDs bound each deletion.
     pub(crate) fn estimate_delivered(&self) -> Option<u64> {
         self.read

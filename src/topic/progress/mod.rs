@@ -1,7 +1,7 @@
 //! Loads the stored progress of a consumer and computes its ordinal, for retention, admin and health.
 //!
 //! An ordered consumer stores a position, and a queue uses a group. Both store an [`Ordinal`] beside it, which is valid
-//! for one ID. `group` has the only rules for a group's `entries-read`.
+//! for one ID. `group` decides when to trust a group's `entries-read`.
 
 // Only `admin` loads a consumer's progress in all partitions. A build with it still finds unused code.
 #![cfg_attr(not(feature = "admin"), allow(dead_code))]

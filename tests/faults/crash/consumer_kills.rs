@@ -93,7 +93,7 @@ fn each_consumer_has_at_most_one_connection_for_positions_and_resets() {
     let flushers = count(&clients, "positions:");
     assert!((1..=2).contains(&flushers), "{clients}");
 
-    // No further connection commits positions or polls for resets.
+    // No connection has another role.
     let others = [
         "credit:", "delays:", "leases:", "pub:", "sampler:", "topics:", "wakeups:",
     ];

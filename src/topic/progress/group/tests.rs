@@ -174,6 +174,27 @@ fn entries_read_counts_only_if_a_stored_ordinal_or_a_complete_stream_confirms_it
 }
 
 #[test]
+fn stored_ordinal_overrides_the_previous_anchor() {
+    // Columns: the ID of both, and the group's ordinal without and with the stored one.
+    for (ms, without, with) in [(4, 3, 5), (2, 8, 7)] {
+        let stored = Ordinal {
+            id: id(ms),
+            entries: 5,
+        };
+        let last = LagAnchor {
+            id: id(ms),
+            ordinal: 3,
+            read: Some(2),
+        };
+        let found = [None, Some(stored)].map(|stored| {
+            let anchor = group(4, 7).anchor(&stream(1, 10, 10, 10), stored, Some(last));
+            anchor.unwrap().ordinal
+        });
+        assert_eq!(found, [without, with], "{ms}");
+    }
+}
+
+#[test]
 fn only_a_group_at_the_last_entry_gives_the_counters_of_its_stream() {
     // Columns: last delivered ID, `entries-read`, whether `lag` is 0, length, added and removed entries.
     let rows = [
