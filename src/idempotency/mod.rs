@@ -27,7 +27,7 @@ use crate::{
             self,
             lock::{Lock, RELEASE_LOCK},
         },
-        repeat_until,
+        retry_until,
         scripts::{EvalMode, scripts, with_eval_fallback},
     },
     publisher::{check_marker, check_ttl},
@@ -305,7 +305,7 @@ impl Claim {
         };
 
         // The script is safe to repeat, and the work would run again after an error.
-        let reply = repeat_until(deadline, Error::is_retryable, |_, later| later, attempt)?;
+        let reply = retry_until(deadline, Error::is_retryable, |_, later| later, attempt)?;
 
         Ok(match reply {
             Value::Int(WAS_HELD) => Completion::InTime,

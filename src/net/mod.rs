@@ -62,7 +62,7 @@ pub(crate) use self::{
     replicas::{Evidence, REPLICA_POLL_INTERVAL, Refusal, ReplicaSet, ReplicationReport},
     routing::{
         Dialer, IN_SYNC, IN_SYNC_THEN_MORE, RedirectState, Target, TopologyProblem,
-        follow_redirects, is_redirect, repeat_until, retry_write,
+        follow_redirects, is_redirect, retry_until, retry_write,
     },
     transport::{DialTicket, Interrupt, MIN_UPLOAD_BYTES, STOP, signals},
 };

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     base::Deadline,
     error::{Error, ErrorKind, Outcome, Result},
-    net::{RedirectState, is_redirect, repeat_until},
+    net::{RedirectState, is_redirect, retry_until},
 };
 
 /// Publishes to one topic, for one caller at a time.
@@ -147,7 +147,7 @@ impl TopicWriter {
         mut attempt: impl FnMut(&mut Self) -> Result<T>,
     ) -> Result<T> {
         let merge = |earlier, later| merge_errors(earlier, later, deadline);
-        repeat_until(deadline, Error::is_outage, merge, || attempt(self))
+        retry_until(deadline, Error::is_outage, merge, || attempt(self))
     }
 
     /// Publishes messages in order and appends one result for each to `results`.

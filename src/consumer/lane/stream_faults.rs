@@ -20,7 +20,7 @@ pub(crate) fn report_history_change(
     lost: Option<StreamId>,
     resumes_after: StreamId,
 ) {
-    let spec = &control.spec();
+    let spec = control.spec();
     // A lost retry is not a lost message, because its acknowledgement was lost with it.
     let Some((position, partition)) = lost.zip(spec.id.partition()) else {
         log::info!("the server changed, messages may be redelivered ({control})");
@@ -54,7 +54,7 @@ pub(crate) fn position_ahead_error(control: &Control, position: StreamId, last: 
     };
     let description = format!(
         "the stored position {position} is ahead of the stream (last ID {last}) and does not belong \
-             to it, so nothing would be read; {remedy}",
+         to it, so nothing would be read; {remedy}",
     );
     let operation = "resume from the stored position";
 

@@ -2,7 +2,7 @@
 //!
 //! - `target`: the handle that the rest of the crate uses.
 //! - `dialer`: connects in the background for a caller with a short timeout.
-//! - `redirect`: retries after `MOVED`, `ASK` and similar replies.
+//! - `redirect`: retries until a deadline, such as after `MOVED` or `ASK`.
 //! - `router`: detects the kind of deployment and delegates to the modules below.
 //! - `survey`: queries several servers at once. Each reply is a `view`, which identifies a deployment.
 //! - `monitor`: polls the configured hosts with `sentinel` or `replication` to select the primary.
@@ -40,6 +40,6 @@ pub(crate) use self::{
     dialer::Dialer,
     key_router::NODE_OF,
     monitor::TopologyProblem,
-    redirect::{RedirectState, follow_redirects, is_redirect, repeat_until, retry_write},
+    redirect::{RedirectState, follow_redirects, is_redirect, retry_until, retry_write},
     target::Target,
 };

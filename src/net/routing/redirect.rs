@@ -47,15 +47,15 @@ pub(crate) fn retry_write<T>(
     let lacks_replicas =
         |e: &Error| e.server_code() == Some("NOREPLICAS") && e.outcome() == Outcome::NotApplied;
     let attempt = || follow_redirects(target, deadline, &mut write);
-    repeat_until(deadline, lacks_replicas, |_, later| later, attempt)
+    retry_until(deadline, lacks_replicas, |_, later| later, attempt)
 }
 
-/// Repeats `attempt` with backoff while `may_repeat` accepts its error, until the deadline. `merge` combines the error
+/// Retries `attempt` with backoff while `may_retry` accepts its error, until the deadline. `merge` combines the error
 /// of the earlier attempts with that of a later one.
 #[inline]
-pub(crate) fn repeat_until<T>(
+pub(crate) fn retry_until<T>(
     deadline: Deadline,
-    may_repeat: impl Fn(&Error) -> bool,
+    may_retry: impl Fn(&Error) -> bool,
     merge: impl Fn(Error, Error) -> Error,
     mut attempt: impl FnMut() -> Result<T>,
 ) -> Result<T> {
@@ -66,7 +66,7 @@ pub(crate) fn repeat_until<T>(
             Err(e) => e,
             done => return done,
         };
-        let is_over = !may_repeat(&e) || !retries.back_off(&e, deadline);
+        let is_over = !may_retry(&e) || !retries.back_off(&e, deadline);
         let e = match earlier {
             Some(earlier) => merge(earlier, e),
             None => e,
