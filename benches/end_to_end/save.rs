@@ -63,7 +63,7 @@ fn command_line(args: &[String]) -> String {
     words.join(" ")
 }
 
-/// Puts `run` in place of the earlier run that has the same command or contains its first table, or else at the end.
+/// Puts `run` in place of the earlier run that has the same command, or else its first table, or else at the end.
 fn replace_run(results: &str, run: &str) -> BenchResult<String> {
     let title = run.lines().find(|line| line.starts_with("**"));
     let title = title.ok_or("no benchmark matches, so nothing was saved")?;
@@ -76,10 +76,11 @@ fn replace_run(results: &str, run: &str) -> BenchResult<String> {
         }
     }
 
-    let is_replaced =
-        |earlier: &str| earlier.lines().next() == run.lines().next() || earlier.contains(title);
-    match runs.iter_mut().find(|earlier| is_replaced(earlier)) {
-        Some(earlier) => run.clone_into(earlier),
+    let has_command = |earlier: &String| earlier.lines().next() == run.lines().next();
+    let has_table = |earlier: &String| earlier.contains(title);
+    let replaced = runs.iter().position(has_command);
+    match replaced.or_else(|| runs.iter().position(has_table)) {
+        Some(index) => run.clone_into(&mut runs[index]),
         None => runs.push(run.into()),
     }
 
