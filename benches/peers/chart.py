@@ -14,7 +14,7 @@ from chart_files import print_to_chart
 TITLE = re.compile(r"\*\*drain: ([^,]+)(?=.*\btcp\b)(?=.* 100 B).*batches of 1000\*\*", re.I)
 ROW = re.compile(r"\| ([^|]+) \| ([\d.]+)")
 NATS = re.compile(r"nats-server \S+")
-LABEL_WIDTH, PANEL_WIDTH, BAR_WIDTH, ROW_HEIGHT, TOP = 220, 220, 165, 26, 100
+LABEL_WIDTH, PLOT_WIDTH, VALUE_WIDTH, ROW_HEIGHT, TOP = 220, 660, 55, 26, 100
 
 
 def parse(lines):
@@ -39,8 +39,9 @@ def text(x, y, content, size=13, anchor="start", bold=False):
 def draw(servers, nats):
     first = next(iter(servers.values()))
     clients = sorted(first, key=first.get, reverse=True)
-    scale = BAR_WIDTH / max(max(table.values()) for table in servers.values())
-    width = LABEL_WIDTH + PANEL_WIDTH * max(len(servers), 3)
+    panel_width = PLOT_WIDTH // len(servers)
+    scale = (panel_width - VALUE_WIDTH) / max(max(table.values()) for table in servers.values())
+    width = LABEL_WIDTH + PLOT_WIDTH
     height = TOP + ROW_HEIGHT * len(clients) + (36 if nats else 12)
 
     print(f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" '
@@ -49,13 +50,13 @@ def draw(servers, nats):
     text(16, 30, "Read throughput, in million messages per second", size=17, bold=True)
     text(16, 52, "100-byte messages, batches of 1,000, loopback TCP. Higher is better.")
     for column, server in enumerate(servers):
-        text(LABEL_WIDTH + column * PANEL_WIDTH, TOP - 12, server, bold=True)
+        text(LABEL_WIDTH + column * panel_width, TOP - 12, server, bold=True)
     for row, client in enumerate(clients):
         y = TOP + row * ROW_HEIGHT
         color = "#0969da" if client.startswith("streamlane") else "#afb8c1"
         text(LABEL_WIDTH - 12, y + 14, client, anchor="end")
         for column, table in enumerate(servers.values()):
-            x, length = LABEL_WIDTH + column * PANEL_WIDTH, table[client] * scale
+            x, length = LABEL_WIDTH + column * panel_width, table[client] * scale
             print(f'<rect x="{x}" y="{y}" width="{length:.1f}" height="18" fill="{color}"/>')
             text(x + length + 6, y + 14, f"{table[client] / 1000:.2f}")
     if nats:

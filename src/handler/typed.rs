@@ -136,8 +136,8 @@ pub fn typed_owned<T: MessageType>(
 /// Like [`typed`], for [`batch_handler_factory`](crate::consumer::ConsumerBuilder::batch_handler_factory). `values[i]` is decoded from
 /// `batch.get(i)`.
 ///
-/// Bodies are decoded sequentially on the lane's thread before `handle` is called. A small
-/// document takes about 0.5 µs, less than passing it to another thread would.
+/// Bodies are decoded sequentially on the lane's thread before `handle` is called, because passing a small
+/// document to another thread would take longer than decoding it.
 ///
 /// A message that has another type, fails to decode or is [`malformed`](crate::Message::malformed) does not affect
 /// the others. The batch ends before it, the consumer's error policy applies to that message alone,

@@ -247,8 +247,8 @@ impl Forwarder {
 
     /// Sets the TTL of dedupe markers, rounded up to milliseconds. Default: 7 days.
     ///
-    /// Each forwarded message keeps a marker of about 167 bytes on the target server for that long. At 100 messages per
-    /// second, **the default needs 10 GB**.
+    /// Each forwarded message keeps a marker on the target server for that long, so **the default can need gigabytes**.
+    /// See [sizing the server](crate::guide::retention#sizing-the-server).
     ///
     /// It should exceed twice the longest lag of a source. A message below the mark that has no marker fails with
     /// [`ErrorKind::OutOfOrder`], unless it is older than half of `ttl`. It then counts as forwarded, with a warning.
