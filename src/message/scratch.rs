@@ -1,7 +1,7 @@
 //! Buffers for JSON encoding and decoding.
 //!
 //! Bodies are copied before decoding, because in-place parsing would corrupt the arena for
-//! redelivery. The copy costs about 1% of the parse.
+//! redelivery. The copy costs much less than the parse.
 
 use std::{
     any::type_name, cell::Cell, error::Error as StdError, fmt, marker::PhantomData, mem, ops::Range,

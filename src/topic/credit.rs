@@ -4,8 +4,8 @@
 //! credit with a small part of the remaining room. Processes do not coordinate, so the backlog can exceed its limit
 //! by the sum of their credit.
 //!
-//! Such a soft limit costs memory, but no messages. An exact one would need a script, which costs the server three to
-//! five times as much as `XADD`.
+//! Such a soft limit costs memory, but no messages. An exact one would need a script, which costs the server several
+//! times as much as `XADD`.
 
 use std::{
     sync::{

@@ -6,7 +6,7 @@
 //! `STREAMLANE_FAULTS` is the total number of faults of the six tests, which use short timeouts. With
 //! `STREAMLANE_FAULT_SECONDS`, they run for that time with the default timeouts instead.
 //! `STREAMLANE_SEED` repeats the order, targets and durations of the faults, but not the scheduling of
-//! threads. Each test prints its row of the table in `tests/faults/README.md`.
+//! threads. Each test prints a row that `tests/faults/README.md` describes.
 
 mod bank;
 mod deployment;
