@@ -4,7 +4,7 @@
 //! `<row>::<mode>`. A row lists its exceptions, and their cells have no test.
 //!
 //! `.ci/test` runs a representative set of modes. It skips the submodule `extra`, which holds the others.
-//! `.ci/run` runs all modes.
+//! `.ci/run` adds the modes that do not combine others, and `.ci/extended soak` runs them all.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
