@@ -198,7 +198,7 @@ impl Options {
 
     pub(crate) fn wants(&self, title: &str, label: &str) -> bool {
         // Only a group's name ends in a colon, or `persistence:` would also select `durable: no persistence`.
-        let separator = if title.contains(':') { "," } else { ":" };
+        let separator = if title.contains(':') { ";" } else { ":" };
         let name = format!("{title}{separator} {label}");
         self.only.as_ref().is_none_or(|text| name.contains(text))
     }

@@ -55,7 +55,7 @@ pub(crate) struct Alter {
     /// Age limit, such as 7d, or `none`; enforced by running publishers and consumers
     #[arg(long, value_name = "DURATION", value_parser = parse_age_limit)]
     retention: Option<AgeLimit>,
-    /// Fraction of --max-len at which the age limit also deletes unprocessed messages
+    /// With `drop_oldest`, the fraction of --max-len at which the age limit also deletes unprocessed messages
     #[arg(long, value_name = "FRACTION", value_parser = parse_fraction)]
     clamp_release_threshold: Option<f64>,
     /// Keep the latest message of each key; repeating `true` with --discard accepts the loss of messages that were not recorded
