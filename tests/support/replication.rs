@@ -99,7 +99,20 @@ impl Replicated {
             link,
         };
         pair.catch_up();
+        pair.wait_for_acknowledgement();
         pair
+    }
+
+    /// A client counts a replica as in sync only once it has acknowledged data. Unless `WAIT` asks for that, it can take
+    /// a second, so the speed of a test would decide whether its publishes wait.
+    fn wait_for_acknowledgement(&self) {
+        let mut client = self.primary.client().unwrap();
+        client.command(&["INCR", "replicated"]).unwrap();
+        wait_until("the replica's acknowledgement", || {
+            let _ = client.command(&["WAIT", "1", "100"]); // A test can disable the command.
+            let info = client.command(&["INFO", "replication"]).unwrap().text();
+            info.contains(",state=online,") && !info.contains(",offset=0,")
+        });
     }
 
     /// Holds back replication until [`catch_up`](Self::catch_up).

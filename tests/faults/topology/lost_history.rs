@@ -689,7 +689,8 @@ fn publisher_reports_a_lost_tail() {
     for_each("published", &CONSUMERS[..1], |deployment| {
         let settings =
             settings(&deployment.address.url(), &deployment.topic, 1).topic_refresh(SECOND);
-        let streams = Streams::open(settings).unwrap();
+        let unreplicated = settings.topic(&deployment.topic).wait_for_replicas(0);
+        let streams = Streams::open(settings.with_topic(&deployment.topic, unreplicated)).unwrap();
         let publisher = streams.publisher(&deployment.topic).unwrap();
 
         // IDs ahead of the clock put the lost message and the next one in the same sampling period.

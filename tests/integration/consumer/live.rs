@@ -206,7 +206,9 @@ fn reader_continues_after_the_server_loses_its_data() {
 fn reader_reports_messages_that_a_failover_lost() {
     let pair = Replicated::start();
     let url = host_list([&pair.primary, &pair.replica]);
-    let writer = open(&pair.primary.url(), "t", 1);
+    let settings = settings(&pair.primary.url(), "t", 1);
+    let unreplicated = settings.topic("t").wait_for_replicas(0);
+    let writer = Streams::open(settings.with_topic("t", unreplicated)).unwrap();
     publish(&writer, "t", 0..1);
     let viewer = Streams::connect(url).unwrap();
     let Recording {

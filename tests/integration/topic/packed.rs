@@ -1211,7 +1211,7 @@ fn failover_is_reported_only_if_it_loses_an_entry() {
         let settings = Settings::default().url(host_list([&pair.primary, &pair.replica]));
         let settings = settings
             .topic_refresh(SHORT)
-            .with_topic(&topic, of_format(Packed));
+            .with_topic(&topic, of_format(Packed).wait_for_replicas(0));
         let writer = Streams::open(settings.clone()).unwrap();
         let reader = Streams::open(settings).unwrap();
         let _publisher = writer.publisher(&topic).unwrap();

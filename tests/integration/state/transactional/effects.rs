@@ -374,6 +374,8 @@ fn commit_waits_for_the_replicas_of_an_output_topic() {
     let pair = Replicated::start();
     let durable = TopicSettings::default().partitions(1).wait_for_replicas(1);
     let settings = Bank::settings(&pair.primary.url()).with_topic("audit", durable);
+    let orders = settings.topic("orders").wait_for_replicas(0); // Only the commits wait.
+    let settings = settings.with_topic("orders", orders);
     let bank = Bank::with(settings.publish_timeout(ms(500)));
     let consumer = bank.start(|m, tx| {
         tx.send("audit", &Record::new("Seen", ""))?;
