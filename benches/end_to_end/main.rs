@@ -258,7 +258,7 @@ fn run() -> BenchResult<()> {
         }
         measure(&bench)?;
     }
-    Ok(())
+    bench.options.require_match()
 }
 
 fn main() -> ExitCode {

@@ -1,6 +1,12 @@
 //! Command-line options.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use crate::{BenchResult, machine::Cores};
 
@@ -60,6 +66,8 @@ pub(crate) struct Options {
     pub(crate) lanes: Vec<u32>,
     pub(crate) fleets: Vec<usize>,
     pub(crate) only: Option<String>,
+    /// Whether `only` has selected a row. Clones share it.
+    pub(crate) has_matched: Arc<AtomicBool>,
     /// The length of a drained stream. Bodies over 512 bytes use a third of it.
     pub(crate) entries: u64,
     /// The duration of one full-speed publishing round.
@@ -92,6 +100,7 @@ impl Default for Options {
             lanes: vec![1, 4, 16, 64],
             fleets: vec![10, 40, 100],
             only: None,
+            has_matched: Arc::default(),
             entries: 300_000,
             window: Duration::from_millis(300),
             delayed_calls: 200,
@@ -200,7 +209,20 @@ impl Options {
         // Only a group's name ends in a colon, or `persistence:` would also select `durable: no persistence`.
         let separator = if title.contains(':') { ";" } else { ":" };
         let name = format!("{title}{separator} {label}");
-        self.only.as_ref().is_none_or(|text| name.contains(text))
+        let is_wanted = self.only.as_ref().is_none_or(|text| name.contains(text));
+
+        self.has_matched.fetch_or(is_wanted, Ordering::Relaxed);
+        is_wanted
+    }
+
+    /// Fails if `--only` has selected no row, for example because of a typo.
+    pub(crate) fn require_match(&self) -> BenchResult<()> {
+        match &self.only {
+            Some(text) if !self.has_matched.load(Ordering::Relaxed) => {
+                Err(format!("--only {text:?}: no benchmark matches; see --help").into())
+            }
+            _ => Ok(()),
+        }
     }
 }
 
