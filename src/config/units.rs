@@ -22,11 +22,11 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
 
 /// Parses a number of bytes, such as `4096` or `256MiB`.
 ///
-/// Returns `None` for invalid text, a size with a comma, or a fraction of the unit `B`.
+/// Returns `None` for invalid text, a size with a comma, or a decimal point in a number of single bytes.
 pub fn parse_size(text: &str) -> Option<u64> {
-    // A `ByteSize` rounds down, so `4.096B` would be 4 bytes.
-    let unit = text.trim_start_matches(|c: char| !c.is_ascii_alphabetic());
-    if text.contains('.') && unit.eq_ignore_ascii_case("B") {
+    // A `ByteSize` rounds down, so `4.096` and `4.096B` would be 4 bytes.
+    let unit = text.trim_matches(|c: char| !c.is_ascii_alphabetic());
+    if text.contains('.') && matches!(unit, "" | "B" | "b") {
         return None;
     }
     Some(text.parse::<ByteSize>().ok()?.as_u64())
