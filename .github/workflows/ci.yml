@@ -18,12 +18,12 @@ jobs:
     timeout-minutes: 90
     # .ci/run installs Debian packages, which requires root. --init reaps the processes that tests kill.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       # Installs the other Redis and Valkey versions.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: rustup component add clippy rustfmt

@@ -18,19 +18,19 @@ jobs:
         check: [soak, faults, permissions, properties, fuzz, advisories, features, macos, benchmarks, peers, package]
     # .ci/extended installs Debian packages, which requires root. --init reaps the processes that tests kill.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       # Installs the other Redis and Valkey versions.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - if: matrix.check == 'features'
         run: rustup component add clippy
       - run: bash .ci/extended ${{ matrix.check }}
       - if: failure() && matrix.check == 'fuzz'
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: failing-inputs
           path: fuzz/artifacts

@@ -150,7 +150,7 @@ impl Bench {
     ) -> BenchResult<Self> {
         placement.for_server()?;
         let pki = options.tls.then(tls::Pki::new);
-        let builder = pki.as_ref().map(tls::Pki::server).unwrap_or_default();
+        let builder = pki.as_ref().map_or_default(tls::Pki::server);
         let builder = config.iter().copied().fold(builder, ServerBuilder::config);
         let server = builder.tcp().start()?;
         placement.for_client()?;

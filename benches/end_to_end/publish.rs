@@ -64,7 +64,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         let once = publisher.dedicated();
         let mut ids = 0_u64..;
         cases.push(single(bench, "dedicated, dedupe id", move || {
-            let id = ids.next().map(u64::to_be_bytes).unwrap_or_default();
+            let id = ids.next().map_or_default(u64::to_be_bytes);
             let m = Record::new(TYPE, body).key(KEY);
             once.send(&m.dedupe([id, body.len().to_be_bytes()].concat(), MARKER_TTL))
                 .map(StreamId::from)

@@ -79,10 +79,8 @@ fn main() -> ExitCode {
 
 /// Prints the counts and returns `false` if any path regressed.
 fn count(args: &[&str]) -> BenchResult<bool> {
-    // Cargo reveals the profile only through the path: `target/PROFILE/deps/NAME`.
-    let executable = env::current_exe()?;
-    let profile = executable.ancestors().nth(2);
-    if !profile.is_some_and(|dir| dir.ends_with("instructions")) {
+    // Cargo reveals the profile only through the name of a directory in the path.
+    if !env::current_exe()?.iter().any(|dir| dir == "instructions") {
         return Err("the expected counts need `--profile instructions`".into());
     }
 

@@ -8,7 +8,6 @@
 
 use std::{
     cell::Cell,
-    convert::Infallible,
     fmt,
     sync::Arc,
     time::{Duration, Instant},
@@ -74,13 +73,13 @@ impl NextStep {
 /// Owned by a thread or task; dropping it signals the exit.
 #[derive(Debug)]
 pub(crate) struct ExitGuard(
-    #[expect(dead_code, reason = "only dropped, to disconnect the channel")] Sender<Infallible>,
+    #[expect(dead_code, reason = "only dropped, to disconnect the channel")] Sender<!>,
 );
 
 /// Detects a thread's exit, even by panic: the channel disconnects when the thread drops its
 /// [`ExitGuard`].
 #[derive(Clone, Debug)]
-pub(crate) struct ExitSignal(Receiver<Infallible>);
+pub(crate) struct ExitSignal(Receiver<!>);
 
 pub(crate) fn exit_signal() -> (ExitGuard, ExitSignal) {
     let (sender, receiver) = bounded(0);

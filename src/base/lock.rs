@@ -16,8 +16,8 @@ use std::{
 use super::clock;
 
 /// For a lock that is held during a request or a handler call. It is fair and has a timed wait, but it yields.
-pub(crate) type SlowMutex<T> = parking_lot::Mutex<T>;
-pub(crate) type SlowMutexGuard<'a, T> = parking_lot::MutexGuard<'a, T>;
+pub(crate) type SlowMutex<T> = parking_lot::FairMutex<T>;
+pub(crate) type SlowMutexGuard<'a, T> = parking_lot::FairMutexGuard<'a, T>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Mutex<T>(sync::Mutex<T>);

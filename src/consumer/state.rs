@@ -178,7 +178,7 @@ impl ConsumerState {
             && self.table.uncommitted(partition).is_some()
         {
             let error = self.env.counters.commit_error();
-            status.commit_cause = error.as_ref().map(Cause::of).unwrap_or_default();
+            status.commit_cause = error.as_ref().map_or_default(Cause::of);
             status.commit_error = error.map(|e| Escaped(e).to_string());
         }
 

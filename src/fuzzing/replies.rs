@@ -15,7 +15,7 @@ use crate::{
 fn from_lines(data: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     for line in data.split_inclusive(|b| *b == b'\n') {
-        let line = line.strip_suffix(b"\n").unwrap_or(line);
+        let line = line.trim_suffix(b"\n");
         match line.strip_prefix(b"\"") {
             Some(text) => resp::arg(&mut out, text),
             None => out.extend([line, b"\r\n"].concat()),

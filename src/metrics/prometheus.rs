@@ -102,7 +102,7 @@ pub(super) fn to_text(collector: impl Collector) -> String {
     let _ = text::encode_registry(&mut open_metrics, &registry);
     let counters: BTreeSet<_> = open_metrics
         .lines()
-        .filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter"))
+        .filter_map(|line| line.strip_circumfix("# TYPE ", " counter"))
         .collect();
     for line in open_metrics.split_inclusive('\n') {
         match line.strip_prefix("# ").and_then(|l| l.split(' ').nth(1)) {

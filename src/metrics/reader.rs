@@ -201,7 +201,7 @@ impl Emitter<'_> {
     fn emit(&mut self, labels: &[&str], value: Value<'_>) {
         debug_assert_eq!(labels.len(), self.instrument.labels.len());
         let names = self.instrument.labels.iter().copied();
-        let labels: SmallVec<[_; 4]> = names.zip(labels.iter().copied()).collect();
+        let labels: SmallVec<_, 4> = names.zip(labels.iter().copied()).collect();
         (self.visitor)(&Sample {
             instrument: self.instrument,
             labels: &labels,

@@ -1,6 +1,6 @@
 //! Waits until a connection's writes have reached replicas (`WAIT`) or disk (`WAITAOF`).
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt::NumBuffer, sync::Arc, time::Duration};
 
 use redis::Value;
 
@@ -131,8 +131,12 @@ pub(crate) fn replicas_of_node(c: &mut Connection, key: &str, timeout: Duration)
 
 /// Appends a `WAIT`.
 pub(super) fn encode_wait(out: &mut Vec<u8>, replicas: u32, time: Duration) {
-    let mut count = itoa::Buffer::new();
-    encode_command(out, &[b"WAIT", count.format(replicas).as_bytes()], time);
+    let mut digits = NumBuffer::new();
+    encode_command(
+        out,
+        &[b"WAIT", replicas.format_into(&mut digits).as_bytes()],
+        time,
+    );
 }
 
 fn encode_command(out: &mut Vec<u8>, args: &[&[u8]], time: Duration) {
@@ -311,8 +315,12 @@ fn encode_step(
         }
         (WaitStep::Replicas(n), _) => encode_wait(out, n, time),
         (WaitStep::Disks(n), _) => {
-            let mut count = itoa::Buffer::new();
-            encode_command(out, &[b"WAITAOF", b"1", count.format(n).as_bytes()], time);
+            let mut digits = NumBuffer::new();
+            encode_command(
+                out,
+                &[b"WAITAOF", b"1", n.format_into(&mut digits).as_bytes()],
+                time,
+            );
         }
     }
 }

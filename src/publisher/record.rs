@@ -40,7 +40,7 @@ pub struct Record<'a> {
     pub(crate) body: Body<'a>,
     pub(crate) correlation_id: Cow<'a, [u8]>,
     pub(crate) traceparent: Option<Cow<'a, [u8]>>,
-    /// The first headers, while they are borrowed. A `SmallVec` would make `'a` invariant.
+    /// The first headers, while they are borrowed. A `SmallVec` would keep `'a` borrowed until the drop.
     inline_headers: [Option<(&'a [u8], &'a [u8])>; 4],
     other_headers: Vec<[Cow<'a, [u8]>; 2]>,
     pub(crate) partition: Option<u32>,

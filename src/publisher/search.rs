@@ -188,7 +188,7 @@ fn find_tokens(
     tokens: &[u64],
     deadline: Deadline,
 ) -> Result<TokenPage> {
-    let end = end.map(|id| id.to_string()).unwrap_or_default();
+    let end = end.map_or_default(|id| id.to_string());
     let args = (bound.to_string(), from.to_string(), end, tokens);
     let (searched, end, has_deletions, entries): (String, String, bool, Vec<Vec<String>>) =
         FIND_TOKENS.invoke(connection, stream, args, deadline)?;

@@ -69,7 +69,7 @@ impl MemoryReading {
     /// Returns the argument for a script that cannot be repeated. Without a reading, the server counts as unlimited.
     pub(crate) fn latest_argument(&self) -> String {
         let latest = *self.latest.lock();
-        encode(latest.map(|reading| reading.memory).unwrap_or_default())
+        encode(latest.map_or_default(|reading| reading.memory))
     }
 
     /// Counts the script arguments of a dead letter or retry against the latest reading.

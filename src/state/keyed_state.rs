@@ -208,7 +208,7 @@ pub struct StateReader<T> {
 impl<T: DeserializeOwned> StateReader<T> {
     pub(crate) fn new(context: &Context, state: KeyedState<T>) -> Self {
         let keys = context.keys.clone();
-        let prefix = String::from_utf8_lossy(&keys.keyed_state(state.name, b"")).into_owned();
+        let prefix = String::from_utf8_lossy_owned(keys.keyed_state(state.name, b""));
         let client = PrefixClient::new(
             context,
             "streams-state",

@@ -300,7 +300,7 @@ impl PrivateServer {
     /// Returns the server log, including earlier runs.
     pub fn log(&self) -> String {
         let bytes = fs::read(self.log_path()).unwrap_or_default();
-        String::from_utf8_lossy(&bytes).into_owned()
+        String::from_utf8_lossy_owned(bytes)
     }
 
     /// Runs `SAVE` and validates the dump with `redis-check-rdb`.
@@ -312,7 +312,7 @@ impl PrivateServer {
     pub fn check_dump(&self) -> io::Result<()> {
         self.command(&["SAVE"])?;
         let name = self.command(&["CONFIG", "GET", "dbfilename"])?;
-        let name = name.items().get(1).map(Reply::text).unwrap_or_default();
+        let name = name.items().get(1).map_or_default(Reply::text);
         let checked = Command::new(&self.binary)
             .arg0("redis-check-rdb")
             .arg(self.dir().join(name))

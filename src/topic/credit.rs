@@ -312,7 +312,7 @@ impl PartitionCredit {
 pub(crate) struct TopicId(u64);
 
 /// The topics whose messages a thread is handling. Shared, because a polled batch can be dropped on another thread.
-type HandledTopics = Arc<Mutex<SmallVec<[TopicId; 4]>>>;
+type HandledTopics = Arc<Mutex<SmallVec<TopicId, 4>>>;
 
 thread_local! {
     static HANDLED: HandledTopics = Arc::default();

@@ -4,6 +4,7 @@
 //! published messages. [`SpanHooks`] receive a [`Span`] for each publish and handler call. Without
 //! hooks, no span data is collected and no clock is read. See [tracing](crate::guide::monitoring#tracing).
 
+use std::fmt::NumBuffer;
 // `tracing_hooks` implements the hooks for the `tracing` crate.
 
 #[cfg(feature = "tracing")]
@@ -231,8 +232,8 @@ impl SpanEnd<'_> {
 
 /// OpenTelemetry defines the ID of a partition as a string.
 fn visit_partition(partition: u32, visit: &mut dyn FnMut(&'static str, SpanValue<'_>)) {
-    let mut digits = itoa::Buffer::new();
-    let id = Text::from(digits.format(partition).as_bytes());
+    let mut digits = NumBuffer::new();
+    let id = Text::from(partition.format_into(&mut digits).as_bytes());
     visit("messaging.destination.partition.id", SpanValue::Text(id));
 }
 
@@ -473,7 +474,7 @@ impl fmt::Debug for Tracing {
 /// Derives the parent and links of a batch from its `traceparent` values. Empty values are ignored.
 fn parent_and_links<'a>(
     traces: impl Iterator<Item = &'a [u8]> + Clone,
-) -> (Option<Traceparent>, SmallVec<[Traceparent; MAX_LINKS]>) {
+) -> (Option<Traceparent>, SmallVec<Traceparent, MAX_LINKS>) {
     let mut present = traces.clone().filter(|t| !t.is_empty());
     let parse = |t: &[u8]| Traceparent::parse(std::str::from_utf8(t).ok()?);
     let parent = present.next().and_then(|first| {

@@ -66,7 +66,7 @@ pub(crate) struct Entry<'a> {
 impl<'a> Entry<'a> {
     /// Returns the field names and values in write order.
     pub(crate) fn pairs(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
-        let mut pairs = SmallVec::<[(&'a [u8], &'a [u8]); 6]>::new();
+        let mut pairs = SmallVec::<(&'a [u8], &'a [u8]), 6>::new();
         self.each_pair(|name, value| pairs.push((name, value)));
         pairs.into_iter()
     }

@@ -186,7 +186,7 @@ mod tests {
             sum.update(xxh3_64(&key).to_le_bytes());
         }
         let reference = "9b4bddbee8d9e238559b3481a2b922e45376b7bcd55ff186f2bf65e8c2d52d23";
-        assert_eq!(format!("{:x}", sum.finalize()), reference);
+        assert_eq!(hex::encode(sum.finalize()), reference);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! The header that makes a message a request, and the entries of a reply stream.
 
+use std::fmt::NumBuffer;
+
 use super::{
     decimal,
     entry::Entry,
@@ -138,7 +140,10 @@ impl<'a> ReplyEntry<'a> {
             arg(name);
             arg(value);
         };
-        pair(&CALL, itoa::Buffer::new().format(self.call).as_bytes());
+        pair(
+            &CALL,
+            self.call.format_into(&mut NumBuffer::new()).as_bytes(),
+        );
         pair(&STATUS, self.status.name());
         if self.is_transactional {
             pair(&TRANSACTIONAL, b"1");

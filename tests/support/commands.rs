@@ -175,15 +175,12 @@ impl Monitor {
         let mut found = Vec::new();
         loop {
             let line = self.0.receive().unwrap().text();
-            let words: Vec<String> = line
-                .split_once("] ")
-                .map(|(_, words)| {
-                    words
-                        .split(' ')
-                        .map(|w| w.trim_matches('"').to_owned())
-                        .collect()
-                })
-                .unwrap_or_default();
+            let words: Vec<String> = line.split_once("] ").map_or_default(|(_, words)| {
+                words
+                    .split(' ')
+                    .map(|w| w.trim_matches('"').to_owned())
+                    .collect()
+            });
             if words.iter().any(|w| w == "that-is-all") {
                 return found;
             }

@@ -158,7 +158,8 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
                 let mut result = None;
                 wait_until("the receipt or a permanent error", || {
                     let error = buffered.borrow_mut().flush(SHORT).error;
-                    result = Some(receipt.wait(Duration::ZERO)).filter(|_| receipt.is_final());
+                    let waited = receipt.wait(Duration::ZERO);
+                    result = receipt.is_final().then_some(waited);
                     if result.is_none()
                         && let Some(e) = error.filter(|e| !e.is_retryable())
                     {

@@ -93,7 +93,7 @@ fn run(event: &Event, pki: Option<&Pki>, second: Duration) -> BenchResult<Round>
     let lead = second * LEAD_SECONDS;
     let duration = lead + second * event.seconds;
     let deliveries = Deliveries::new(duration);
-    let builder = pki.map(Pki::server).unwrap_or_default().tcp();
+    let builder = pki.map_or_default(Pki::server).tcp();
     let servers = Servers::start(event.topology, &builder)?;
     let mut service = Service::start(&servers, pki, &deliveries, event.has_relay)?;
     let publisher = service.publisher()?;

@@ -411,8 +411,7 @@ impl MarkStore {
         let unnamed = format!("Redis rejected a command of a message from {first} to {last}");
         let mut withheld = self
             .transaction()
-            .map(BatchTransaction::take_replies)
-            .unwrap_or_default();
+            .map_or_default(BatchTransaction::take_replies);
         let after = letters
             .into_iter()
             .chain([self.detect_errors(Some((&unnamed, first)))])
@@ -574,7 +573,7 @@ fn describe_rejections(rejections: &[Rejection], e: &Error) -> String {
     let reply = e.server_reply().unwrap_or_default();
     let name = e.operation();
     let key = e.key().unwrap_or_default();
-    let id = rejections.first().map(|r| r.message).unwrap_or_default();
+    let id = rejections.first().map_or_default(|r| r.message);
     let messages: BTreeSet<_> = rejections.iter().map(|r| r.message).collect();
     format!(
         "{} message(s) lack effects: Redis rejected {name} {key} of message {id}: {reply}",

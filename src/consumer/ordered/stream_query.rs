@@ -52,7 +52,7 @@ pub(super) struct StreamQuery {
     mode: QueryMode,
     /// The history of the connection.
     history: Option<HistoryId>,
-    commands: SmallVec<[Command; 7]>,
+    commands: SmallVec<Command, 7>,
     /// When the query was encoded, on the coarse clock.
     pub(super) began_ms: u64,
 }

@@ -72,7 +72,7 @@ mod oracle {
         };
 
         let mut fields = Vec::new();
-        for pair in values.chunks_exact(2) {
+        for pair in values.as_chunks::<2>().0 {
             fields.push((
                 text(&pair[0])?.unwrap_or_default(),
                 text(&pair[1])?.unwrap_or_default(),

@@ -51,7 +51,7 @@ const OTHER: &str = "other";
 #[derive(Debug, Default)]
 pub(crate) struct ErrorCounters {
     types: [OnceLock<&'static str>; MAX_TYPES],
-    counts: Mutex<SmallVec<[ErrorCount; MAX_TYPES]>>,
+    counts: Mutex<SmallVec<ErrorCount, MAX_TYPES>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

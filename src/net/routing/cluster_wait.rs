@@ -1,6 +1,6 @@
 //! Adapts one `WAIT` or `WAITAOF` to each cluster node, and combines their replies into one.
 
-use std::io::Write;
+use std::{fmt::NumBuffer, io::Write};
 
 use smallvec::SmallVec;
 
@@ -22,19 +22,19 @@ pub(crate) const IN_SYNC_THEN_MORE: &[u8] = b"in-sync-then-more";
 /// The reply to [`IN_SYNC`] if no node lacks an acknowledgement.
 const NONE_MISSING: &[u8] = b"*2\r\n:0\r\n:0\r\n";
 
-type Counts = SmallVec<[u64; 2]>;
+type Counts = SmallVec<u64, 2>;
 
 /// A wait as the caller has encoded it.
 pub(super) struct ClusterWait<'a> {
     command: &'a [u8],
     /// The name, the counts and the timeout.
-    args: SmallVec<[&'a [u8]; 4]>,
+    args: SmallVec<&'a [u8], 4>,
 }
 
 /// The reply to return for all nodes.
 #[derive(Default)]
 pub(super) struct WorstReply {
-    bytes: SmallVec<[u8; 64]>,
+    bytes: SmallVec<u8, 64>,
     is_unconfirmed: bool,
 }
 
@@ -69,8 +69,12 @@ impl<'a> ClusterWait<'a> {
 
         let required = link.in_sync();
         if required > 0 {
-            let mut count = itoa::Buffer::new();
-            let args = [b"WAIT", count.format(required).as_bytes(), timeout];
+            let mut digits = NumBuffer::new();
+            let args = [
+                b"WAIT",
+                required.format_into(&mut digits).as_bytes(),
+                timeout,
+            ];
             link.push_with(|out| resp::encode_command(out, &args));
         }
         required > 0

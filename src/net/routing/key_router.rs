@@ -100,7 +100,7 @@ pub(super) struct KeyRouter {
     /// Whether the pending `WAIT` is in the pipeline of its writes.
     is_wait_pipelined: bool,
     /// The links on which the pending `WAIT` has been sent behind a write.
-    pipelined_waits: SmallVec<[usize; 32]>,
+    pipelined_waits: SmallVec<usize, 32>,
     /// The caller must retry a command. Following the redirects of later ones could reorder them.
     has_returned_redirect: bool,
     /// A failure was returned, so the caller may not read the remaining replies.
@@ -388,7 +388,7 @@ impl KeyRouter {
                 self.written = link;
             }
         } else {
-            let command = SmallVec::<[u8; 64]>::from(&self.commands[command.bytes]);
+            let command = SmallVec::<u8, 64>::from(&self.commands[command.bytes]);
             self.wait(home, &command, by)?;
         }
 
@@ -415,7 +415,7 @@ impl KeyRouter {
         let pipelined = mem::take(&mut self.pipelined_waits);
         self.has_waited = !mem::take(&mut self.is_wait_pipelined);
 
-        let mut waiting = SmallVec::<[usize; 32]>::new();
+        let mut waiting = SmallVec::<usize, 32>::new();
         let mut result = Ok(());
         for link in 0..self.links.len() {
             match self.links[link].needs_wait() {
@@ -621,7 +621,7 @@ impl CommandRouter for KeyRouter {
 /// Returns the length of the first command in `bytes`, and collects its first arguments.
 fn parse_command<'a>(
     bytes: &'a [u8],
-    args: &mut SmallVec<[&'a [u8]; MAX_ROUTING_ARGS]>,
+    args: &mut SmallVec<&'a [u8], MAX_ROUTING_ARGS>,
 ) -> Option<usize> {
     let mut cursor = Cursor::new(bytes, 0);
     let Head::Array(count @ 1..) = cursor.aggregate().ok()? else {

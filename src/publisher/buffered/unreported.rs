@@ -27,7 +27,7 @@ impl Unreported {
 
 thread_local! {
     // Access fails only while the thread exits. Its reports then start where their handle's do.
-    static QUEUES: RefCell<SmallVec<[Unreported; 2]>> = RefCell::default();
+    static QUEUES: RefCell<SmallVec<Unreported, 2>> = RefCell::default();
 }
 
 /// Called before each enqueue. Only the first one after a flush takes a lock.

@@ -1,5 +1,7 @@
 //! Appends commands to a buffer in RESP format.
 
+use std::fmt::NumBuffer;
+
 /// Begins a command of `args` arguments, its name included.
 #[inline(always)]
 pub(crate) fn command(out: &mut Vec<u8>, args: usize) {
@@ -33,7 +35,7 @@ pub(crate) fn pair(out: &mut Vec<u8>, [name]: [u8; 1], value: &[u8]) {
 /// Like [`pair`], for a decimal value.
 #[inline]
 pub(crate) fn number_pair(out: &mut Vec<u8>, name: [u8; 1], n: u64) {
-    pair(out, name, itoa::Buffer::new().format(n).as_bytes());
+    pair(out, name, n.format_into(&mut NumBuffer::new()).as_bytes());
 }
 
 /// Adds the concatenation of two slices as one argument.
@@ -46,7 +48,7 @@ pub(crate) fn arg_joined(out: &mut Vec<u8>, first: &[u8], then: &[u8]) {
 
 #[inline]
 pub(crate) fn arg_number(out: &mut Vec<u8>, n: u64) {
-    arg(out, itoa::Buffer::new().format(n).as_bytes());
+    arg(out, n.format_into(&mut NumBuffer::new()).as_bytes());
 }
 
 pub(crate) fn encode_command(out: &mut Vec<u8>, args: &[&[u8]]) {
@@ -70,6 +72,6 @@ fn write_header(out: &mut Vec<u8>, tag: u8, n: usize) {
 #[inline(never)]
 fn write_long_header(out: &mut Vec<u8>, tag: u8, n: usize) {
     out.push(tag);
-    out.extend_from_slice(itoa::Buffer::new().format(n).as_bytes());
+    out.extend_from_slice(n.format_into(&mut NumBuffer::new()).as_bytes());
     out.extend_from_slice(b"\r\n");
 }

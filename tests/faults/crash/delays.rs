@@ -130,7 +130,7 @@ fn entry() {
         .open(log)
         .unwrap();
     let publisher = open(&url, PARTITIONS).publisher(TOPIC).unwrap();
-    for n in 0_u64.. {
+    for n in 0..u64::MAX {
         let body = format!("{}-{n}", process::id());
         let delay = Duration::from_millis(n * 7919 % MAX_DELAY_MS);
         let m = Record::new("T", &body).key(&body);

@@ -56,7 +56,7 @@ pub fn lease_owners(server: &PrivateServer) -> BTreeMap<u32, Vec<String>> {
             continue;
         }
 
-        for pair in fields.chunks_exact(2) {
+        for pair in fields.as_chunks::<2>().0 {
             if let Ok(p) = pair[0].parse() {
                 let claims = all.entry(p).or_default();
                 if claims.last() != Some(&pair[1]) {
@@ -85,7 +85,7 @@ fn positions(server: &PrivateServer) -> Vec<CommittedPosition> {
             .any(|n| n.eq_ignore_ascii_case(name));
         assert!(known, "{command:?}");
 
-        all.extend(fields.chunks_exact(2).map(|field| {
+        all.extend(fields.as_chunks::<2>().0.iter().map(|field| {
             let (id, writer) = field[1].split_once('|').unwrap();
             CommittedPosition {
                 partition: field[0].parse().unwrap(),

@@ -18,7 +18,7 @@ impl LeaseTable {
     pub fn read(server: &PrivateServer) -> Self {
         let all = server.command(&["HGETALL", &ownership_key()]).unwrap();
         let mut claims = Self::default();
-        for pair in all.items().chunks_exact(2) {
+        for pair in all.items().as_chunks::<2>().0 {
             let [name, value] = [&pair[0], &pair[1]].map(Reply::text);
             if name.starts_with("i:") {
                 claims.members.insert(value);

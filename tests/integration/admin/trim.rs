@@ -170,7 +170,7 @@ fn long_stream_is_trimmed_in_small_steps() {
         (planned.trimmed, &planned.held_by[..]),
         (0, &["old".into()][..])
     );
-    assert!(to.apply().unwrap().partitions[0].trimmed == 0);
+    assert_eq!(to.apply().unwrap().partitions[0].trimmed, 0);
 
     let forget = admin
         .delete_consumer("long", "old")

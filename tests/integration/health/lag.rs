@@ -415,7 +415,7 @@ fn sampling_works_with_large_messages() {
             (s.stream_length, s.lag_entries) == (Some(1), Some(1))
         });
     }
-    assert!(streams.health().cause != Cause::Unreachable);
+    assert_ne!(streams.health().cause, Cause::Unreachable);
 
     let sent = server_stat(&server, "total_net_output_bytes");
     gate.open();

@@ -113,13 +113,7 @@ impl PrivateCluster {
             self.nodes.iter().all(knows_all)
         })?;
 
-        set_timeout(
-            &configured
-                .items()
-                .get(1)
-                .map(Reply::text)
-                .unwrap_or_default(),
-        )
+        set_timeout(&configured.items().get(1).map_or_default(Reply::text))
     }
 
     /// Waits until every running node reports `cluster_state:ok` and its `CLUSTER INFO` satisfies

@@ -160,7 +160,7 @@ pub enum Line<'a> {
 impl<'a> Line<'a> {
     /// Parses a line, with or without its newline. Yields one item, or several after a torn write.
     pub fn parse(line: &'a [u8]) -> impl Iterator<Item = io::Result<Self>> {
-        let line = line.strip_suffix(b"\n").unwrap_or(line);
+        let line = line.trim_suffix(b"\n");
         let mut parts = line.split(|b| *b == b'>');
         let before = parts.next().filter(|b| !b.is_empty());
         let invalid = before.map(|b| Err(invalid_event(b)));

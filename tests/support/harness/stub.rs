@@ -245,7 +245,7 @@ fn command_args(command: Reply) -> Vec<Vec<u8>> {
 }
 
 fn name(args: &[Vec<u8>]) -> String {
-    let name = args.first().map(Vec::as_slice).unwrap_or_default();
+    let name = args.first().map_or_default(Vec::as_slice);
     String::from_utf8_lossy(name).to_ascii_uppercase()
 }
 

@@ -37,7 +37,7 @@ use crate::{
 const REQUEST_BYTES: usize = 4096;
 
 /// Replies to the commands pipelined before a read.
-type PipelinedReplies = SmallVec<[ByteRange; 2]>;
+type PipelinedReplies = SmallVec<ByteRange, 2>;
 
 /// The result of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

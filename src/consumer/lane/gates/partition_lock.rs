@@ -78,3 +78,47 @@ impl PartitionLock {
         guard.filter(|is_assigned| **is_assigned && self.is_available())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+        thread,
+    };
+
+    use super::*;
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "the sleep is a handler call")]
+    fn a_busy_lane_does_not_starve_the_retry_lane() {
+        const RETRIES: usize = 20;
+
+        let locks = PartitionLocks::default();
+        locks.assign(0, &Arc::default());
+        let lock = locks.get(0).unwrap();
+        let (calls, is_done) = (AtomicU32::new(0), AtomicBool::new(false));
+
+        let retries = thread::scope(|scope| {
+            scope.spawn(|| {
+                while !is_done.load(Relaxed) {
+                    let _call = lock.acquire(|| {});
+                    calls.fetch_add(1, Relaxed);
+                    thread::sleep(Duration::from_millis(20));
+                }
+            });
+
+            let retry = |_: &usize| {
+                let before = calls.load(Relaxed);
+                while calls.load(Relaxed) == before {
+                    thread::sleep(Duration::from_millis(1));
+                }
+                lock.acquire(|| {}).is_some()
+            };
+            let retries = (0..RETRIES).take_while(retry).count();
+            is_done.store(true, Relaxed);
+            retries
+        });
+
+        assert_eq!(retries, RETRIES);
+    }
+}

@@ -126,7 +126,7 @@ fn call(
 
     let abandoned = &env.counters.abandoned_calls;
     let max = env.max_abandoned_calls();
-    let reserve = || abandoned.fetch_update(Relaxed, Relaxed, |n| (n < max).then_some(n + 1));
+    let reserve = || abandoned.try_update(Relaxed, Relaxed, |n| (n < max).then_some(n + 1));
     let mark = |done: Option<usize>| {
         if let Some(n) = done {
             batch.done(n);

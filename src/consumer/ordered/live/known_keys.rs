@@ -74,7 +74,7 @@ impl<'a> Candidate<'a> {
 }
 
 /// The numbers of the batches in other partitions that have a message for a key of this batch.
-pub(super) type EarlierBatches = SmallVec<[(u32, u64); 2]>;
+pub(super) type EarlierBatches = SmallVec<(u32, u64), 2>;
 
 pub(super) struct KnownKeys {
     table: Mutex<KeyTable>,

@@ -284,7 +284,7 @@ fn tcp_relay(server: &PrivateServer) -> Relay {
 /// Returns an empty string after an error, because Sentinel closes the connections of a server that it promotes.
 fn replication_info(server: &PrivateServer) -> String {
     let info = server.command(&["INFO", "replication"]);
-    info.map(|reply| reply.text()).unwrap_or_default()
+    info.map_or_default(|reply| reply.text())
 }
 
 fn sentinel_state<const N: usize>(sentinel: &PrivateServer, fields: [&str; N]) -> [String; N] {

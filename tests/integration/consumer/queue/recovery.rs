@@ -266,7 +266,7 @@ fn group_is_recreated_for_every_missing_group_error() {
         let stream = key.clone();
         let front = intercepting_proxy(&server, move |args, _| {
             if !is_command(args, "XREADGROUP") || !has_arg(args, &stream) { return None; }
-            let remaining = times.fetch_update(SeqCst, SeqCst, |n| n.checked_sub(1));
+            let remaining = times.try_update(SeqCst, SeqCst, |n| n.checked_sub(1));
             remaining.is_ok().then(|| StubResponse::Reply(Reply::Error(error.into())))
         });
 

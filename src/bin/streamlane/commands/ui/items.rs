@@ -135,7 +135,7 @@ impl Details {
     }
 
     fn add_time(&mut self, name: &'static str, time: Option<SystemTime>) {
-        self.add(name, time.map(format_time).unwrap_or_default());
+        self.add(name, time.map_or_default(format_time));
     }
 
     fn add_message(&mut self, entry: &StoredEntry) {

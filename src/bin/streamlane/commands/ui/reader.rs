@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use parking_lot::Mutex;
+use parking_lot::{FairMutex, Mutex};
 use streamlane::{ErrorKind, admin::Admin};
 
 use super::{
@@ -50,9 +50,9 @@ type Timed = (u64, Arc<Loaded>);
 pub(super) struct Reader {
     cache: Mutex<HashMap<(Scope, View), Timed>>,
     /// The end of the last read, and its result if that was an outage. Locked during a read.
-    last_read: Mutex<(u64, Option<Arc<Loaded>>)>,
+    last_read: FairMutex<(u64, Option<Arc<Loaded>>)>,
     /// Locked during a probe.
-    last_probe: Mutex<Option<Timed>>,
+    last_probe: FairMutex<Option<Timed>>,
 }
 
 impl Reader {

@@ -36,7 +36,7 @@ impl Row {
         let time = entry.id().checked_timestamp();
         Self {
             item: Item::Message(entry.partition(), entry.id()),
-            time: time.map(format_time).unwrap_or_default(),
+            time: time.map_or_default(format_time),
             message_type: text(entry.message_type()),
             key: text(entry.key()),
             body: if entry.has_body() {
@@ -77,7 +77,7 @@ impl Row {
         let time = letter.id.checked_timestamp();
         Self {
             item: Item::DeadLetter(letter.id),
-            time: time.map(format_time).unwrap_or_default(),
+            time: time.map_or_default(format_time),
             message_type: text(letter.message_type().unwrap_or_default()),
             key: text(letter.key().unwrap_or_default()),
             body,
