@@ -19,18 +19,19 @@ const TOPIC: &str = "orders";
 const PARTITIONS: u32 = 48;
 const BODY: usize = 100;
 const BATCH: u32 = 480;
+const LABELS: [&str; 2] = ["1 primary", "3 primaries"];
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
-    if !bench.options.wants("cluster", "") {
-        return Ok(());
-    }
-
-    let one = PrivateCluster::start(1, 0)?;
-    let three = PrivateCluster::start(3, 0)?;
     for mode in [Delivery::Ordered, Delivery::WorkQueue] {
         let title = format!(
             "cluster: server CPU to publish and consume, {mode:?}, {PARTITIONS} partitions, {BODY} B"
         );
+        if !LABELS.iter().any(|row| bench.options.wants(&title, row)) {
+            continue;
+        }
+
+        let one = PrivateCluster::start(1, 0)?;
+        let three = PrivateCluster::start(3, 0)?;
         let columns = [
             "busiest node ns/msg",
             "lease node ns/msg",
@@ -38,8 +39,8 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         ];
 
         let cases = vec![
-            Case::baseline("1 primary", || run(bench, &one, mode)),
-            Case::new("3 primaries", || run(bench, &three, mode)),
+            Case::baseline(LABELS[0], || run(bench, &one, mode)),
+            Case::new(LABELS[1], || run(bench, &three, mode)),
         ];
         compare(&bench.options, &title, &columns, cases)?;
     }

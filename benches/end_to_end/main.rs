@@ -31,6 +31,7 @@ mod load;
 mod machine;
 mod markers;
 mod meter;
+mod only;
 mod options;
 mod outage;
 mod overhead;
@@ -258,7 +259,7 @@ fn run() -> BenchResult<()> {
         }
         measure(&bench)?;
     }
-    bench.options.require_match()
+    Ok(only::require_match(bench.options.only.as_deref())?)
 }
 
 fn main() -> ExitCode {

@@ -1,14 +1,8 @@
 //! Command-line options.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::time::Duration;
 
-use crate::{BenchResult, machine::Cores};
+use crate::{BenchResult, machine::Cores, only};
 
 pub(crate) const HELP: &str = "\
 Compares streamlane with a bare socket on one private server. Usage: cargo bench -- [OPTIONS]
@@ -66,8 +60,6 @@ pub(crate) struct Options {
     pub(crate) lanes: Vec<u32>,
     pub(crate) fleets: Vec<usize>,
     pub(crate) only: Option<String>,
-    /// Whether `only` has selected a row. Clones share it.
-    pub(crate) has_matched: Arc<AtomicBool>,
     /// The length of a drained stream. Bodies over 512 bytes use a third of it.
     pub(crate) entries: u64,
     /// The duration of one full-speed publishing round.
@@ -100,7 +92,6 @@ impl Default for Options {
             lanes: vec![1, 4, 16, 64],
             fleets: vec![10, 40, 100],
             only: None,
-            has_matched: Arc::default(),
             entries: 300_000,
             window: Duration::from_millis(300),
             delayed_calls: 200,
@@ -201,7 +192,9 @@ impl Options {
 
     /// Returns whether `--only` could match a row of this table.
     pub(crate) fn wants_any_of(&self, title: &str) -> bool {
-        let wanted = |text: &String| title.contains(&**text) || !text.contains(':');
+        let wanted = |text: &String| {
+            title.contains(&**text) || text.starts_with(title) || !text.contains(':')
+        };
         self.only.as_ref().is_none_or(wanted)
     }
 
@@ -209,20 +202,7 @@ impl Options {
         // Only a group's name ends in a colon, or `persistence:` would also select `durable: no persistence`.
         let separator = if title.contains(':') { ";" } else { ":" };
         let name = format!("{title}{separator} {label}");
-        let is_wanted = self.only.as_ref().is_none_or(|text| name.contains(text));
-
-        self.has_matched.fetch_or(is_wanted, Ordering::Relaxed);
-        is_wanted
-    }
-
-    /// Fails if `--only` has selected no row, for example because of a typo.
-    pub(crate) fn require_match(&self) -> BenchResult<()> {
-        match &self.only {
-            Some(text) if !self.has_matched.load(Ordering::Relaxed) => {
-                Err(format!("--only {text:?}: no benchmark matches; see --help").into())
-            }
-            _ => Ok(()),
-        }
+        only::selects(self.only.as_deref(), &name)
     }
 }
 

@@ -174,11 +174,15 @@ type Client = fn(&str, Operation, Duration) -> BenchResult<Call>;
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let options = &bench.options;
+    if options.tls || options.unix {
+        return Ok(());
+    }
+
     let mut rows = ROWS.to_vec();
     rows.retain(|(label, _)| options.wants(TITLE, label));
     let mut consumer_rows = CONSUMER_ROWS.to_vec();
     consumer_rows.retain(|(label, _)| options.wants(TITLE, label));
-    if rows.is_empty() && consumer_rows.is_empty() || options.tls || options.unix {
+    if rows.is_empty() && consumer_rows.is_empty() {
         return Ok(());
     }
 
@@ -533,8 +537,8 @@ pub(crate) fn measure_failures(bench: &Bench) -> BenchResult<()> {
             1,
         ),
     ];
-    rows.retain(|(label, ..)| options.wants(TITLE, label));
-    if rows.is_empty() || options.tls || options.unix {
+    rows.retain(|(label, ..)| !options.tls && !options.unix && options.wants(TITLE, label));
+    if rows.is_empty() {
         return Ok(());
     }
 

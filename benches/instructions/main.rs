@@ -14,6 +14,8 @@
 )]
 
 mod expected;
+#[path = "../end_to_end/only.rs"]
+mod only;
 mod paths;
 mod stub_server;
 
@@ -93,8 +95,7 @@ fn count(args: &[&str]) -> BenchResult<bool> {
         .iter()
         .position(|a| *a == "--only")
         .and_then(|i| args.get(i + 1))
-        .copied()
-        .unwrap_or("");
+        .copied();
     let server = PrivateServer::start()?;
     paths::prepare(&server)?;
     let stub = StubServer::start(&server)?;
@@ -103,7 +104,7 @@ fn count(args: &[&str]) -> BenchResult<bool> {
     println!("\n| path | expected | counted | |\n|---|---|---|---|");
 
     let mut passed = true;
-    for path in PATHS.iter().filter(|p| p.name.contains(only)) {
+    for path in PATHS.iter().filter(|p| only::selects(only, p.name)) {
         let few = stub.instructions(path.name, FEW)?;
         let many = stub.instructions(path.name, MANY)?;
         let each = many.saturating_sub(few) as f64 / (MANY - FEW) as f64;
@@ -113,6 +114,7 @@ fn count(args: &[&str]) -> BenchResult<bool> {
         println!("| {} | {baseline} | {each:.0} | {comparison} |", path.name);
         expected.update(path.name, each);
     }
+    only::require_match(only)?;
 
     if args.contains(&"--accept") {
         expected.save()?;

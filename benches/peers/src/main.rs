@@ -19,6 +19,8 @@ mod machine;
 #[allow(dead_code, reason = "shared with the end_to_end benchmark")]
 #[path = "../../end_to_end/meter.rs"]
 mod meter;
+#[path = "../../end_to_end/only.rs"]
+mod only;
 mod options;
 mod peers;
 #[allow(dead_code, reason = "shared with the end_to_end benchmark")]
@@ -213,7 +215,7 @@ fn run() -> BenchResult<()> {
     if unreliable > 0 {
         println!("\n{unreliable} table(s) are unreliable; rerun on an idle machine.");
     }
-    Ok(())
+    Ok(only::require_match(options.only.as_deref())?)
 }
 
 fn main() -> ExitCode {

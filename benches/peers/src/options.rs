@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{BenchResult, machine::Cores};
+use crate::{BenchResult, machine::Cores, only};
 
 pub(crate) const HELP: &str = "\
 Compares streamlane with other clients on private servers.
@@ -112,7 +112,7 @@ impl Options {
 
     pub(crate) fn wants(&self, title: &str, label: &str) -> bool {
         let name = format!("{title}: {label}");
-        self.only.as_ref().is_none_or(|text| name.contains(text))
+        only::selects(self.only.as_deref(), &name)
     }
 }
 
