@@ -4,7 +4,6 @@
 //! published messages. [`SpanHooks`] receive a [`Span`] for each publish and handler call. Without
 //! hooks, no span data is collected and no clock is read. See [tracing](crate::guide::monitoring#tracing).
 
-use std::fmt::NumBuffer;
 // `tracing_hooks` implements the hooks for the `tracing` crate.
 
 #[cfg(feature = "tracing")]
@@ -12,7 +11,7 @@ mod tracing_hooks;
 
 use std::{
     cell::Cell,
-    fmt,
+    fmt::{self, NumBuffer},
     sync::{Arc, OnceLock},
     time::Duration,
 };

@@ -14,7 +14,7 @@ use crate::{
         operation::Operation,
         unprocessed,
     },
-    base::{Deadline, clock, log},
+    base::{Deadline, Escaped, clock, log},
     error::{Error, ErrorKind, Result},
     net::{Interrupt, commands},
     topic::{ClientRole, Ranges, TopicRef, ensure_topic, read_metadata},
@@ -357,7 +357,7 @@ impl GrowTopic {
                 "RedisEvents services do not read new partitions until they restart \
                  (event=grow_with_foreign_members topic={topic} members={}); restart them with Partitions \
                  set to {}",
-                members.escape_debug(),
+                Escaped(members),
                 self.partitions
             );
         }

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     background::RoundErrors,
-    base::{Deadline, LogThrottle, log},
+    base::{Deadline, Escaped, LogThrottle, log},
     config::AckDelete,
     error::Result,
     metrics::DeadLetterStats,
@@ -161,7 +161,7 @@ pub(super) fn update_deleting_on_ack(
                  delete the other consumer if it is unused{suppressed}",
                 topic.name,
                 cleanup.consumer,
-                other.escape_debug()
+                Escaped(other)
             );
         }
     }

@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 use redis::{Cmd, Value};
 
 use crate::{
+    base::Escaped,
     error::Result,
     net::{
         Connection,
@@ -328,7 +329,7 @@ impl ReaderSearch<'_> {
                 _ => ReaderProgress::Missing,
             };
 
-            let name = format!("{} of {user}", user.consumer.escape_debug());
+            let name = format!("{} of {user}", Escaped(&user.consumer));
             readers.push(PartitionReader::new(name, progress));
         }
         Ok(readers)

@@ -90,12 +90,12 @@ fn ack_delete_keeps_entries_that_a_foreign_consumer_has_not_read() {
     use AckDelete::{AllGroups, Immediate};
     use Delivery::{LeasedQueue, WorkQueue};
 
-    // How the foreign consumer appears, and how it commits the first four entries.
-    let position = ["HSET re:p:@:peer 0 0-0", "HSET re:p:@:peer 0 1-4"];
-    let lease = ["HSET re:o:@:peer 0 pod", position[1]];
+    // How the foreign consumer appears, and how it commits the first four entries. Its name has a combining mark.
+    let position = ["HSET re:p:@:सेवा 0 0-0", "HSET re:p:@:सेवा 0 1-4"];
+    let lease = ["HSET re:o:@:सेवा 0 pod", position[1]];
     let group = [
-        "XGROUP CREATE re:s:@:0 peer 0",
-        "XGROUP SETID re:s:@:0 peer 1-4",
+        "XGROUP CREATE re:s:@:0 सेवा 0",
+        "XGROUP SETID re:s:@:0 सेवा 1-4",
     ];
     let cases = [
         (WorkQueue, AllGroups, position, true),
@@ -124,7 +124,9 @@ fn ack_delete_keeps_entries_that_a_foreign_consumer_has_not_read() {
         if !before_start {
             run(server, topic, appear);
             if policy == Immediate {
-                expect_warning(&format!("event=ack_delete_deferred topic={topic} "));
+                expect_warning(&format!(
+                    "event=ack_delete_deferred topic={topic} consumer=c other=सेवा)"
+                ));
             }
             fill(server, topic);
         }
@@ -141,7 +143,7 @@ fn ack_delete_keeps_entries_that_a_foreign_consumer_has_not_read() {
 
         streams
             .admin()
-            .delete_consumer(topic, "peer")
+            .delete_consumer(topic, "सेवा")
             .discard()
             .repeat()
             .force()
