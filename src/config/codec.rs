@@ -133,10 +133,12 @@ pub(super) fn integer<T: FromStr + fmt::Display>(min: T, max: T) -> Bounded<T> {
     }
 }
 
+pub(super) const SIZE_NOUN: &str = "a size";
+
 /// A number of bytes, such as `4096` or `256MiB`.
 pub(super) fn size<T: TryFrom<u64> + Into<u64>>(min: T, max: T) -> Bounded<T> {
     Bounded {
-        noun: "a size",
+        noun: SIZE_NOUN,
         min,
         max,
         parse: |text| parse_size(text)?.try_into().ok(),

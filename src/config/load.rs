@@ -310,6 +310,7 @@ mod tests {
         for (setting, expected) in [
             ("max_len = 10.000", "expected an integer"),
             ("max_backlog_bytes = 500.000", "expected a size"),
+            ("max_backlog_bytes = '4.096'", "without a decimal point"),
             ("max_len = '10,000'", "without a comma"),
             ("retention = '1,200s'", "without a comma"),
         ] {

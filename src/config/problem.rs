@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use super::section::SettingKey;
+use super::{codec::SIZE_NOUN, section::SettingKey, units::has_fraction_of_byte};
 use crate::error::{Error, Result};
 
 /// Errors in settings, one per line.
@@ -26,14 +26,16 @@ impl Problems {
     pub(super) fn reject_value<S>(&mut self, path: String, key: &SettingKey<S>, value: &str) {
         let value = printable(value);
         let allowed = (key.allowed)();
-        let comma = if value.contains(',') && !(key.is_text)() {
+        let hint = if value.contains(',') && !(key.is_text)() {
             ", without a comma"
+        } else if allowed.starts_with(SIZE_NOUN) && has_fraction_of_byte(&value) {
+            ", without a decimal point"
         } else {
             ""
         };
         self.reject(
             path,
-            &format!("\"{value}\" is not allowed; expected {allowed}{comma}"),
+            &format!("\"{value}\" is not allowed; expected {allowed}{hint}"),
         );
     }
 

@@ -25,9 +25,14 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
 /// Returns `None` for invalid text, a size with a comma, or a decimal point in a number of single bytes.
 pub fn parse_size(text: &str) -> Option<u64> {
     // A `ByteSize` rounds down, so `4.096` and `4.096B` would be 4 bytes.
-    let unit = text.trim_matches(|c: char| !c.is_ascii_alphabetic());
-    if text.contains('.') && matches!(unit, "" | "B" | "b") {
+    if has_fraction_of_byte(text) {
         return None;
     }
     Some(text.parse::<ByteSize>().ok()?.as_u64())
+}
+
+/// Returns whether a size has a decimal point, but no unit larger than a byte.
+pub(super) fn has_fraction_of_byte(size: &str) -> bool {
+    let unit = size.trim_matches(|c: char| !c.is_ascii_alphabetic());
+    size.contains('.') && matches!(unit, "" | "B" | "b")
 }

@@ -232,7 +232,7 @@ pub(crate) fn parse_timeout(text: &str) -> std::result::Result<Duration, String>
 pub(crate) fn parse_size(text: &str) -> std::result::Result<u64, &'static str> {
     streamlane::__private::parse_size(text)
         .filter(|n| *n > 0)
-        .ok_or("expected a size without a comma, such as 4096 or 256MiB")
+        .ok_or("expected a size such as 4096 or 1.5GiB, without a comma or a fraction of a byte")
 }
 
 /// Parses `NAME=VALUE`.
