@@ -108,7 +108,7 @@ fn parse_config(text: &str) -> anyhow::Result<Config> {
     toml::from_str(text).map_err(|e| {
         let before = text.bytes().take(e.span().map_or(0, |span| span.start));
         let line = 1 + before.filter(|byte| *byte == b'\n').count();
-        anyhow::anyhow!("meter.toml, line {line}: {}", e.message())
+        anyhow::anyhow!("meter.toml, at or after line {line}: {}", e.message())
     })
 }
 
