@@ -48,7 +48,7 @@ pub(crate) struct Options {
     pub(crate) rounds: usize,
     pub(crate) bodies: Vec<usize>,
     pub(crate) counts: Vec<u32>,
-    only: Option<String>,
+    pub(crate) only: Option<String>,
     /// The length of a drained stream. Bodies over 512 bytes use a third of it.
     entries: u64,
     /// The duration of one publishing round.

@@ -221,7 +221,7 @@ impl Peer for Hiredis {
                 let [id, fields] = entry.elements() else {
                     return Err("malformed entry in XREAD reply".into());
                 };
-                for field in fields.elements().chunks_exact(2) {
+                for field in fields.elements().as_chunks::<2>().0 {
                     if field[0].text() == b"b" {
                         lane_meter.record(field[1].text());
                     }

@@ -101,7 +101,7 @@ fn record_all(reply: Value, lane_meter: &mut LaneMeter) -> Option<Vec<u8>> {
     let mut last = None;
     for entry in array(entries)? {
         let [id, fields] = array(entry)?.try_into().ok()?;
-        for field in array(fields)?.chunks_exact(2) {
+        for field in array(fields)?.as_chunks::<2>().0 {
             if let [Value::BulkString(name), Value::BulkString(value)] = field
                 && name == b"b"
             {
