@@ -37,7 +37,7 @@ roles! {
         killing any other connection": "client|kill client|list";
     OrderedConsumer, "Ordered consumer":
         "client|setname del eval evalsha exists getrange hdel hexists hget hgetall hkeys hlen hmget hrandfield \
-         hset hsetnx info memory|usage pexpire ping pttl scan strlen time xadd xdel xgroup|create xgroup|destroy \
+         hset hsetnx info memory|usage pexpire ping pttl scan set strlen time wait xadd xdel xgroup|create xgroup|destroy \
          xinfo|groups xinfo|stream xlen xpending xrange xread xrevrange xtrim zadd zmscore \
          zrange zrangebyscore zrem zscore";
     QueueConsumer, "Queue consumer":
@@ -58,7 +58,7 @@ roles! {
         "hpexpire hpttl";
     Cluster, "Redis Cluster": "asking cluster|info cluster|slots";
     Database, "A database other than 0": "select";
-    Markers, "Dedupe IDs and `Idempotency`": "del eval evalsha get script|load set";
+    Markers, "Dedupe IDs and `Idempotency`": "del eval evalsha exists get info script|load set wait";
     ClaimCheck, "Every publisher of a topic with `claim_check_above`": "del set zrange zrem zscore";
     Delay, "Every client of a topic with delayed messages, and transactions with timers":
         "del get hdel pexpire set time zrange zrank zrem zrevrangebyscore";
@@ -76,7 +76,7 @@ roles! {
         "eval evalsha exists hget hgetall hmget hsetnx info memory|usage scan time xdel \
          xinfo|groups xinfo|stream xlen xpending xrange xrevrange xtrim";
     RateLimit, "`rate_limit`": "get set";
-    WaitForReplicas, "A number in `wait_for_replicas`, and consumers of a spread topic": "set wait";
+    WaitForReplicas, "A number in `wait_for_replicas`": "set wait";
     WaitForFsync, "`wait_for_fsync`, on Redis 7.2 or later and Valkey. Only Valkey and Redis 7.4.0 to 7.4.2 need \
         `CONFIG GET`, which also reveals passwords in the server's configuration": "config|get set waitaof";
     ExistingStreams, "Existing streams": "type xinfo|groups";
@@ -115,7 +115,7 @@ impl AclRole {
         OPTIONAL.contains(&command)
             || self == Self::Publisher
                 && matches!(command, "exec" | "multi" | "set" | "time" | "wait")
-            || self == Self::Admin && command == "wait"
+            || matches!(self, Self::Admin | Self::Markers) && command == "wait"
             || self == Self::OrderedConsumer && command == "pexpire"
             || self == Self::QueueConsumer && command == "xread"
     }

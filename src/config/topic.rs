@@ -72,8 +72,9 @@ section! {
         co_locate_partitions: bool = true, FLAG;
         /// Number of replicas that must receive a message before a publish succeeds (`WAIT`). Unset: every replica
         /// that is in sync, like Kafka's `acks=all`, so none if the server has none. With 0 or too low a number, a failover
-        /// can lose acknowledged messages. A publish that is not confirmed in time fails as `NotDurable`.
-        /// Applies only to this process: to its publishers, and to the retries and dead letters of its queues on a spread
+        /// can lose acknowledged messages. A publish that is not confirmed in time fails as `NotDurable`. Consumers
+        /// other than live readers and transactional handlers receive a message only once the same replicas have it.
+        /// Applies only to this process, including the retries and dead letters of its queues on a spread
         /// topic. On a busy Redis 7.0 primary, a replica that lags by more than 2 s may confirm no publish.
         wait_for_replicas: Option<u32> = None, Opt(integer(0, 100)),
             set(replicas: u32) Some(replicas);
@@ -194,6 +195,12 @@ pub(crate) struct Durability {
 }
 
 impl Durability {
+    /// The default.
+    pub(crate) const IN_SYNC: Self = Self {
+        replicas: None,
+        fsync: false,
+    };
+
     #[inline]
     pub(crate) fn follows_in_sync(self) -> bool {
         self.replicas.is_none()

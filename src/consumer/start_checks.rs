@@ -1,13 +1,14 @@
-//! Finds mistakes in where a consumer starts, before it stores anything.
+//! Finds mistakes in where a consumer starts and in its permissions, before it stores anything.
 
 use crate::{
     base::{Deadline, clock, log},
-    config::StartFrom,
-    error::Result,
+    config::{Durability, StartFrom},
+    error::{Error, Result},
     net::{
         Connection,
         commands::{self, StreamInfo},
     },
+    publisher::needs_wait,
     services::ConsumerEnv,
     topic::{date_position, reject_future},
     wire::StreamId,
@@ -55,6 +56,34 @@ pub(super) fn check_existing_streams(
     for (key, stream) in streams.iter().zip(infos) {
         date_position(&env.key_names, key, &stream?, start)?;
     }
+    Ok(())
+}
+
+/// Fails if the ACL rules deny a command that makes reads wait for replicas. Only warns if the server has none.
+pub(super) fn check_replica_wait(
+    env: &ConsumerEnv,
+    c: &mut Connection,
+    durability: Durability,
+) -> Result<()> {
+    // This key is in the topic's slot, so the node of a spread partition cannot delay the start.
+    let key = env.key_names.dedupe_marker_prefix(&env.topic);
+    let trials = [commands::try_set(key.as_bytes()), commands::try_wait()];
+    let replies = commands::run_each(c, trials, env.timeout)?;
+    c.forget_writes();
+
+    let mut errors = replies.into_iter().filter_map(Result::err);
+    let Some(e) = errors.find(Error::is_denied) else {
+        return Ok(());
+    };
+    if needs_wait(durability, c) {
+        return Err(e.with_operation("wait for replicas"));
+    }
+
+    log::warn!(
+        "the consumer cannot wait for replicas, which it must once the server has one: {} \
+         (event=replicas_not_awaited {env}); grant +set +wait",
+        e.reason()
+    );
     Ok(())
 }
 

@@ -19,7 +19,9 @@ use super::{
 };
 use crate::{
     base::{Deadline, MIN_SILENCE, log},
-    config::{AckDelete, Assignment, Commit, ConsumerSettings, Delivery, Settings, StartFrom},
+    config::{
+        AckDelete, Assignment, Commit, ConsumerSettings, Delivery, Durability, Settings, StartFrom,
+    },
     consumer::{
         leases::{InstanceSlot, Lease},
         position_table::PositionTable,
@@ -148,8 +150,11 @@ fn join(
     let slot = instance_slot(context, env);
     let lease = Lease::new(env, &context.renewers, &context.wakeups, holder, slot);
     let lease = Arc::new(lease);
+    let durability = env.read_durability(hooks.transactions.is_some());
+    let follows_in_sync = durability.is_some_and(Durability::follows_in_sync);
+    let target = env.target.with_replicas(follows_in_sync);
     let (progress, count, pauses) = context.retry_until_ready(|| {
-        let c = &mut context.dial(&env.target, "streams-admin", Duration::MAX)?;
+        let c = &mut context.dial(&target, "streams-admin", Duration::MAX)?;
         let prepare = if env.is_live() {
             find_topic
         } else {
@@ -158,6 +163,9 @@ fn join(
 
         // A consumer that is refused after its registration would hold back the topic.
         start_checks::check_start(env, c)?;
+        if let Some(durability) = durability {
+            start_checks::check_replica_wait(env, c, durability)?;
+        }
         if let Some(scope) = &hooks.transactions {
             scope.check_source()?;
         }
@@ -182,7 +190,8 @@ fn join(
         replier.fill(env, &context.trace, Arc::new(backend));
     }
 
-    let histories = Arc::new(ReadHistories::new(Arc::clone(&partitions.tails)));
+    let commits = env.settings.commit != Commit::Never;
+    let histories = Arc::new(ReadHistories::new(Arc::clone(&partitions.tails), commits));
     let fence = Arc::clone(lease.fence());
     let shared = Arc::clone(&histories);
     let source_id = SourceId::clone(&partitions.source_id);

@@ -9,6 +9,7 @@ mod outputs;
 mod source;
 
 use std::{
+    cell::Cell,
     fmt,
     sync::Arc,
     time::{Duration, Instant},
@@ -18,8 +19,8 @@ use redis::{Cmd, Value};
 
 pub use self::{forwarder::Forwarder, outputs::Outputs};
 use crate::{
-    base::{Deadline, clock, log},
-    config::AclRole,
+    base::{Deadline, MIN_SILENCE, clock, log},
+    config::{AclRole, AclRules},
     error::{Error, ErrorKind, Outcome, Result},
     net::{
         Repeat,
@@ -48,6 +49,11 @@ scripts! {
 /// IDs are compared bytewise within a scope and are shared with other RedisEvents clients. Each call takes one round
 /// trip and blocks for at most `publish_timeout`. A connection that was unused for longer than half of that may be checked first.
 ///
+/// Like a publish, each call other than a release waits for the
+/// [replicas in sync](crate::guide::production#replicas-in-sync), so a failover keeps its marker. That adds up to two round
+/// trips. If they do not confirm in time, the call fails with [`ErrorKind::NotDurable`]. `claim` and `try_begin` then remove
+/// their marker, which can take another second.
+///
 /// A marker cannot be set atomically with work outside Redis, so neither method guarantees
 /// exactly-once execution:
 ///
@@ -57,7 +63,7 @@ scripts! {
 /// | The process crashes before finishing | **Lost**, as above | Returns an error until the TTL expires, then the next call can retry |
 /// | The work outlasts the TTL | May run **twice** | May run **twice**; [`Claim::complete`] reports the expiry |
 /// | The reply is lost | Returns an error; if the ID was marked, the work is **lost** | Returns an error; then as for a crash |
-/// | The marker is lost (failover, eviction) | May run **twice** | May run **twice** |
+/// | The marker is lost (a crash of Redis, eviction) | May run **twice** | May run **twice** |
 ///
 /// A forwarder that [replaces one of RedisEvents](Forwarder::replace_redis_events) uses the scope named after its target
 /// topic, where every forwarded ID counts as completed. Use distinct scope names, such as `shipping/labels`.
@@ -79,11 +85,12 @@ const WAS_COMPLETED: i64 = 2;
 impl Idempotency {
     pub(crate) fn new(context: &Context, scope: &str) -> Self {
         let prefix = context.keys.idempotency_prefix(scope);
-        let client = PrefixClient::new(
+        let acl = AclRules::of(AclRole::Markers).keys(&prefix);
+        let client = PrefixClient::with_target(
             context,
             "streams-dedupe",
             scope,
-            AclRole::Markers,
+            &context.target.with_acl(acl).with_replicas(true),
             prefix,
             vec![&COMPLETE_CLAIM, &RELEASE_LOCK],
         );
@@ -112,8 +119,21 @@ impl Idempotency {
     /// not between 1 ms and 100 years. Also fails if Redis is unreachable or rejects the command;
     /// [`Error::outcome`](crate::Error::outcome) then indicates whether the ID may have been marked.
     pub fn try_begin(&self, id: impl AsRef<[u8]>, ttl: Duration) -> Result<bool> {
-        let before = self.mark(id.as_ref(), DONE, ttl)?;
-        Ok(before.is_none())
+        // A marker that waits starts as a claim. Only its token lets a failed wait find or remove it.
+        let has_token = Cell::new(false);
+        let value = |token: &str, waits: bool| {
+            has_token.update(|has_token| has_token || waits);
+            if has_token.get() { token } else { DONE }.to_owned()
+        };
+        let Ok(mut claim) = self.mark(id.as_ref(), ttl, value)? else {
+            return Ok(false);
+        };
+
+        claim.release_on_drop = false;
+        if has_token.get() {
+            claim.mark_done_without_wait();
+        }
+        Ok(true)
     }
 
     /// Claims `id` for `ttl`, unless it is already claimed or completed.
@@ -172,53 +192,83 @@ impl Idempotency {
     /// # Errors
     ///
     /// Returns [`ErrorKind::Conflict`] while another claim is active, which may be that of a crashed process. In a handler,
-    /// `?` then blocks the message until that claim ends or expires.
+    /// `?` then blocks the message until that claim ends or expires. Returns [`ErrorKind::Timeout`] if `ttl` has passed during the wait for
+    /// replicas.
     ///
     /// Otherwise see [`try_begin`](Self::try_begin). After an [`Unknown`](crate::Outcome::Unknown) outcome
     /// the ID may stay claimed until `ttl` expires.
     pub fn claim(&self, id: impl AsRef<[u8]>, ttl: Duration) -> Result<ClaimResult> {
-        let token = InstanceId::random().to_string();
-        let requested_at = clock::now();
-        let id = id.as_ref();
-        Ok(match self.mark(id, &token, ttl)? {
-            None => ClaimResult::Acquired(Claim {
-                shared: Arc::clone(&self.shared),
-                key: self.shared.key(id),
-                // Measured from before the request, so it never expires later here than on the
-                // server.
-                expires_at: requested_at + ttl,
-                release_on_drop: true,
-                token,
-            }),
-            Some(existing) if is_token(&existing) => {
-                // This may be the caller's own claim from before a crash. As an `Ok`, it could be mistaken for finished work.
-                let reason = "the id is claimed, and its work is not completed; retry until the claim ends or expires";
-                return Err(self.shared.add_context(Error::new(
-                    ErrorKind::Conflict,
-                    "claim",
-                    reason,
-                )));
-            }
-            Some(_) => ClaimResult::Completed,
-        })
+        let has_waited = Cell::new(false);
+        let value = |token: &str, waits: bool| {
+            has_waited.update(|has_waited| has_waited || waits);
+            token.to_owned()
+        };
+
+        let (kind, reason) = match self.mark(id.as_ref(), ttl, value)? {
+            // Another caller may have claimed the ID since.
+            Ok(claim) if has_waited.get() && claim.remaining().is_zero() => (
+                ErrorKind::Timeout,
+                "the claim has expired while it waited for the replicas; retry",
+            ),
+            Ok(claim) => return Ok(ClaimResult::Acquired(claim)),
+            // This may be the caller's own claim from before a crash. As an `Ok`, it could be mistaken for finished work.
+            Err(existing) if is_token(&existing) => (
+                ErrorKind::Conflict,
+                "the id is claimed, and its work is not completed; retry until the claim ends or expires",
+            ),
+            Err(_) => return Ok(ClaimResult::Completed),
+        };
+        Err(self.shared.add_context(Error::new(kind, "claim", reason)))
     }
 
-    /// Sets the marker if it is absent. Otherwise returns its current value.
-    fn mark(&self, id: &[u8], value: &str, ttl: Duration) -> Result<Option<Vec<u8>>> {
-        check_marker("claim", id, ttl).map_err(|e| self.shared.add_context(e))?;
-        let cmd = commands::set_nx_get(self.shared.key(id), value, clock::ceil_ms(ttl));
-        let deadline = self.shared.deadline();
-        let reply = self
-            .shared
-            .check_expiring_keys(deadline)
-            .and_then(|()| self.shared.call(&cmd, Repeat::IfNotApplied, deadline))
-            .map_err(|e| e.with_operation("claim"))?;
+    /// Sets the marker if it is absent, and otherwise returns its current value as the inner error. `value` receives the
+    /// claim's token, and whether the write waits for replicas.
+    fn mark(
+        &self,
+        id: &[u8],
+        ttl: Duration,
+        value: impl Fn(&str, bool) -> String,
+    ) -> Result<Result<Claim, Vec<u8>>> {
+        let shared = &self.shared;
+        check_marker("claim", id, ttl).map_err(|e| shared.add_context(e))?;
+        let mut claim = Claim {
+            shared: Arc::clone(shared),
+            key: shared.key(id),
+            token: InstanceId::random().to_string(),
+            // Measured from before the request, so it never expires later here than on the server.
+            expires_at: clock::now() + ttl,
+            release_on_drop: false,
+        };
 
-        Ok(match reply {
+        let ttl_ms = clock::ceil_ms(ttl);
+        let command = |waits| {
+            commands::set_nx_get(&claim.key, &value(&claim.token, waits), ttl_ms).into_cmd()
+        };
+        let deadline = shared.deadline();
+        let has_run = Cell::new(false);
+        let attempt = || {
+            let reply = shared.write(&claim.key, command, |reply| *reply == Value::Nil, deadline);
+            reply.inspect_err(|e| {
+                has_run.update(|has_run| has_run || e.kind() == ErrorKind::NotDurable)
+            })
+        };
+
+        // A failover can end the wait. The next attempt then finds its token on the new primary, or sets it again.
+        let may_retry = |e: &Error| has_run.get() && e.is_retryable();
+        let reply = shared
+            .check_expiring_keys(deadline)
+            .and_then(|()| retry_until(deadline, may_retry, |earlier, _| earlier, attempt));
+        if reply.is_err() && has_run.get() {
+            claim.abandon();
+        }
+
+        let existing = match reply.map_err(|e| e.with_operation("claim"))? {
             Value::Nil => None,
-            Value::BulkString(existing) => Some(existing),
+            Value::BulkString(existing) => Some(existing).filter(|e| e != claim.token.as_bytes()),
             other => Some(format!("{other:?}").into_bytes()),
-        })
+        };
+        claim.release_on_drop = existing.is_none();
+        Ok(existing.map_or(Ok(claim), Err))
     }
 }
 
@@ -288,13 +338,17 @@ impl Claim {
         self.release_on_drop = false;
         check_ttl("complete", ttl).map_err(|e| self.shared.add_context(e))?;
 
-        let args = (&self.token, DONE, clock::ceil_ms(ttl));
-        let command = |mode| COMPLETE_CLAIM.command(mode, &self.key[..], args);
         let deadline = self.shared.deadline();
         let mut may_be_applied = false;
         let attempt = || {
-            let reply = self.run("complete", command, deadline.for_attempt());
-            reply.map_err(|e| {
+            let by = deadline.for_attempt();
+            let has_written = |reply: &Value| *reply == Value::Int(WAS_HELD);
+            let write = |mode| {
+                let command = |_| self.completion(mode, ttl);
+                self.shared.write(&self.key, command, has_written, by)
+            };
+            with_eval_fallback(write).map_err(|e| {
+                let e = e.with_operation("complete");
                 may_be_applied |= e.outcome() != Outcome::NotApplied;
                 if may_be_applied {
                     e.with_outcome(Outcome::Unknown)
@@ -317,6 +371,27 @@ impl Claim {
         })
     }
 
+    fn completion(&self, mode: EvalMode, ttl: Duration) -> Cmd {
+        let args = (&self.token, DONE, clock::ceil_ms(ttl).max(1));
+        COMPLETE_CLAIM.command(mode, &self.key[..], args)
+    }
+
+    /// Replaces the token for the rest of its TTL. If that is lost, the token still marks the ID.
+    fn mark_done_without_wait(&self) {
+        let command = |mode| self.completion(mode, self.remaining());
+        let _ = self.run("complete", command, self.short_deadline());
+    }
+
+    /// Removes the token of a call that has failed, so that a retry does not find the ID marked.
+    fn abandon(&mut self) {
+        let _ = self.release_by(self.short_deadline());
+    }
+
+    /// Returns the deadline for a request that follows a wait, which may have used up the call's timeout.
+    fn short_deadline(&self) -> Deadline {
+        Deadline::after(self.shared.timeout().min(MIN_SILENCE))
+    }
+
     /// Releases the claim so that another call can acquire it. Returns `false` if it had already
     /// expired.
     ///
@@ -324,14 +399,14 @@ impl Claim {
     ///
     /// Fails if Redis is unreachable or rejects the command. The claim still expires after its TTL.
     pub fn release(mut self) -> Result<bool> {
-        self.release_now()
+        self.release_by(self.shared.deadline())
     }
 
-    fn release_now(&mut self) -> Result<bool> {
+    fn release_by(&mut self, deadline: Deadline) -> Result<bool> {
         self.release_on_drop = false;
         let lock = Lock::new(&self.key, &self.token);
         let command = |mode| lock.with_mode(mode).release().into_cmd();
-        let reply = self.run("release", command, self.shared.deadline())?;
+        let reply = self.run("release", command, deadline)?;
         Ok(reply == Value::Int(WAS_HELD))
     }
 
@@ -354,7 +429,7 @@ impl Drop for Claim {
         if !self.release_on_drop {
             return;
         }
-        if let Err(e) = self.release_now() {
+        if let Err(e) = self.release_by(self.shared.deadline()) {
             log::warn!(
                 "failed to release an idempotency claim: {e} (event=claim_release_failed \
              expires_in={:?})",

@@ -37,6 +37,8 @@ causes! {
     Unreachable = "unreachable",
     /// Requests wait until a cluster slot has migrated to another node.
     Migrating = "migrating",
+    /// A partition waits, because the replicas have not confirmed its next messages, or a write that it depends on.
+    Unreplicated = "unreplicated",
     /// Redis rejects a read, a write or a new connection, or the consumer's set-up is faulty.
     Refused = "refused",
     /// A consumer has not started to read yet, or a live reader that delays readiness is not loaded.
@@ -79,6 +81,7 @@ impl Cause {
             _ if e.is_migrating() => Self::Migrating,
             (_, Some("DEADLETTERSFULL")) => Self::DeadLetters,
             (ErrorKind::TopicFull, _) | (_, Some("OOM")) => Self::Full,
+            (ErrorKind::NotDurable, _) => Self::Unreplicated,
             (ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout, _) => Self::Unreachable,
             _ => Self::Refused,
         }

@@ -25,7 +25,7 @@ scripts! {
 
 /// Longer waits are split, so that a change of primary ends them. The parts double up to [`MAX_WAIT`], because
 /// Redis 7.0 also waits for the writes that other clients have made since, so one part must cover the replica's lag.
-pub(super) const FIRST_WAIT: Duration = Duration::from_millis(500);
+pub(crate) const FIRST_WAIT: Duration = Duration::from_millis(500);
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(2);
 /// The length of a part while a replica may be about to leave the replicas in sync. Publishing resumes only after it.
 pub(super) const STALLED_WAIT: Duration = Duration::from_millis(100);
@@ -129,6 +129,11 @@ pub(crate) fn replicas_of_node(c: &mut Connection, key: &str, timeout: Duration)
     Ok(in_sync.max(has_replica.into()))
 }
 
+/// Appends a write of the short-lived `key`. See [`DurableWait::write_barrier`].
+pub(crate) fn encode_barrier(out: &mut Vec<u8>, key: &[u8]) {
+    resp::encode_command(out, &[b"SET", key, b"", b"PX", b"1000"]);
+}
+
 /// Appends a `WAIT`.
 pub(super) fn encode_wait(out: &mut Vec<u8>, replicas: u32, time: Duration) {
     let mut digits = NumBuffer::new();
@@ -149,7 +154,7 @@ fn encode_command(out: &mut Vec<u8>, args: &[&[u8]], time: Duration) {
 
 /// One step of a wait.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum WaitStep {
+pub(crate) enum WaitStep {
     /// `WAIT` for the replicas that are in sync. It is skipped if there are none, or if the server refuses it.
     InSync,
     /// `WAIT` for a number of replicas.
@@ -201,7 +206,7 @@ impl WaitStep {
 
 /// The reply to one `WAIT` or `WAITAOF`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct WaitReply {
+pub(crate) struct WaitReply {
     step: WaitStep,
     has_primary: bool,
     replicas: u64,
@@ -209,7 +214,7 @@ pub(super) struct WaitReply {
 }
 
 impl WaitReply {
-    fn is_complete(self) -> bool {
+    pub(crate) fn is_complete(self) -> bool {
         self.has_primary && self.replicas >= self.required
     }
 
@@ -278,7 +283,7 @@ pub(crate) fn needs_wait(durability: Durability, connection: &Connection) -> boo
 
 /// Encodes the first part of a wait, to follow writes in their pipeline, unless none is needed.
 /// [`DurableWait::read_first`] reads its reply.
-pub(super) fn encode_first_wait(
+pub(crate) fn encode_first_wait(
     out: &mut Vec<u8>,
     durability: Durability,
     connection: &Connection,
@@ -397,8 +402,7 @@ impl<'a> DurableWait<'a> {
         stream: &[u8],
         deadline: Deadline,
     ) -> Result<()> {
-        let encode =
-            |out: &mut Vec<u8>| resp::encode_command(out, &[b"SET", key, b"", b"PX", b"1000"]);
+        let encode = |out: &mut Vec<u8>| encode_barrier(out, key);
         let written = match self.connection.request(reply_timeout(deadline), encode) {
             Err(e) if e.server_error_kind() == Some(ServerErrorKind::OutOfMemory) => {
                 BARRIER.invoke(self.connection, key, NO_ARGS, reply_timeout(deadline))
@@ -441,14 +445,14 @@ impl<'a> DurableWait<'a> {
     }
 
     /// Reads the reply to [`encode_first_wait`].
-    pub(super) fn read_first(&mut self, step: WaitStep, deadline: Deadline) -> Result<WaitReply> {
+    pub(crate) fn read_first(&mut self, step: WaitStep, deadline: Deadline) -> Result<WaitReply> {
         self.connection.read_reply(reply_timeout(deadline).into())?;
         self.last_reply(step)
     }
 
     /// Like [`Self::run`], but stops waiting for replicas and disks at `until`. Only a server that
     /// does not reply can use the time until `deadline`. `first` is the reply to a wait that has followed all writes.
-    pub(super) fn run_until(
+    pub(crate) fn run_until(
         &mut self,
         mut first: Option<WaitReply>,
         until: Deadline,

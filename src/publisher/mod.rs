@@ -54,6 +54,8 @@ mod topic_connection;
 mod topic_writer;
 mod traits;
 
+#[cfg(feature = "admin")]
+pub(crate) use self::dedupe::PUBLISH_DEDUPED;
 #[cfg(feature = "testing")]
 pub(crate) use self::topic_writer::not_sent_error;
 pub(crate) use self::{
@@ -64,8 +66,8 @@ pub(crate) use self::{
     context::{EncodeBuffers, PublishContext},
     delay_changes::{DelayChange, QueueUpdate},
     durability::{
-        DurableWait, encode_disk_wait, exchange_write, not_durable, parse_disk_wait,
-        replicas_of_node,
+        DurableWait, FIRST_WAIT, WaitStep, encode_barrier, encode_disk_wait, encode_first_wait,
+        exchange_write, needs_wait, not_durable, parse_disk_wait, replicas_of_node,
     },
     encoder::PUBLISH_LATEST,
     encoder::{Encoder, protocol_error},
@@ -85,6 +87,4 @@ pub use self::{
     record::IntoBytes,
     traits::{Enqueue, Publish},
 };
-#[cfg(feature = "admin")]
-pub(crate) use self::{dedupe::PUBLISH_DEDUPED, durability::needs_wait};
 pub use crate::{message::encode::Encode, wire::Partitioner};

@@ -1,6 +1,6 @@
 //! The server of a topic's reply streams, as a replier uses it.
 
-use std::{sync::Arc, time::Duration};
+use std::{cell::Cell, sync::Arc, time::Duration};
 
 use super::{
     reader::parse_numbers,
@@ -8,8 +8,8 @@ use super::{
 };
 use crate::{
     base::{Deadline, MIN_SILENCE, clock, lock::Mutex},
-    error::Result,
-    net::{Connection, Repeat},
+    error::{Error, ErrorKind, Outcome, Result},
+    net::{Connection, HistoryId, IDLE_CHECK_MS, Repeat, commands},
     services::{ConsumerEnv, Context},
     state::{HandlerTransaction, PendingReply, PrefixClient},
     wire::{ReplyEntry, ReplyStreamName, StreamId, resp},
@@ -20,8 +20,22 @@ pub(crate) trait ReplyBackend: Send + Sync {
     /// Returns the server's time for the message `id`. Blocks for a round trip if the last reading is over `max_age`.
     fn now(&self, id: StreamId, max_age: Duration) -> Result<TimeRange>;
 
+    /// Returns the server that replies go to now. Blocks only if it has to connect.
+    fn server(&self) -> Option<HistoryId> {
+        None
+    }
+
     /// Appends a reply, if the stream exists. The caller waits for at most `time_left`.
-    fn send(&self, to: ReplyStreamName, reply: &ReplyEntry<'_>, time_left: Duration) -> Result<()>;
+    ///
+    /// Fails if `server` was replaced, because its successor may lack the writes that the reply would confirm. The outcome
+    /// is [`NotApplied`](Outcome::NotApplied) only if no server has the reply.
+    fn send(
+        &self,
+        to: ReplyStreamName,
+        reply: &ReplyEntry<'_>,
+        server: Option<HistoryId>,
+        time_left: Duration,
+    ) -> Result<()>;
 
     /// Like [`Self::send`], as the last effect of a message's transaction.
     fn add(
@@ -41,26 +55,32 @@ pub(crate) struct RedisBackend {
     /// The keys of the topic's reply streams start with this.
     prefix: String,
     clock: Mutex<Option<ServerClock>>,
+    /// The server of the last connection that was used, and when that was, on the coarse clock.
+    server: Mutex<(Option<HistoryId>, u64)>,
 }
 
 impl RedisBackend {
     /// Blocks to connect and to read the clock, so that the first request does not.
     pub(crate) fn connect(context: &Context, env: &ConsumerEnv) -> Self {
         let prefix = context.keys.replies_prefix(&env.topic);
-        let acl = env.target.acl_rules();
+        let target = context
+            .target
+            .with_acl(env.target.acl_rules())
+            .with_history();
         let kind = "streams-reply";
 
         let backend = Self {
-            client: PrefixClient::with_acl(
+            client: PrefixClient::with_target(
                 context,
                 kind,
                 &env.topic,
-                acl,
+                &target,
                 prefix.clone(),
                 Vec::new(),
             ),
             prefix,
             clock: Mutex::default(),
+            server: Mutex::default(),
         };
 
         // The second reading corrects a slow one. The first request reports an error that persists.
@@ -96,7 +116,29 @@ impl ReplyBackend for RedisBackend {
         }
     }
 
-    fn send(&self, to: ReplyStreamName, reply: &ReplyEntry<'_>, time_left: Duration) -> Result<()> {
+    fn server(&self) -> Option<HistoryId> {
+        let (server, used_ms) = *self.server.lock();
+        if clock::coarse_ms().saturating_sub(used_ms) <= IDLE_CHECK_MS {
+            return server;
+        }
+
+        // Borrowing a connection replaces one that a failover or restart has closed.
+        let deadline = Deadline::after(MIN_SILENCE.min(self.client.timeout()));
+        let current = self
+            .client
+            .request(Repeat::Always, deadline, |c, _| Ok(c.history_id()));
+        let server = current.unwrap_or(server);
+        *self.server.lock() = (server, clock::coarse_ms());
+        server
+    }
+
+    fn send(
+        &self,
+        to: ReplyStreamName,
+        reply: &ReplyEntry<'_>,
+        server: Option<HistoryId>,
+        time_left: Duration,
+    ) -> Result<()> {
         let encode = |out: &mut Vec<u8>| {
             resp::command(out, 2 + reply.arg_count());
             resp::arg(out, b"XADD");
@@ -109,9 +151,24 @@ impl ReplyBackend for RedisBackend {
         let deadline = Deadline::after(timeout.min(self.client.timeout()));
 
         // The caller ignores a second copy.
-        self.client.request(Repeat::Always, deadline, |c, by| {
-            c.request(by, encode).map(drop)
-        })
+        let may_be_stored = Cell::new(false);
+        let sent = self.client.request(Repeat::Always, deadline, |c, by| {
+            let result = require_server(c, server, by).and_then(|()| {
+                let sent = c.request(by, encode).map(drop);
+                sent.inspect_err(|e| {
+                    may_be_stored.update(|was| was || e.outcome() != Outcome::NotApplied)
+                })
+            });
+            *self.server.lock() = (c.history_id(), clock::coarse_ms());
+            result
+        });
+
+        let outcome = if may_be_stored.get() {
+            Outcome::Unknown
+        } else {
+            Outcome::NotApplied
+        };
+        sent.map_err(|e| e.with_outcome(outcome))
     }
 
     fn add(
@@ -123,4 +180,21 @@ impl ReplyBackend for RedisBackend {
         let reply = PendingReply::new(self.client.key(to.as_bytes()), reply);
         transaction.backend().reply(reply)
     }
+}
+
+/// Fails if the connection has reached another server than `expected`.
+#[inline]
+fn require_server(c: &mut Connection, expected: Option<HistoryId>, by: Deadline) -> Result<()> {
+    let Some((current, expected)) = c.history_id().zip(expected) else {
+        return Ok(());
+    };
+
+    // A first replica can change the ID of a server, so that of an old connection may be outdated.
+    if current.has_changed_from(expected)
+        && commands::refresh_history_id(c, by.remaining())?.has_changed_from(expected)
+    {
+        let reason = "the server has changed during the call, and may lack the handler's writes";
+        return Err(Error::new(ErrorKind::Conflict, "reply", reason));
+    }
+    Ok(())
 }

@@ -393,7 +393,7 @@ impl Call<'_> {
         let is_ready = state.is_ready();
         if state.calls.is_unconfirmed(self.id) || !is_ready && state.calls.has_unconfirmed() {
             return error(
-                ", because the handler's commit is not durable yet; check the replicas and the disk",
+                ", because a reply is not durable yet; check the replicas and the disk",
             );
         }
         match &state.error {

@@ -8,9 +8,10 @@
 
 // Callers: a `requester` publishes, and waits in its `inbox` for a `reply`. `calls` matches replies to callers, which
 // take turns with the `reader` of the reply stream.
-// Handlers: the `replier` checks each deadline and sends the reply through a `backend`.
+// Handlers: the `replier` checks each deadline and sends the reply through a `backend`. It skips the recent `answers`.
 // Both sides compare times with a `server_clock`.
 
+mod answers;
 mod backend;
 mod calls;
 mod inbox;

@@ -238,7 +238,7 @@ impl Reader {
                     reply.check()?;
                     if reply.head() != Head::Nil {
                         let last = ReplyEntry::read_all(reply.bytes(), |entry| {
-                            events.on_reply(&entry, entry.is_transactional && needs_wait);
+                            events.on_reply(&entry, needs_wait);
                         });
                         self.cursor = last.ok_or_else(|| invalid_reply("no entries"))?;
                         self.untrimmed_bytes += reply.bytes().len();

@@ -5,13 +5,17 @@ use std::{
     time::Duration,
 };
 
-use super::backend::ReplyBackend;
+use super::{
+    answers::{Answer, Answers, RequestKey},
+    backend::ReplyBackend,
+};
 use crate::{
-    base::{LogThrottle, lock::Mutex, log, unwind},
+    base::{LogThrottle, clock, lock::Mutex, log, unwind},
     error::{Error, ErrorKind, Outcome, Result},
-    handler::{Action, Failure, HandlerResult},
+    handler::{Action, Failure, HandlerResult, NextAction},
     message::Message,
     metrics::ReplyCounts,
+    net::HistoryId,
     publisher::{PooledBuffer, Record},
     services::ConsumerEnv,
     state::HandlerTransaction,
@@ -46,6 +50,7 @@ impl ReplierSlot {
             env: Arc::clone(env),
             trace: trace.clone(),
             backend,
+            answers: Mutex::default(),
             expiry_log: Mutex::default(),
             failure_log: Mutex::default(),
         });
@@ -64,31 +69,30 @@ pub(crate) struct Replier {
     env: Arc<ConsumerEnv>,
     trace: Tracing,
     backend: Arc<dyn ReplyBackend>,
+    answers: Mutex<Answers>,
     expiry_log: Mutex<LogThrottle>,
     failure_log: Mutex<LogThrottle>,
 }
 
-/// Whether the caller of a message waits.
-enum Caller {
-    /// The message is not a request.
-    None,
-    /// With the time that is left.
-    Waits(RequestHeader, Duration),
-    TimedOut,
-}
-
 impl Replier {
-    /// Calls `handle` unless the request has expired, and sends its reply or rejection.
+    /// Calls `handle` unless the request has expired or was answered, and sends its reply or rejection.
     pub(crate) fn handle<'r>(
         &self,
         message: &Message<'_>,
         handle: impl FnOnce() -> HandlerResult<Record<'r>>,
     ) -> HandlerResult {
-        let (request, time_left) = match self.find_caller(message)? {
-            Caller::None => return handle().map(drop),
-            Caller::Waits(request, time_left) => (request, time_left),
-            Caller::TimedOut => return self.skip(message),
+        let Some(request) = find_request(message)? else {
+            return handle().map(drop);
         };
+
+        // Connecting can take time, so it precedes the check of the deadline.
+        let server = self.backend.server();
+        let Some(time_left) = self.time_left(message, &request)? else {
+            return self.skip(message);
+        };
+        if let Some(result) = self.repeat_answer(message, &request) {
+            return result;
+        }
 
         // A slow reading of the clock can use up the timeout, and a pool then retries the request.
         if message.is_overdue() {
@@ -106,7 +110,7 @@ impl Replier {
         }
 
         let sent = self.with_entry(message, &request, status, &record, |reply| {
-            self.send(message, &request, &reply, time_left);
+            self.send(message, &request, &reply, Answer::Reply, server, time_left);
             Ok(())
         });
         Ok(sent.map_err(|e| e.with_outcome(Outcome::Applied))?)
@@ -119,11 +123,17 @@ impl Replier {
         transaction: &mut HandlerTransaction<'_>,
         handle: impl FnOnce(&mut HandlerTransaction<'_>) -> HandlerResult<Record<'r>>,
     ) -> HandlerResult {
-        let request = match self.find_caller(message)? {
-            Caller::None => return handle(transaction).map(drop),
-            Caller::Waits(request, _) => request,
-            Caller::TimedOut => return self.skip(message),
+        let Some(request) = find_request(message)? else {
+            return handle(transaction).map(drop);
         };
+        if self.time_left(message, &request)?.is_none() {
+            return self.skip(message);
+        }
+
+        // Only failures are remembered. A reply is lost together with its effects, and the request must then run again.
+        if let Some(result) = self.repeat_answer(message, &request) {
+            return result;
+        }
 
         let (status, record) = to_reply(handle(transaction))?;
         if status == ReplyStatus::Rejected {
@@ -139,7 +149,8 @@ impl Replier {
 
     /// Returns whether the handler will not be called for `message`.
     pub(crate) fn has_expired(&self, message: &Message<'_>) -> bool {
-        matches!(self.find_caller(message), Ok(Caller::TimedOut))
+        let request = find_request(message).ok().flatten();
+        request.is_some_and(|request| matches!(self.time_left(message, &request), Ok(None)))
     }
 
     /// Sends a failure to the caller, unless the retry after `delay` is in time. `None` means that there is no retry.
@@ -150,6 +161,7 @@ impl Replier {
         &self,
         message: &Message<'_>,
         failure: &Failure,
+        next: NextAction,
         delay: Option<Duration>,
     ) -> Option<Duration> {
         let request = RequestHeader::find(message.headers()).ok()??;
@@ -161,28 +173,49 @@ impl Replier {
 
         if delay.is_none_or(|delay| delay >= time_left) {
             let record = reason_record(unwind::safe_to_string(failure));
+            let answer = Answer::Failure {
+                retry: message.retry_id(),
+                has_dead_letter: matches!(next, NextAction::DeadLetter(_)),
+            };
             let _ = self.with_entry(message, &request, ReplyStatus::Failed, &record, |reply| {
-                self.send(message, &request, &reply, time_left);
+                self.send(message, &request, &reply, answer, None, time_left);
                 Ok(())
             });
         }
         Some(time_left.saturating_add(EXPIRY_MARGIN))
     }
 
-    fn find_caller(&self, message: &Message<'_>) -> HandlerResult<Caller> {
-        let found = RequestHeader::find(message.headers()).map_err(|_| invalid_request())?;
-        let Some(request) = found else {
-            return Ok(Caller::None);
-        };
-
+    /// Returns `None` if the caller has timed out.
+    fn time_left(
+        &self,
+        message: &Message<'_>,
+        request: &RequestHeader,
+    ) -> HandlerResult<Option<Duration>> {
         for max_age in [MAX_CLOCK_AGE, MAX_CLOCK_AGE_TO_EXPIRE] {
             let now = self.backend.now(message.id(), max_age);
             let now = now.map_err(Failure::of_library)?;
-            if let Some(time_left) = now.time_left(&request, first_id(message, &request)) {
-                return Ok(Caller::Waits(request, time_left));
+            if let Some(time_left) = now.time_left(request, first_id(message, request)) {
+                return Ok(Some(time_left));
             }
         }
-        Ok(Caller::TimedOut)
+        Ok(None)
+    }
+
+    /// Returns the result of a request that was already answered, in place of another call.
+    fn repeat_answer(
+        &self,
+        message: &Message<'_>,
+        request: &RequestHeader,
+    ) -> Option<HandlerResult> {
+        let key = RequestKey::new(request, message.id());
+        Some(match self.answers.lock().find(key, message.retry_id())? {
+            // A dead letter is committed with its message, so this server lacks it.
+            Answer::Failure {
+                has_dead_letter: true,
+                ..
+            } => Err(failed_earlier()),
+            Answer::Reply | Answer::Failure { .. } => Ok(()),
+        })
     }
 
     #[cold]
@@ -241,22 +274,34 @@ impl Replier {
         })
     }
 
+    /// Sends `reply` unless `server` was replaced, and remembers it if the caller may receive it.
+    ///
     /// A lost reply is only a timeout for the caller. A failure of the call would execute the request again.
     fn send(
         &self,
         message: &Message<'_>,
         request: &RequestHeader,
         reply: &ReplyEntry<'_>,
+        answer: Answer,
+        server: Option<HistoryId>,
         time_left: Duration,
     ) {
-        let Err(e) = self.backend.send(request.stream, reply, time_left) else {
-            return;
-        };
+        let sent = self.backend.send(request.stream, reply, server, time_left);
+        if !sent
+            .as_ref()
+            .is_err_and(|e| e.outcome() == Outcome::NotApplied)
+        {
+            let key = RequestKey::new(request, message.id());
+            let now_ms = clock::coarse_ms();
+            let expires_ms = now_ms.saturating_add(clock::ceil_ms(time_left + EXPIRY_MARGIN));
+            self.answers.lock().insert(key, answer, now_ms, expires_ms);
+        }
+        let Err(e) = sent else { return };
 
         self.counts().unsent.fetch_add(1, Relaxed);
         log::error_throttled!(
             self.failure_log.lock(),
-            "cannot send a reply, so its caller times out: {e} (event=reply_failed {} partition={} id={}){suppressed}",
+            "cannot send a reply, so its caller may time out: {e} (event=reply_failed {} partition={} id={}){suppressed}",
             self.env,
             message.partition(),
             message.id()
@@ -266,6 +311,11 @@ impl Replier {
     fn counts(&self) -> &ReplyCounts {
         self.env.counters.replies.get_or_init(ReplyCounts::default)
     }
+}
+
+/// Returns `None` if the message is not a request.
+fn find_request(message: &Message<'_>) -> HandlerResult<Option<RequestHeader>> {
+    RequestHeader::find(message.headers()).map_err(|_| invalid_request())
 }
 
 /// Returns the ID from which a request without a start counts its timeout. A replay to all consumers has a new ID.
@@ -296,6 +346,16 @@ fn to_reply(result: HandlerResult<Record<'_>>) -> HandlerResult<(ReplyStatus, Re
 fn reason_record(mut reason: String) -> Record<'static> {
     reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
     Record::new("", reason)
+}
+
+#[cold]
+fn failed_earlier() -> Failure {
+    let reason = "the request had failed before a failover or restart, and was not executed again; \
+                  its caller has received the error";
+    Failure::new(
+        Action::DeadLetter,
+        Error::new(ErrorKind::Handler, "reply", reason),
+    )
 }
 
 #[cold]

@@ -12,7 +12,9 @@ use std::{
 use super::memory_reading::MemoryReading;
 use crate::{
     base::{clock, lock::Mutex},
-    config::{Commit, ConsumerSettings, Delivery, ResolvedSettings, Settings, TopicSettings},
+    config::{
+        Commit, ConsumerSettings, Delivery, Durability, ResolvedSettings, Settings, TopicSettings,
+    },
     message::Filter,
     metrics::{ConsumerCounters, TrimCounters},
     net::Target,
@@ -200,6 +202,33 @@ impl ConsumerEnv {
     pub(crate) fn stream_key(&self, partition: u32) -> String {
         let co_located = self.topic_settings.co_locate_partitions;
         self.key_names.stream(&self.topic, partition, co_located)
+    }
+
+    /// Returns the hash tag of the keys in the cluster slot of a partition's `stream`.
+    pub(crate) fn hash_tag<'a>(&'a self, stream: &'a str) -> &'a str {
+        if self.topic_settings.co_locate_partitions {
+            &self.topic
+        } else {
+            stream
+        }
+    }
+
+    /// Returns the key whose write makes a wait cover a partition. Publishers use the same one.
+    pub(crate) fn barrier_key(&self, partition: u32) -> String {
+        let stream = self.stream_key(partition);
+        self.key_names.dedupe_marker_prefix(self.hash_tag(&stream))
+    }
+
+    /// Returns which replicas must have a message before it is delivered, or `None` if it need not wait.
+    ///
+    /// The commit of a transactional handler is replicated after its input, so a failover keeps both or undoes both.
+    pub(crate) fn read_durability(&self, is_transactional: bool) -> Option<Durability> {
+        let replicas = self.topic_settings.wait_for_replicas;
+        let waits = replicas != Some(0) && !self.is_live() && !is_transactional;
+        waits.then_some(Durability {
+            replicas,
+            fsync: false,
+        })
     }
 
     /// Returns the time limit for connecting, including the wait for a turn.

@@ -238,8 +238,6 @@ impl Context {
         let prefix = self.keys.prefix();
         let rules = AclRules::default().consumer(consumer).field_expiry(None);
         let settings = self.settings.topic(topic);
-        let waits = !settings.co_locate_partitions && !consumer.is_live;
-        let rules = rules.with(AclRole::WaitForReplicas, waits);
         self.topics
             .server(topic)
             .with_acl(rules.topic(prefix, topic, &settings))

@@ -54,7 +54,14 @@ impl LatestReader {
         let meta = keys.topic_meta(topic);
 
         Ok(Self {
-            client: PrefixClient::with_acl(context, "streams-latest", topic, acl, meta, Vec::new()),
+            client: PrefixClient::with_target(
+                context,
+                "streams-latest",
+                topic,
+                &context.target.with_acl(acl),
+                meta,
+                Vec::new(),
+            ),
             topic: topic.into(),
             settings: Arc::new(settings),
             keys,

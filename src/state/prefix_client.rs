@@ -7,13 +7,17 @@ use redis::{Cmd, Value};
 use crate::{
     background::ServiceHandle,
     base::{Deadline, clock},
-    config::{AclRole, AclRules},
+    config::{AclRole, AclRules, Durability},
     error::{Error, ErrorKind, Result},
     net::{
-        Connection, Dialer, Pool, Repeat, Target, is_silent, retry_on_dead_socket, retry_write,
+        Connection, Dialer, Pool, Repeat, Target, add_encoded_context, is_silent,
+        retry_on_dead_socket, retry_write,
         scripts::{self, Script},
     },
-    publisher::{CallSlots, MAX_CONCURRENT_CALLS},
+    publisher::{
+        CallSlots, DurableWait, MAX_CONCURRENT_CALLS, encode_first_wait, exchange_write,
+        needs_wait, not_durable,
+    },
     services::{Context, DurabilityCheck, SetUp, WriteKind},
     wire::client_name,
 };
@@ -64,20 +68,20 @@ impl PrefixClient {
         prefix: String,
         scripts: Vec<&'static Script>,
     ) -> Arc<Self> {
-        let acl = AclRules::of(role).keys(&prefix);
-        Self::with_acl(context, kind, name, acl, prefix, scripts)
+        let target = context.target.with_acl(AclRules::of(role).keys(&prefix));
+        Self::with_target(context, kind, name, &target, prefix, scripts)
     }
 
-    /// Like [`new`](Self::new), for a client that also uses other keys.
-    pub(crate) fn with_acl(
+    /// Like [`new`](Self::new), for a client that uses other keys or needs more from its connections.
+    pub(crate) fn with_target(
         context: &Context,
         kind: &str,
         name: &str,
-        acl: AclRules,
+        target: &Target,
         prefix: String,
         scripts: Vec<&'static Script>,
     ) -> Arc<Self> {
-        let target = context.target.for_key(prefix.as_bytes()).with_acl(acl);
+        let target = target.for_key(prefix.as_bytes());
         let client_name = client_name(&[kind, name, &context.pod]);
         let client = Arc::new(Self {
             pool: context.new_handle_pool(&client_name),
@@ -110,6 +114,54 @@ impl PrefixClient {
 
     pub(crate) fn call(&self, cmd: &Cmd, repeat: Repeat, deadline: Deadline) -> Result<Value> {
         self.request(repeat, deadline, |connection, by| connection.call(cmd, by))
+    }
+
+    /// Runs a write to `key`, and waits until the replicas in sync have its result. The target must track them.
+    ///
+    /// `command` is told whether a wait follows. `has_written` returns `false` for a reply that may show only an earlier
+    /// write, which then needs a barrier.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`ErrorKind::NotDurable`] if the command has run, but its wait has failed.
+    pub(crate) fn write(
+        &self,
+        key: &[u8],
+        command: impl Fn(bool) -> Cmd,
+        has_written: impl Fn(&Value) -> bool,
+        deadline: Deadline,
+    ) -> Result<Value> {
+        const IN_SYNC: Durability = Durability::IN_SYNC;
+
+        self.request(Repeat::IfNotApplied, deadline, |c, by| {
+            if !needs_wait(IN_SYNC, c) {
+                return c.call(&command(false), by);
+            }
+
+            c.forget_writes();
+            let mut out = command(true).get_packed_command();
+            let step = encode_first_wait(&mut out, IN_SYNC, c, by);
+            let with_context = |e| add_encoded_context(e, &out, 0);
+            let replies = exchange_write(c, &out, 1, step.is_some(), by);
+            let reply = replies.map_err(with_context)?.remove(0);
+            if reply.is_err() && step.is_some() {
+                let _ = c.read_reply(by); // A failure closes the connection.
+            }
+            let reply = reply.map_err(with_context)?;
+
+            let mut wait = DurableWait::new(IN_SYNC, c);
+            let first = step.map(|step| wait.read_first(step, by)).transpose();
+            let waited = first.and_then(|first| {
+                if has_written(&reply) {
+                    return wait.run_until(first, by, by);
+                }
+                // No ID is empty, so the prefix is an unused key.
+                wait.write_barrier(self.prefix.as_bytes(), key, by)?;
+                wait.run(by)
+            });
+            waited.map_err(|e| self.add_context(not_durable(&e, &[], None)))?;
+            Ok(reply)
+        })
     }
 
     /// Fails if the server would lose keys with a TTL. Sends nothing once the server has passed.

@@ -251,6 +251,7 @@ impl TestBatch {
             attempt: first.attempt.into(),
             cancellation: SeenCancellation::default(),
             replay_id: None,
+            retry_id: None,
             missing_history: Arc::default(),
             timeout: None,
         };

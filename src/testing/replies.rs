@@ -8,6 +8,7 @@ use std::{
 use crate::{
     base::lock::Mutex,
     error::Result,
+    net::HistoryId,
     publisher::PooledBuffer,
     request::{Reply, ReplyBackend, TimeRange},
     state::HandlerTransaction,
@@ -76,7 +77,13 @@ impl ReplyBackend for MemoryReplies {
         })
     }
 
-    fn send(&self, _: ReplyStreamName, reply: &ReplyEntry<'_>, _: Duration) -> Result<()> {
+    fn send(
+        &self,
+        _: ReplyStreamName,
+        reply: &ReplyEntry<'_>,
+        _: Option<HistoryId>,
+        _: Duration,
+    ) -> Result<()> {
         let sent = &mut self.0.lock().sent;
         sent.entry(reply.call).or_insert_with(|| to_result(reply));
         Ok(())

@@ -119,7 +119,7 @@ impl ReplyStatus {
 pub(crate) struct ReplyEntry<'a> {
     pub(crate) call: u64,
     pub(crate) status: ReplyStatus,
-    /// Whether the entry confirms a transaction, so that it counts only once it is durable.
+    /// Whether the entry confirms a transaction. Callers of 0.4 wait for the replicas only for such a reply.
     pub(crate) is_transactional: bool,
     pub(crate) entry: Entry<'a>,
 }

@@ -455,18 +455,14 @@ fn marker_prefix(keys: &Keys, key: &str) -> String {
 
 /// Waits until the replicas in sync have all writes to `key`, including those of an earlier attempt.
 fn wait_for_replicas(client: &mut TopicClient<'_>, key: &str) -> Result<()> {
-    const IN_SYNC: Durability = Durability {
-        replicas: None,
-        fsync: false,
-    };
-    if !needs_wait(IN_SYNC, client.connection) {
+    if !needs_wait(Durability::IN_SYNC, client.connection) {
         return Ok(());
     }
 
     let deadline = client.deadline();
     let barrier = marker_prefix(client.keys, key);
     client.connection.forget_writes();
-    let mut wait = DurableWait::new(IN_SYNC, client.connection);
+    let mut wait = DurableWait::new(Durability::IN_SYNC, client.connection);
     wait.write_barrier(barrier.as_bytes(), key.as_bytes(), deadline)
         .and_then(|()| wait.run(deadline))
         .map_err(|e| not_durable(&e, &[], None))

@@ -30,7 +30,7 @@ impl ConsumerBuilder {
     /// timeout plus up to a second, and for at most `publish_timeout`. A reply that cannot be sent is logged.
     /// Sending does not count towards `handler_timeout`.
     ///
-    /// After a crash, a request that has not expired can be executed again. A
+    /// After a crash, or a failover during the call, a request that has not expired can be executed again. A
     /// [`transactional_reply_handler`](Self::transactional_reply_handler) prevents that. [`start`](Self::start) fails
     /// for a live reader.
     ///

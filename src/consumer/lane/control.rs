@@ -310,6 +310,11 @@ impl Control {
         self.sleep(delay);
     }
 
+    /// Reports a wait that has timed out, and is repeated at once on the same connection.
+    pub(super) fn report_wait(&self, e: &Error) {
+        self.outage.on_failure(&self.env, &self.spec, e, None);
+    }
+
     /// Logs and counts a failed request, and reports the state that the error implies.
     pub(crate) fn report_failure(&self, e: &Error) {
         self.outage.report(&self.env, &self.spec, e);

@@ -4,6 +4,7 @@
 //!
 //! - `fetcher`: sends `XREAD` or `XREADGROUP`. The trait in `reader` decides what it reads.
 //! - `read`: the connection, and the batch that receives the reply.
+//! - `replica_wait`: holds the batch back while the replicas lack it.
 //! - `workers`: under `concurrency`, runs the following parts on other threads.
 //! - `deliver`: the dispatcher, which applies the error policy and commits through a [`Tracker`].
 //! - `gates`: the conditions that the dispatcher checks before each call.
@@ -25,6 +26,7 @@ mod interruption;
 mod outage;
 mod read;
 mod reader;
+mod replica_wait;
 mod resources;
 mod run_loop;
 mod signals;

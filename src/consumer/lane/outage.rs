@@ -106,10 +106,9 @@ impl Outage {
 fn record_failure(env: &ConsumerEnv, spec: &LaneSpec, e: &Error, state: Option<LaneState>) {
     let cause = Cause::of(e);
     let state = state.unwrap_or(match cause {
-        Cause::DeadLetters => LaneState::Blocked,
         Cause::Unreachable => LaneState::Disconnected,
         // The primary works, so the process stays ready.
-        _ if e.kind() == ErrorKind::NotDurable => LaneState::Blocked,
+        Cause::DeadLetters | Cause::Unreplicated => LaneState::Blocked,
         _ => LaneState::Refused,
     });
     if let Some(Oversized { message, .. }) = e.details::<Oversized>() {

@@ -9,6 +9,7 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
+    message::Prefix,
     metrics::LaneState,
     wire::StreamId,
 };
@@ -51,6 +52,15 @@ pub(crate) trait Reader {
     /// Called as soon as entries were read. The lane can pause or be interrupted before it starts their batch.
     fn on_read(&mut self, _: &mut Fetcher, _: &mut FetchedBatch, _: &Control) {}
 
+    /// Keeps only the first entries of a batch after [`on_read`](Self::on_read). The others are read again.
+    fn shorten_batch(
+        &mut self,
+        fetcher: &mut Fetcher,
+        batch: &mut FetchedBatch,
+        kept: Prefix,
+        control: &Control,
+    );
+
     /// Called before the fetched entries are delivered.
     fn start_batch(&mut self, fetcher: &mut Fetcher, batch: &mut FetchedBatch, control: &Control);
 
@@ -62,7 +72,7 @@ pub(crate) trait Reader {
     /// Called when all fetched entries are processed or passed on.
     fn end_batch(&mut self, batch: &FetchedBatch, control: &Control);
 
-    /// Called before the lane blocks in a pause between two batches.
+    /// Called before the lane blocks between two batches: in a pause, or in a long wait for replicas.
     fn before_pause(&mut self, io: &mut LaneIo, control: &Control) {
         self.tracker().on_pause(io, control);
     }

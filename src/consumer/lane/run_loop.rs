@@ -5,12 +5,13 @@ use std::sync::Arc;
 use super::{
     control::Control,
     deliver::{delivery::fetch_payloads, dispatcher::Dispatcher},
-    fetcher::Fetcher,
+    fetcher::{Confirmation, Fetcher},
     handlers::rebalance_hooks::{RebalanceNotifier, RevokeCause},
     interruption::{Interruption, LaneExit, Step},
     outage::RETRY_DELAY,
     read::{batch::FetchedBatch, io::LaneIo},
     reader::{Fetched, Reader},
+    replica_wait::wait_for_replicas,
     resources::LaneResources,
     signals::{LOST, may_call},
     spec::LaneSpec,
@@ -18,6 +19,7 @@ use super::{
 };
 use crate::{
     base::{LogThrottle, clock, jittered, log, unwind},
+    config::Durability,
     error::{Error, ErrorKind},
     metrics::{LaneCounter, LaneState},
     net::STOP,
@@ -200,8 +202,14 @@ impl<R: Reader> Lane<R> {
                     control.stats().restart_lag();
                 }
                 control.on_entries();
-                control.spec().history.record_read(&self.batch);
-                reader.on_read(fetcher, &mut self.batch, control);
+                if fetcher.must_wait(&self.batch) {
+                    reader.on_read(fetcher, &mut self.batch, control);
+                    wait_for_replicas(reader, fetcher, &mut self.batch, control)?;
+                    control.spec().history.record_read(&self.batch);
+                } else {
+                    control.spec().history.record_read(&self.batch);
+                    reader.on_read(fetcher, &mut self.batch, control);
+                }
                 if prefetch {
                     self.prefetch()?;
                 }
@@ -288,7 +296,9 @@ impl<R: Reader> Lane<R> {
 fn new_io(control: &Control) -> LaneIo {
     let env = &control.resources().env;
     let spec = control.spec();
+    let follows_in_sync = read_durability(control).is_some_and(Durability::follows_in_sync);
     let target = env.target.for_key(&spec.key).with_history();
+    let target = target.with_replicas(follows_in_sync);
     let name = spec.client_name.clone();
     LaneIo::new(env, &target, name, Arc::clone(&spec.interrupt))
 }
@@ -297,5 +307,22 @@ fn new_fetcher(control: &Control, io: LaneIo) -> Fetcher {
     let env = &control.resources().env;
     let spec = control.spec();
     let skips = Arc::clone(&control.resources().skips);
+    let confirmation = read_durability(control).map(|durability| {
+        let barrier = env.barrier_key(control.partition());
+        Confirmation::new(
+            durability,
+            &spec.key,
+            barrier.as_bytes(),
+            env.is_work_queue(),
+        )
+    });
     Fetcher::new(env, io, spec.key.clone(), spec.id.partition(), skips)
+        .with_confirmation(confirmation)
+}
+
+/// Returns what the lane's reads wait for. A retry is a copy of a message that has already waited.
+fn read_durability(control: &Control) -> Option<Durability> {
+    control.spec().id.partition()?;
+    let is_transactional = control.resources().hooks.transactions.is_some();
+    control.env().read_durability(is_transactional)
 }

@@ -595,7 +595,7 @@ impl Committer {
         });
 
         self.on_commit_result(control, result);
-        if before > 0 && fetcher.is_confirmed() {
+        if before > 0 && fetcher.has_committed() {
             self.mark_committed(); // The commit succeeded even if the read failed.
         }
         fetched
@@ -625,7 +625,6 @@ impl Committer {
         let timeout = control.env().reply_timeout();
         let connection = io.connection(OPERATION)?;
         self.resets.record_commit(id);
-        control.spec().history.record_effects();
 
         let (result, stored) = store
             .dead_letter(connection, letter, position, mark, timeout)

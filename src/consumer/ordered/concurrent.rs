@@ -514,7 +514,6 @@ impl Tracker for KeyedTask {
     ) -> Step<Option<StoredDeadLetter>> {
         const OPERATION: &str = "store a dead letter";
 
-        control.spec().history.record_effects();
         let unfinished = self.crashes.unfinished(message.record.id);
         let stored = retry(self, io, control, |Self { store, .. }, io| {
             let letter = message.dead_letter(control).after_crashes(unfinished);

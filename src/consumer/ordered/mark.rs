@@ -196,7 +196,6 @@ impl MarkStore {
         committer: &mut Committer,
     ) -> Result<()> {
         self.release();
-        control.spec().history.record_effects();
         let topics = self.topics.clone();
         self.transaction = Some(BatchTransaction::connect(&self.scope, topics)?);
         let claimed = self.try_claim(fetcher, control, committer);

@@ -266,6 +266,15 @@ impl Deliveries {
         self.info.clear();
     }
 
+    /// Shortens a partition's batch to `len` entries. The others are uncounted as in [`end_batch`](Self::end_batch).
+    pub(super) fn abandon_from(&mut self, records: &[IndexEntry], len: usize) {
+        for index in len..records.len() {
+            self.abandoned.push(self.count_of(records, index, false));
+        }
+        self.unprocessed.end = len;
+        self.info.truncate(len);
+    }
+
     /// Forgets the unprocessed and abandoned entries, without updating Redis.
     pub(super) fn discard(&mut self) {
         self.unprocessed = 0..0;

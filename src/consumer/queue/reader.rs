@@ -32,7 +32,7 @@ use crate::{
         LaneId, LaneIo, LaneSpec, PartitionLocks, Reader, Step, Tracker, WorkerPool, poll_signals,
     },
     error::{Error, Result},
-    message::SkipReason,
+    message::{Prefix, SkipReason},
     metrics::{Cause, Fault, LaneState, Loss},
     net::{
         commands::{self, is_group_missing},
@@ -532,6 +532,24 @@ impl Reader for GroupReader {
         let deleted = skipped.filter(|(_, reason)| *reason == SkipReason::Deleted);
         let deleted: Vec<_> = deleted.map(|(id, _)| *id).collect();
         control.report_loss(Loss::Pending(&deleted));
+    }
+
+    fn shorten_batch(
+        &mut self,
+        fetcher: &mut Fetcher,
+        batch: &mut FetchedBatch,
+        kept: Prefix,
+        _: &Control,
+    ) {
+        let records = batch.records();
+        let len = records.partition_point(|record| Some(record.id) <= kept.last);
+        self.tracker.abandon_from(records, len);
+        batch.truncate(kept);
+
+        self.session.must_read_pending = true;
+        if fetcher.is_reading_pending() {
+            fetcher.reread_pending();
+        }
     }
 
     fn start_batch(&mut self, fetcher: &mut Fetcher, batch: &mut FetchedBatch, control: &Control) {

@@ -131,6 +131,14 @@ impl AckTracker {
         unprocessed
     }
 
+    /// Removes the jobs from index `len` on from a lane's batch that has not started. They stay pending, as in
+    /// [`end_batch`](Self::end_batch).
+    pub(super) fn abandon_from(&mut self, records: &[IndexEntry], len: usize) {
+        self.deliveries.abandon_from(records, len);
+        self.release(len..records.len());
+        self.entries.truncate(len);
+    }
+
     /// Ends a lane's batch. Its unprocessed jobs stay pending, and the lane uncounts their delivery before its next read.
     pub(super) fn end_batch(&mut self, batch: &FetchedBatch, control: &Control) {
         let unprocessed = self.abandon(batch, control);
@@ -197,6 +205,10 @@ impl Tracker for AckTracker {
     #[inline]
     fn plan_call(&self, _: &ResolvedSettings, index: usize) -> CallPlan {
         self.deliveries.plan_call(index)
+    }
+
+    fn retry_id(&self, index: usize) -> Option<StreamId> {
+        (self.lane == LaneId::Retry).then(|| self.entries[index].0)
     }
 
     fn can_reread(&self) -> bool {

@@ -23,7 +23,7 @@ groups:
         for: 2m
         labels: { severity: critical }
       - alert: StreamlaneMessagesAtRisk
-        expr: streams_problems{cause=~"unreachable|migrating|refused|unassigned|conflict|blocked|stopped|stalled|failing|full"} > 0
+        expr: streams_problems{cause=~"unreachable|migrating|unreplicated|refused|unassigned|conflict|blocked|stopped|stalled|failing|full"} > 0
         for: 2m
         labels: { severity: critical }
       - alert: StreamlaneDegraded

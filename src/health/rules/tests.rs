@@ -64,6 +64,15 @@ fn priority_cases() -> Vec<Row> {
             Unhealthy,
             Cause::Migrating,
         ),
+        (
+            vec![PartitionStatus {
+                reported_cause: Cause::Unreplicated,
+                ..p(Blocked, 1)
+            }],
+            one(),
+            Degraded,
+            Cause::Unreplicated,
+        ),
         // Assignment rules.
         (vec![p(Blocked, 1)], superseded(), Unhealthy, Cause::Stopped),
         (vec![p(Ahead, 0)], superseded(), Unhealthy, Cause::Stopped),

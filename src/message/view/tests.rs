@@ -29,6 +29,7 @@ fn context() -> MessageContext {
         interrupt: Arc::default(),
         fence: Arc::new(Fence::never_expiring()),
         replay_id: None,
+        retry_id: None,
         attempt: AtomicU32::new(1),
         cancellation: SeenCancellation::default(),
         missing_history: Arc::default(),

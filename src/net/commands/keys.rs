@@ -42,6 +42,11 @@ pub(crate) fn set(key: &[u8], value: &[u8], expiry: Expiry, may_replace: bool) -
     }
 }
 
+/// Sends a `SET` that creates no key. An existing one becomes empty, and expires within a second.
+pub(crate) fn try_set(key: &[u8]) -> Request<()> {
+    request("SET", (key, "", "XX", "PX", 1000))
+}
+
 /// Sets a key unless it exists, and returns its previous value.
 pub(crate) fn set_nx_get(key: impl AsRef<[u8]>, value: &str, ttl_ms: u64) -> Request<Value> {
     request("SET", (key.as_ref(), value, "NX", "GET", "PX", ttl_ms))

@@ -55,6 +55,12 @@ pub(in crate::net) trait CommandRouter: Send + Sync {
     /// Sends complete commands.
     fn send(&mut self, home: &mut NodeConnection, bytes: &[u8], timeout: Duration) -> Result<()>;
 
+    /// See [`Connection::expect_trailing_replies`](super::Connection::expect_trailing_replies).
+    fn expect_trailing_replies(&mut self, count: usize);
+
+    /// See [`Connection::end_raw_reply`](super::Connection::end_raw_reply).
+    fn end_raw_reply(&mut self, surplus: &[u8]);
+
     /// Reads the next bytes of the replies.
     fn recv(
         &mut self,

@@ -71,7 +71,8 @@ pub(crate) struct WriteSocket {
 /// An authenticated connection with its database selected.
 ///
 /// Most code uses [`Self::call`], or [`Self::request`] and [`Self::exchange`] if it must not allocate.
-/// A lane reads into its arena with [`Self::recv`]. It may follow [`Self::read_reply`] within a pipeline.
+/// A lane reads into its arena with [`Self::recv`]. It may follow [`Self::read_reply`] within a pipeline, or
+/// [precede](Self::end_raw_reply) it.
 ///
 /// The time limit of a request is a [`Deadline`], or a `Duration` that starts with the call.
 pub(crate) struct Connection {
@@ -336,6 +337,22 @@ impl Connection {
         }
         self.channel
             .recv(buf, spin, timeout, Deadline::after(timeout))
+    }
+
+    /// Announces that the last `count` commands that were sent follow the one whose reply [`Self::recv`] reads. A cluster
+    /// connection would otherwise buffer that whole reply. Call [`Self::end_raw_reply`] after it.
+    pub(crate) fn expect_trailing_replies(&mut self, count: usize) {
+        if let Some(router) = &mut self.channel.router {
+            router.expect_trailing_replies(count);
+        }
+    }
+
+    /// Returns the bytes that [`Self::recv`] has read beyond a reply, so that [`Self::read_reply`] can continue.
+    pub(crate) fn end_raw_reply(&mut self, surplus: &[u8]) {
+        match &mut self.channel.router {
+            Some(router) => router.end_raw_reply(surplus),
+            None => self.reader.push_front(surplus),
+        }
     }
 
     /// Returns whether bytes were received after the last reply that was read.

@@ -4,8 +4,8 @@
 //! The node that the connection was opened to is its *home*. `MOVED` is not followed for the slot
 //! that it was opened for, because the caller must notice that this data has a new server.
 //!
-//! Callers are written as for one server. The last reply is not copied or parsed, so a lane still reads directly into
-//! its arena. Multiplexers do not route: there is one per node.
+//! Callers are written as for one server. The last reply, or that of a lane's read, is not copied or parsed, so a lane
+//! still reads directly into its arena. Multiplexers do not route: there is one per node.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -90,6 +90,10 @@ pub(super) struct KeyRouter {
     /// The last reply is read from this link without a copy.
     last_link: usize,
     last_follow: Follow,
+    /// The number of commands that follow the one whose reply is read without a copy. Usually that is the last.
+    trailing: usize,
+    /// Whether such a reply is being read, and its end is known only to the caller.
+    is_reading_raw: bool,
     /// The link of the last successful write.
     written: usize,
     /// The link of the open transaction.
@@ -132,6 +136,8 @@ impl KeyRouter {
             returned: 0,
             last_link: HOME,
             last_follow: Follow::Ask,
+            trailing: 0,
+            is_reading_raw: false,
             written: HOME,
             transaction: None,
             has_waited: false,
@@ -524,6 +530,8 @@ impl CommandRouter for KeyRouter {
 
     fn send(&mut self, home: &mut NodeConnection, bytes: &[u8], timeout: Duration) -> Result<()> {
         let by = Deadline::after(timeout);
+        self.trailing = 0;
+        self.is_reading_raw = false;
         if self.has_failed {
             self.has_failed = false;
             self.discard_pending(home, by);
@@ -582,6 +590,17 @@ impl CommandRouter for KeyRouter {
         Ok(())
     }
 
+    fn expect_trailing_replies(&mut self, count: usize) {
+        self.trailing = count;
+    }
+
+    fn end_raw_reply(&mut self, surplus: &[u8]) {
+        // A redirected or rejected read is returned from a buffer, which has only that reply.
+        if mem::take(&mut self.is_reading_raw) {
+            self.links[self.last_link].unread(surplus);
+        }
+    }
+
     fn recv(
         &mut self,
         home: &mut NodeConnection,
@@ -590,14 +609,14 @@ impl CommandRouter for KeyRouter {
         by: Deadline,
     ) -> Result<usize> {
         if self.returned == self.reply.len() {
-            let Some(command) = self.pending.front() else {
+            let Some(command) = self.pending.front().filter(|_| !self.is_reading_raw) else {
                 let received = self.links[self.last_link].recv(home, buf, spin, by);
                 return received.map_err(|e| self.fail(e, self.last_link, self.last_follow));
             };
 
-            if self.pending.len() == 1
+            if self.pending.len() == 1 + self.trailing
                 && let Some(link) = command.link
-                && let Some(n) = self.links[link].start_last_reply(home, buf, spin, by)
+                && let Some(n) = self.links[link].start_raw_reply(home, buf, spin, by)
             {
                 if command.is_write {
                     self.links[link].record_write();
@@ -605,7 +624,8 @@ impl CommandRouter for KeyRouter {
                 }
                 self.last_link = link;
                 self.last_follow = command.follow;
-                self.pending.clear();
+                self.is_reading_raw = self.trailing > 0;
+                self.pending.pop_front();
                 return Ok(n);
             }
             self.next_reply(home, by)?;

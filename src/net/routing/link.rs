@@ -204,11 +204,10 @@ impl Link {
         Ok(self.received.reply().bytes())
     }
 
-    /// Reads the first bytes of the last outstanding reply into `buf`. Read the rest with
-    /// [`recv`](Self::recv).
+    /// Reads the first bytes of the next reply into `buf`. Read the rest with [`recv`](Self::recv).
     ///
     /// Returns `None` for an error reply or a failure, which [`reply`](Self::reply) then returns.
-    pub(super) fn start_last_reply(
+    pub(super) fn start_raw_reply(
         &mut self,
         home: &mut NodeConnection,
         buf: &mut [u8],
@@ -244,6 +243,11 @@ impl Link {
             .connection(home)?
             .recv(buf, spin, by.io_timeout(), by);
         received.inspect_err(|e| self.close(e))
+    }
+
+    /// Returns bytes that [`recv`](Self::recv) has read beyond a reply.
+    pub(super) fn unread(&mut self, bytes: &[u8]) {
+        self.received.push_front(bytes);
     }
 
     pub(super) fn record_write(&mut self) {

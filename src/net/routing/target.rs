@@ -160,6 +160,10 @@ impl Target {
         Arc::new(target)
     }
 
+    pub(crate) fn tracks_replicas(&self) -> bool {
+        self.inspection.replicas
+    }
+
     pub(crate) fn replica_sets(&self) -> &ReplicaSets {
         &self.router.replicas
     }

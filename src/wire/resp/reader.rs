@@ -262,6 +262,12 @@ impl ReplyReader {
         }
     }
 
+    /// Returns bytes that were taken or received elsewhere, so that they precede the unread ones.
+    pub(crate) fn push_front(&mut self, bytes: &[u8]) {
+        self.push(bytes);
+        self.buffer[self.at..self.filled].rotate_right(bytes.len());
+    }
+
     /// Moves unread bytes to `buf` without parsing them, and returns their number.
     pub(crate) fn take_bytes(&mut self, buf: &mut [u8]) -> usize {
         debug_assert_eq!(self.partial.len, 0);

@@ -144,8 +144,11 @@ impl Gates {
         }
 
         let mut plan = d.plan();
-        if applies!(plan.partition.is_some()) && !self.select_partition(control, caller, plan) {
-            return Ok(Admit::Leave);
+        if applies!(plan.partition.is_some()) {
+            caller.context.retry_id = d.tracker.retry_id(d.next);
+            if !self.select_partition(control, caller, plan) {
+                return Ok(Admit::Leave);
+            }
         }
         let has_skips = applies!(control.resources().skips.has_any());
         if !MAY_WAIT {

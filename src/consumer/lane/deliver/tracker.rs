@@ -20,6 +20,7 @@ use crate::{
     message::IndexEntry,
     metrics::LaneState,
     state::TransactionBackend,
+    wire::StreamId,
 };
 
 /// How often a wait for a retry checks for a skip request or a dropped message.
@@ -67,6 +68,11 @@ pub(crate) trait Tracker {
 
     /// Describes the handler call that starts with the message at `index`.
     fn plan_call(&self, settings: &ResolvedSettings, index: usize) -> CallPlan;
+
+    /// Returns the entry of the message at `index` in a queue's retry stream, if it was read from there.
+    fn retry_id(&self, _index: usize) -> Option<StreamId> {
+        None
+    }
 
     /// Returns `true` if an unprocessed message of the batch no longer belongs to this instance.
     #[inline]

@@ -1,14 +1,16 @@
 //! Sends `XREAD` or `XREADGROUP`, and receives the reply into a batch.
 //!
-//! `request` encodes the commands.
+//! `request` encodes the commands, and `confirmation` adds those that wait for the replicas.
 
+mod confirmation;
 mod request;
 
 use std::{sync::Arc, time::Duration};
 
 use smallvec::SmallVec;
 
-use self::request::RequestPrefix;
+pub(super) use self::confirmation::Confirmation;
+use self::{confirmation::TRAILING_COMMANDS, request::RequestPrefix};
 use super::{
     control::Control,
     gates::skips::Skips,
@@ -25,6 +27,7 @@ use crate::{
     config::Commit,
     error::{Error, ErrorKind, Outcome, Result},
     message::{ParseProgress, UnpackOptions},
+    net::HistoryId,
     services::{ConsumerEnv, MAX_BRIEF_BLOCK},
     topic::MessageRef,
     wire::{
@@ -48,6 +51,14 @@ pub(crate) enum FetchResult {
         /// The reply had `COUNT` entries, so more are probably available.
         full: bool,
     },
+}
+
+/// A read whose entries must wait for the replicas.
+#[derive(Clone, Copy, Debug)]
+struct Unconfirmed {
+    server: Option<HistoryId>,
+    /// The replicas have the entries up to this ID.
+    confirmed: StreamId,
 }
 
 /// Allowance for the parts of an entry that the size limit excludes: ID, field names and lengths.
@@ -83,7 +94,13 @@ pub(crate) struct Fetcher {
     /// The `COUNT` of the last request.
     requested: u32,
     /// Whether the commands pipelined before the last read succeeded.
-    confirmed: bool,
+    has_committed: bool,
+    /// Set if entries are delivered only once the replicas have them.
+    confirmation: Option<Box<Confirmation>>,
+    /// Whether commands of the confirmation follow the outstanding read.
+    has_trailing: bool,
+    /// Set if the replicas may lack the last entry that was read: the history of its server.
+    unconfirmed: Option<Unconfirmed>,
     /// Whether the last read lost the connection.
     lost_connection: bool,
 }
@@ -112,8 +129,18 @@ impl Fetcher {
             out: Vec::with_capacity(REQUEST_BYTES),
             cursor: StreamId::MIN,
             requested: 0,
-            confirmed: false,
+            has_committed: false,
+            confirmation: None,
+            has_trailing: false,
+            unconfirmed: None,
             lost_connection: false,
+        }
+    }
+
+    pub(super) fn with_confirmation(self, confirmation: Option<Confirmation>) -> Self {
+        Self {
+            confirmation: confirmation.map(Box::new),
+            ..self
         }
     }
 
@@ -148,8 +175,8 @@ impl Fetcher {
     }
 
     /// Returns `true` if the commands pipelined before the last read succeeded.
-    pub(crate) fn is_confirmed(&self) -> bool {
-        self.confirmed
+    pub(crate) fn has_committed(&self) -> bool {
+        self.has_committed
     }
 
     /// Sets the cursor. No read may be outstanding.
@@ -243,10 +270,18 @@ impl Fetcher {
             resp::arg(&mut self.out, self.cursor.encode(&mut [0; MAX_ID_BYTES]));
         }
 
-        let sent = self
-            .io
-            .connection("read")?
-            .send(&self.out, self.env.settings.read_timeout);
+        let connection = self.io.connection("read")?;
+        self.has_trailing = match &mut self.confirmation {
+            Some(confirmation) if confirmation.is_needed(connection) && !self.reading_pending => {
+                confirmation.encode(&mut self.out, connection, block.is_some())
+            }
+            _ => false,
+        };
+
+        let sent = connection.send(&self.out, self.env.settings.read_timeout);
+        if self.has_trailing {
+            connection.expect_trailing_replies(TRAILING_COMMANDS);
+        }
         sent.map_err(|e| self.with_context(e))?;
         self.requested = count;
         self.io.set_outstanding(true);
@@ -270,13 +305,13 @@ impl Fetcher {
         mut accept: impl FnMut(usize, &[u8]) -> Result<()>,
     ) -> Result<FetchResult> {
         batch.clear();
-        self.confirmed = false;
+        self.has_committed = false;
         let (at, replies) = self.skip_replies(batch, before, error_key)?;
         for (nth, text) in replies.iter().enumerate() {
             accept(nth, text.of(batch.arena.received()))?;
         }
 
-        self.confirmed = true;
+        self.has_committed = true;
         batch.index.clear(at);
 
         // New group entries can have lower IDs than earlier deliveries.
@@ -286,23 +321,17 @@ impl Fetcher {
             self.cursor
         };
         let mut began = None;
-        loop {
+        let end = loop {
             let progress = batch
                 .index
                 .advance(batch.arena.received(), after, &self.env.filter)
                 .map_err(|reason| self.protocol_error(reason))?;
             match progress {
-                ParseProgress::Complete(end) if end == batch.arena.received().len() => break,
-                ParseProgress::Complete(_) => {
-                    return Err(self.protocol_error("more than one reply"));
-                }
+                ParseProgress::Complete(end) => break end,
                 ParseProgress::ErrorReply(text) => {
-                    let received = batch.arena.received();
-                    if text.at as usize + text.len as usize + 2 < received.len() {
-                        return Err(self.protocol_error("more than one reply"));
-                    }
-                    self.io.set_outstanding(false);
-                    return Err(self.with_context(Error::server("read", text.of(received))));
+                    self.end_reply(batch, text.at as usize + text.len as usize + 2)?;
+                    let e = Error::server("read", text.of(batch.arena.received()));
+                    return Err(self.with_context(e));
                 }
                 ParseProgress::Partial(need) => {
                     let must_truncate = self.reserve_or_truncate(batch, need)?;
@@ -319,24 +348,39 @@ impl Fetcher {
                     self.fill(batch, at)?;
                 }
             }
-        }
+        };
 
+        self.end_reply(batch, end)?;
         self.lost_connection = false;
-        self.io.set_outstanding(false);
         let read = batch.index.read();
         let used = self.unpack(batch);
         self.fetch_size.update(used, batch.bytes().len());
         batch.finish_reply();
 
-        let Some(last) = batch.index.last() else {
-            self.reading_pending = false;
-            return Ok(FetchResult::Empty);
+        let fetched = match batch.index.last() {
+            Some(last) => {
+                self.cursor = last;
+                FetchResult::Entries {
+                    full: read >= self.requested,
+                }
+            }
+            None => FetchResult::Empty,
         };
+        self.record_read(fetched, batch);
+        self.reading_pending &= fetched != FetchResult::Empty;
+        Ok(fetched)
+    }
 
-        self.cursor = last;
-        Ok(FetchResult::Entries {
-            full: read >= self.requested,
-        })
+    /// Ends the read, whose reply has ended at offset `end`.
+    #[inline]
+    fn end_reply(&mut self, batch: &mut FetchedBatch, end: usize) -> Result<()> {
+        if !self.has_trailing && end < batch.arena.received().len() {
+            return Err(self.protocol_error("more than one reply"));
+        }
+
+        self.io.set_outstanding(false);
+        self.confirm(batch, end);
+        Ok(())
     }
 
     /// Replaces packed entries with their messages. Returns the number of entries in the batch.
@@ -470,10 +514,13 @@ impl Fetcher {
         );
 
         self.fetch_size.update(read, bytes);
+        self.note_unconfirmed();
         self.unpack(batch);
         self.cursor = batch.index.last().unwrap_or(self.cursor);
         batch.finish_reply();
         self.io.disconnect();
+
+        self.record_read(FetchResult::Entries { full: true }, batch);
         FetchResult::Entries { full: false }
     }
 
@@ -559,6 +606,92 @@ impl Fetcher {
             self.with_context(e)
         } else {
             e
+        }
+    }
+}
+
+// A lane delivers only the entries that the replicas have.
+impl Fetcher {
+    /// Returns `true` if the replicas may lack entries of `batch`, which was just read.
+    #[inline]
+    pub(super) fn must_wait(&self, batch: &FetchedBatch) -> bool {
+        self.unconfirmed
+            .is_some_and(|read| batch.index.last() > Some(read.confirmed))
+    }
+
+    /// Returns the server of a read that [must wait](Self::must_wait).
+    pub(super) fn source(&self) -> Option<HistoryId> {
+        self.unconfirmed?.server
+    }
+
+    /// Returns the ID up to which the replicas have the entries of a read that [must wait](Self::must_wait).
+    pub(super) fn confirmed(&self) -> StreamId {
+        self.unconfirmed
+            .map_or(StreamId::MAX, |read| read.confirmed)
+    }
+
+    /// Waits for up to `time` until the replicas have `batch`. See [`Confirmation::wait`].
+    pub(super) fn wait_for_replicas(&mut self, batch: &FetchedBatch, time: Duration) -> Result<()> {
+        let (Some(confirmation), Some(last)) = (&mut self.confirmation, batch.index.last()) else {
+            return Ok(());
+        };
+
+        let connection = self.io.connection("read")?;
+        if !confirmation.is_needed(connection) {
+            return Ok(());
+        }
+        let waited = confirmation.wait(connection, last, time, self.env.settings.read_timeout);
+        waited.map_err(|e| self.with_context(e))
+    }
+
+    /// Receives the replies that follow that of a read, which has ended at offset `end`.
+    ///
+    /// A failure only closes the connection. A queue must still register the entries, or their delivery would count.
+    #[inline]
+    fn confirm(&mut self, batch: &mut FetchedBatch, end: usize) {
+        let is_broken = self.has_trailing && self.receive_trailing(batch, end).is_err();
+        self.note_unconfirmed();
+        if is_broken {
+            self.io.disconnect();
+        }
+    }
+
+    #[inline(never)]
+    fn receive_trailing(&mut self, batch: &mut FetchedBatch, end: usize) -> Result<()> {
+        let connection = self.io.connection("read")?;
+        connection.end_raw_reply(&batch.arena.received()[end..]);
+        batch.arena.truncate(end);
+
+        let Some(confirmation) = &mut self.confirmation else {
+            return Ok(());
+        };
+        confirmation.receive(
+            connection,
+            batch.index.last(),
+            self.env.settings.read_timeout,
+        )
+    }
+
+    /// Records how far the server of the last read has confirmed its entries, before that connection can be closed.
+    #[inline]
+    fn note_unconfirmed(&mut self) {
+        self.unconfirmed = match (&mut self.confirmation, self.io.open_connection()) {
+            (Some(confirmation), Some(c)) if confirmation.is_needed(c) => Some(Unconfirmed {
+                server: c.history_id(),
+                confirmed: confirmation.confirmed(c),
+            }),
+            _ => None,
+        };
+    }
+
+    /// Lets the confirmation choose what follows the next read.
+    #[inline]
+    fn record_read(&mut self, fetched: FetchResult, batch: &FetchedBatch) {
+        if self.unconfirmed.is_some()
+            && !self.reading_pending
+            && let Some(confirmation) = &mut self.confirmation
+        {
+            confirmation.on_read(fetched, batch.index.read(), self.cursor);
         }
     }
 }

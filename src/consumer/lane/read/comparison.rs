@@ -52,12 +52,13 @@ pub(super) enum Verdict {
 pub(super) struct Comparison {
     /// Whether the server is known to have changed. Without `INFO`, it is probably the same one.
     pub(super) has_changed: bool,
-    /// Whether the progress may have passed a dead letter or a transaction.
-    pub(super) has_effects: bool,
+    /// Whether the consumer has stored progress to return to.
+    pub(super) commits: bool,
 }
 
 impl Comparison {
-    /// Judges `anchors`, which are newest first. Progress is valid on a changed server only with proof. Without `INFO`,
+    /// Judges `anchors`, which are newest first. On a changed server, only a consumer that does not commit can keep its
+    /// progress, and only with proof. Without `INFO`,
     /// it is valid unless an entry is missing.
     ///
     /// Calls `look_up` with an index only as far as needed, because each lookup transfers an entry.
@@ -66,8 +67,17 @@ impl Comparison {
         anchors: &[Anchor],
         mut look_up: impl FnMut(usize) -> Result<Finding>,
     ) -> Result<Verdict> {
-        // Another server can lack the effects although it has the same entries.
-        let may_keep = !(self.has_changed && self.has_effects);
+        // Another server can have the same entries, but lack a dead letter, a transaction or the handler's own writes.
+        let same_entries = |newest| {
+            if self.has_changed && self.commits {
+                Verdict::Rewind {
+                    common: newest,
+                    lost: None,
+                }
+            } else {
+                Verdict::Keep
+            }
+        };
         let mut common = anchors.first().map(|newest| newest.id);
         let mut lost = None;
 
@@ -87,14 +97,14 @@ impl Comparison {
             let is_newest = i == 0;
             match finding.presence {
                 // Replication keeps the order, so a server that has the newest entry has the older ones.
-                Presence::Identical if is_newest && may_keep && !finding.may_have_resynced => {
-                    return Ok(Verdict::Keep);
+                Presence::Identical if is_newest && !finding.may_have_resynced => {
+                    return Ok(same_entries(id));
                 }
                 // No older entry remains that could be skipped. `ack_delete` makes every absent entry look trimmed,
                 // but cannot have deleted an undelivered one.
                 Presence::Trimmed if !(self.has_changed && finding.is_undelivered) => {
-                    if is_newest && may_keep {
-                        return Ok(Verdict::Keep);
+                    if is_newest {
+                        return Ok(same_entries(id));
                     }
                     common.get_or_insert(id);
                     break;
@@ -125,15 +135,15 @@ mod tests {
 
     const CHANGED: Comparison = Comparison {
         has_changed: true,
-        has_effects: false,
+        commits: false,
     };
-    const EFFECTS: Comparison = Comparison {
-        has_effects: true,
+    const COMMITS: Comparison = Comparison {
+        commits: true,
         ..CHANGED
     };
     const NO_INFO: Comparison = Comparison {
         has_changed: false,
-        has_effects: true,
+        commits: true,
     };
 
     /// Each word describes an anchor, and their IDs count down to 1. Returns the verdict and the number of lookups.
@@ -191,8 +201,8 @@ mod tests {
             (CHANGED, "exists same", rewind(2, None), 2),
             (CHANGED, "unknown same", rewind(2, None), 2),
             (CHANGED, "resynced same", rewind(2, None), 2),
-            (EFFECTS, "same same", rewind(2, None), 2),
-            (EFFECTS, "trimmed missing", rewind(2, None), 1),
+            (COMMITS, "same same", rewind(2, None), 1),
+            (COMMITS, "trimmed missing", rewind(2, None), 1),
             // The newest missing entry is reported, and the lane resumes before the oldest.
             (CHANGED, "missing", rewind(0, Some(1)), 1),
             (CHANGED, "missing missing same", rewind(1, Some(3)), 3),

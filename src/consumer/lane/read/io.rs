@@ -32,7 +32,7 @@ pub(crate) struct LaneIo {
 }
 
 impl LaneIo {
-    /// Does not connect. `interrupt` ends the connection's waits.
+    /// Does not connect. `interrupt` ends the connection's waits. If `target` tracks replicas, the connection does too.
     pub(crate) fn new(
         env: &Arc<ConsumerEnv>,
         target: &Target,
@@ -43,7 +43,8 @@ impl LaneIo {
         let topic = &env.topic_settings;
         let may_be_spread = !topic.co_locate_partitions || topic.has_existing_streams();
         let waits = may_be_spread && target.is_in_cluster() && !env.is_live();
-        Self::unconnected(env, target.with_replicas(waits), client_name, interrupt)
+        let target = target.with_replicas(waits || target.tracks_replicas());
+        Self::unconnected(env, target, client_name, interrupt)
     }
 
     fn unconnected(
@@ -123,6 +124,11 @@ impl LaneIo {
     pub(crate) fn connection(&mut self, operation: &'static str) -> Result<&mut Connection> {
         let not_connected = || Error::new(ErrorKind::Io, operation, "not connected");
         self.connection.as_mut().ok_or_else(not_connected)
+    }
+
+    #[inline]
+    pub(crate) fn open_connection(&self) -> Option<&Connection> {
+        self.connection.as_ref()
     }
 
     /// See [`Target::wait_for_lane_turn`].

@@ -1,0 +1,303 @@
+//! Finds out which entries of a lane's stream the replicas have, so that the lane delivers only what a failover keeps.
+//!
+//! A `WAIT` covers only the writes up to the last one of its connection, so a *barrier* precedes it. A queue needs one
+//! too, because a blocked `XREADGROUP` does not count as such a write.
+//!
+//! Both follow the read in the same write. Redis then asks the replicas once for the publisher and the lane. A later wait
+//! would need a second acknowledgement, which the replica's socket can delay by 40 ms.
+
+use std::time::Duration;
+
+use super::FetchResult;
+use crate::{
+    base::Deadline,
+    config::Durability,
+    error::Result,
+    net::{
+        Connection, HistoryId,
+        scripts::{EvalMode, scripts},
+    },
+    publisher::{DurableWait, FIRST_WAIT, WaitStep, encode_barrier, encode_first_wait, needs_wait},
+    wire::{
+        MAX_ID_BYTES, StreamId,
+        resp::{self, Head},
+    },
+};
+
+scripts! {
+    READ_BARRIER = "read_barrier", "allow-oom", [];
+}
+
+/// The number of commands that can follow a read.
+pub(super) const TRAILING_COMMANDS: usize = 2;
+
+/// The write that follows a read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Barrier {
+    /// `SET`, which confirms only the entries of that read, and costs the server least.
+    Plain,
+    /// The script, which confirms the whole stream, and writes nothing if it has no new entry.
+    Script,
+}
+
+/// What the last read of new entries suggests about the next one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Traffic {
+    /// The stream may be idle, or have any backlog.
+    Unknown,
+    Idle,
+    /// The lane keeps up. A work queue then requests one entry, so one full read shows no backlog.
+    Steady {
+        was_full: bool,
+    },
+    /// More entries follow, and the replicas have the next ones.
+    ConfirmedBacklog,
+}
+
+impl Traffic {
+    /// Returns the traffic after a read of `entries`. `has_confirmed_more` is set if confirmed entries follow them.
+    fn after(self, fetched: FetchResult, entries: u32, has_confirmed_more: bool) -> Self {
+        let FetchResult::Entries { full } = fetched else {
+            return Self::Idle;
+        };
+        let was_full = !matches!(self, Self::Idle | Self::Steady { was_full: false });
+
+        if has_confirmed_more {
+            Self::ConfirmedBacklog
+        } else if full && (entries > 1 || was_full) {
+            Self::Unknown
+        } else {
+            Self::Steady { was_full: full }
+        }
+    }
+
+    /// Returns the barrier for the next read, if it should have one.
+    fn barrier(self, is_blocking: bool, is_in_cluster: bool) -> Option<Barrier> {
+        match self {
+            // A wait would stall the backlog while a replica does not reply.
+            Self::ConfirmedBacklog => None,
+            // On Redis 7.0, each wait adds to the replication stream, and polls can be frequent.
+            Self::Idle if !is_blocking => None,
+            // While a slot migrates, `SET` can reach another node than the stream's. The script then fails.
+            Self::Steady { .. } if !is_in_cluster => Some(Barrier::Plain),
+            _ => Some(Barrier::Script),
+        }
+    }
+}
+
+/// The confirmed part of one stream.
+#[derive(Debug)]
+pub(crate) struct Confirmation {
+    durability: Durability,
+    stream: Box<[u8]>,
+    barrier_key: Box<[u8]>,
+    /// Whether other members read the stream too, and may have taken the confirmed entries.
+    is_shared: bool,
+    /// The replicas of `server` have the entries up to this ID.
+    confirmed: StreamId,
+    server: Option<HistoryId>,
+    traffic: Traffic,
+    /// The commands that follow the outstanding read.
+    trailing: Option<(Barrier, WaitStep)>,
+    /// The connection of a barrier that [`Self::wait`] has written, and the last ID that it covers.
+    unconfirmed_barrier: Option<(u64, StreamId)>,
+}
+
+impl Confirmation {
+    pub(crate) fn new(
+        durability: Durability,
+        stream: &[u8],
+        barrier_key: &[u8],
+        is_shared: bool,
+    ) -> Self {
+        Self {
+            durability,
+            stream: stream.into(),
+            barrier_key: barrier_key.into(),
+            is_shared,
+            confirmed: StreamId::MIN,
+            server: None,
+            traffic: Traffic::Unknown,
+            trailing: None,
+            unconfirmed_barrier: None,
+        }
+    }
+
+    /// Returns whether the entries from `connection` need a confirmation now. A replica can join at any time.
+    #[inline]
+    pub(super) fn is_needed(&self, connection: &Connection) -> bool {
+        needs_wait(self.durability, connection)
+    }
+
+    /// Returns the ID up to which the replicas of the connection's server have the stream.
+    pub(super) fn confirmed(&mut self, connection: &Connection) -> StreamId {
+        if self.server != connection.history_id() {
+            self.server = connection.history_id();
+            self.confirmed = StreamId::MIN;
+            self.traffic = Traffic::Unknown;
+        }
+        self.confirmed
+    }
+
+    /// Appends a barrier and a wait to a read of new entries, unless that would not help. Returns `true` if it has, and
+    /// [`Self::receive`] must then follow the read's reply.
+    pub(super) fn encode(
+        &mut self,
+        out: &mut Vec<u8>,
+        connection: &mut Connection,
+        is_blocking: bool,
+    ) -> bool {
+        let confirmed = self.confirmed(connection);
+        let Some(barrier) = self
+            .traffic
+            .barrier(is_blocking, connection.is_in_cluster())
+        else {
+            return false;
+        };
+
+        let read_end = out.len();
+        match barrier {
+            Barrier::Plain => encode_barrier(out, &self.barrier_key),
+            Barrier::Script => self.encode_script(out, confirmed.encode(&mut [0; MAX_ID_BYTES])),
+        }
+        connection.forget_writes();
+        let wait = encode_first_wait(out, self.durability, connection, FIRST_WAIT.into());
+        if wait.is_none() {
+            out.truncate(read_end); // The last replica has just left.
+        }
+
+        self.trailing = wait.map(|wait| (barrier, wait));
+        wait.is_some()
+    }
+
+    fn encode_script(&self, out: &mut Vec<u8>, after: &[u8]) {
+        READ_BARRIER.begin(out, EvalMode::Eval, 2, 1);
+        resp::arg(out, &self.stream);
+        resp::arg(out, &self.barrier_key);
+        resp::arg(out, after);
+    }
+
+    /// Receives the replies to [`Self::encode`]. `last` is the last ID of the read. Blocks for up to [`FIRST_WAIT`] plus
+    /// `timeout`.
+    ///
+    /// # Errors
+    ///
+    /// Fails only if the caller must disconnect. [`Self::wait`] repeats a rejected command, and returns its error.
+    pub(super) fn receive(
+        &mut self,
+        connection: &mut Connection,
+        last: Option<StreamId>,
+        timeout: Duration,
+    ) -> Result<()> {
+        let Some((barrier, wait)) = self.trailing.take() else {
+            return Ok(());
+        };
+
+        let deadline = Deadline::after(FIRST_WAIT + timeout);
+        let reply = connection.read_reply(deadline)?;
+        let covered = match (reply.head(), barrier) {
+            (Head::Error(_) | Head::Nil, _) => None,
+            (_, Barrier::Plain) => last,
+            (_, Barrier::Script) => last.max(StreamId::parse(reply.contents())),
+        };
+        let Some(covered) = covered else {
+            // The reply of a demoted server must not count as a refusal of `WAIT`.
+            return connection.read_reply(deadline).map(drop);
+        };
+
+        match DurableWait::new(self.durability, connection).read_first(wait, deadline) {
+            Ok(reply) if reply.is_complete() => self.confirmed = self.confirmed.max(covered),
+            Err(e) if !e.is_connection_reusable() => return Err(e),
+            Ok(_) | Err(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Records the result of a read of new entries, which has ended at `last`.
+    pub(super) fn on_read(&mut self, fetched: FetchResult, entries: u32, last: StreamId) {
+        let is_full = fetched == FetchResult::Entries { full: true };
+        let has_confirmed_more = last < self.confirmed && (is_full || !self.is_shared);
+        self.traffic = self.traffic.after(fetched, entries, has_confirmed_more);
+    }
+
+    /// Waits for up to `time` until the replicas have the entries up to `last`, which this server has sent. Each
+    /// reply can take `timeout` more. A later call continues the wait.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`NotDurable`](crate::ErrorKind::NotDurable) after that time, and the connection stays usable.
+    #[cold]
+    pub(super) fn wait(
+        &mut self,
+        connection: &mut Connection,
+        last: StreamId,
+        time: Duration,
+        timeout: Duration,
+    ) -> Result<()> {
+        // A lagging replica would never catch up with a new barrier for each call.
+        let covered = match self.unconfirmed_barrier.take() {
+            Some((id, covered)) if id == connection.id() && covered >= last => covered,
+            _ => {
+                connection.forget_writes();
+                let reply = connection.request(timeout, |out| self.encode_script(out, b"-"))?;
+                last.max(StreamId::parse(reply.contents()).unwrap_or_default())
+            }
+        };
+
+        let deadline = Deadline::after(time + timeout);
+        let waited =
+            DurableWait::new(self.durability, connection).run_until(None, time.into(), deadline);
+        match waited {
+            Ok(()) => self.confirmed = self.confirmed(connection).max(covered),
+            Err(_) => self.unconfirmed_barrier = Some((connection.id(), covered)),
+        }
+        waited
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+
+    /// Each word is a read: `0`, or its entries with `f` if it was full and `c` if confirmed entries follow.
+    fn traffic_after(reads: &str) -> Traffic {
+        let step = |traffic: Traffic, read: &str| {
+            let entries = read.trim_end_matches(['f', 'c']).parse().unwrap();
+            let full = read.contains('f');
+            let fetched = match entries {
+                0 => FetchResult::Empty,
+                _ => FetchResult::Entries { full },
+            };
+            traffic.after(fetched, entries, read.contains('c'))
+        };
+        reads.split_whitespace().fold(Traffic::Unknown, step)
+    }
+
+    #[test]
+    fn only_a_lane_that_keeps_up_with_traffic_writes_a_plain_barrier() {
+        use Barrier::{Plain, Script};
+
+        for (reads, blocking, polling) in [
+            ("", Some(Script), Some(Script)),
+            ("3", Some(Plain), Some(Plain)),
+            ("3 0", Some(Script), None),
+            ("0 9f", Some(Script), Some(Script)),
+            ("9fc", None, None),
+            ("9fc 3", Some(Plain), Some(Plain)),
+            // A work queue requests one job until a read is full.
+            ("0 1f", Some(Plain), Some(Plain)),
+            ("0 1f 1 1f", Some(Plain), Some(Plain)),
+            ("0 1f 1f", Some(Script), Some(Script)),
+            ("0 1f 1f 1f", Some(Script), Some(Script)),
+        ] {
+            let traffic = traffic_after(reads);
+            assert_eq!(traffic.barrier(true, false), blocking, "{reads}");
+            assert_eq!(traffic.barrier(false, false), polling, "{reads}");
+            assert_eq!(
+                traffic.barrier(true, true),
+                blocking.map(|_| Script),
+                "{reads}"
+            );
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Remembers the requests that a consumer has answered, because it rereads uncommitted messages after a failover or
+//! restart. Pure logic.
+
+use std::{collections::HashMap, mem};
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::wire::{RequestHeader, StreamId};
+
+/// At least this many of the latest answers are kept until their deadlines, and at most twice as many.
+const MIN_KEPT: usize = 100_000;
+
+/// Identifies one request. It stays the same in a retry, a redelivery and a replay to its consumer.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(super) struct RequestKey(u64);
+
+impl RequestKey {
+    pub(super) fn new(request: &RequestHeader, id: StreamId) -> Self {
+        let hash = |seed, number: u64| xxh3_64_with_seed(&number.to_le_bytes(), seed);
+        let call = xxh3_64_with_seed(request.stream.as_bytes(), request.call);
+        Self([id.ms(), id.seq()].into_iter().fold(call, hash))
+    }
+}
+
+/// What the caller was sent.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Answer {
+    /// A reply or a rejection.
+    Reply,
+    Failure {
+        /// The entry of the retry stream whose delivery has failed. A later one is an operator's replay.
+        retry: Option<StreamId>,
+        has_dead_letter: bool,
+    },
+}
+
+#[derive(Default)]
+struct Generation {
+    answers: HashMap<RequestKey, Answer>,
+    /// When all of its requests have expired, on the coarse clock.
+    expires_ms: u64,
+}
+
+/// The recent answers. Memory is reused, so it does not allocate in steady state.
+#[derive(Default)]
+pub(super) struct Answers {
+    current: Generation,
+    previous: Generation,
+}
+
+impl Answers {
+    /// Returns the answer that a delivery would repeat. `retry` is its entry in the retry stream, if it has one.
+    pub(super) fn find(&self, key: RequestKey, retry: Option<StreamId>) -> Option<Answer> {
+        let generations = [&self.current, &self.previous];
+        let answer = generations.iter().find_map(|g| g.answers.get(&key))?;
+        let is_replay = matches!(answer, Answer::Failure { retry: failed, .. } if retry > *failed);
+        (!is_replay).then_some(*answer)
+    }
+
+    /// Records an answer. After `expires_ms`, the deadline of its request prevents another call.
+    pub(super) fn insert(&mut self, key: RequestKey, answer: Answer, now_ms: u64, expires_ms: u64) {
+        if now_ms > self.previous.expires_ms || self.current.answers.len() >= MIN_KEPT {
+            mem::swap(&mut self.current, &mut self.previous);
+            self.current.answers.clear();
+            self.current.expires_ms = 0;
+        }
+
+        self.current.answers.insert(key, answer);
+        self.current.expires_ms = self.current.expires_ms.max(expires_ms);
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+
+    fn kept(answers: &Answers) -> usize {
+        answers.current.answers.len() + answers.previous.answers.len()
+    }
+
+    #[test]
+    fn answers_are_kept_until_their_deadline_and_then_freed() {
+        let mut answers = Answers::default();
+        for now_ms in 1..1000 {
+            answers.insert(RequestKey(now_ms), Answer::Reply, now_ms, now_ms + 50);
+
+            let mut unexpired = now_ms.saturating_sub(50).max(1)..=now_ms;
+            assert!(unexpired.all(|key| answers.find(RequestKey(key), None).is_some()));
+            assert!(kept(&answers) <= 104);
+        }
+    }
+
+    #[test]
+    fn long_timeouts_keep_only_the_latest_answers() {
+        let mut answers = Answers::default();
+        let count = 3 * MIN_KEPT as u64;
+        for key in 0..count {
+            answers.insert(RequestKey(key), Answer::Reply, 1, u64::MAX);
+        }
+
+        let mut latest = count - MIN_KEPT as u64..count;
+        assert!(latest.all(|key| answers.find(RequestKey(key), None).is_some()));
+        assert!(kept(&answers) <= 2 * MIN_KEPT);
+    }
+
+    #[test]
+    fn only_a_replay_of_a_failed_request_runs_again() {
+        let entry = |ms| Some(StreamId::new(ms, 0));
+        let failure = |retry| Answer::Failure {
+            retry,
+            has_dead_letter: true,
+        };
+
+        for (answer, retry, runs) in [
+            (Answer::Reply, None, false),
+            (Answer::Reply, entry(9), false),
+            (failure(None), None, false),
+            (failure(None), entry(9), true),
+            (failure(entry(5)), None, false),
+            (failure(entry(5)), entry(5), false),
+            (failure(entry(5)), entry(9), true),
+        ] {
+            let mut answers = Answers::default();
+            answers.insert(RequestKey(1), answer, 1, 2);
+            let found = answers.find(RequestKey(1), retry);
+            assert_eq!(found.is_none(), runs, "{answer:?} {retry:?}");
+        }
+    }
+}
