@@ -29,10 +29,16 @@ fn append(server: &PrivateServer, second: u64, body: &str) {
     run_command(server, &["XADD", &key, &id, "b", body, "t", "T", "k", ""]);
 }
 
+/// Its consumers receive messages that the replica lacks.
+fn open_without_wait(address: &Relay) -> Streams {
+    let topic = TopicSettings::default().partitions(1).wait_for_replicas(0);
+    open_with_topic(&address.url(), TOPIC, topic)
+}
+
 impl Failover {
     fn until_rewind(mode: Mode, pair: Replicated) -> Self {
         let address = Relay::to(&pair.primary).unwrap();
-        let streams = open(&address.url(), TOPIC, 1);
+        let streams = open_without_wait(&address);
 
         let has_rewound = Switch::default();
         let resume = Switch::default();
@@ -130,7 +136,7 @@ fn lane_stores_no_crash_count_on_the_new_server_before_its_rewind() {
 
     let pair = Replicated::start();
     let address = Relay::to(&pair.primary).unwrap();
-    let streams = open(&address.url(), TOPIC, 1);
+    let streams = open_without_wait(&address);
     let meta = format!("re:p:{{{TOPIC}}}:c:meta");
     let two_crashes = format!("0-0 {}-0 2", 3 * PAST_MS);
     run_command(&pair.primary, &["HSET", &meta, CRASH_RECORD, &two_crashes]);
