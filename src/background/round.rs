@@ -4,7 +4,7 @@ use std::{iter, mem, sync::Arc, time::Duration};
 
 use crate::{
     error::{Error, ErrorKind, Result},
-    net::{Connection, Pacer, PooledConnection, Target},
+    net::{Connection, Interrupt, Pacer, PooledConnection, Target},
 };
 
 /// Connect timeout for a server known to be down, so that it does not delay work on other servers.
@@ -65,6 +65,11 @@ impl Round {
     /// Returns the timeout for connecting and for each round trip.
     pub(crate) fn timeout(&self) -> Duration {
         self.timeout
+    }
+
+    /// Returns the interrupt that aborts the service's I/O.
+    pub(crate) fn interrupt(&self) -> &Arc<Interrupt> {
+        self.connection.interrupt()
     }
 
     /// Leaves gaps between the remaining requests of this round, until the service is woken or stopped. `interval` is

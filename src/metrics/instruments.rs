@@ -102,6 +102,15 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         }),
     ),
     Metric::new(
+        Gauge.named("streams.replicas.connected", "replicas"),
+        "Replicas that are connected to a primary, including those that are not in sync.",
+        Custom(&["server"], |snapshot, out| {
+            for primary in &snapshot.replicas {
+                out.number(&[&primary.server], u64::from(primary.connected));
+            }
+        }),
+    ),
+    Metric::new(
         Gauge.named("streams.buffer.queued", MESSAGES),
         "Messages queued in a buffered publisher; absent after it is closed.",
         Topic(|t| t.has_queue.then_some(t.published.queued)),

@@ -59,7 +59,10 @@ pub(crate) use self::{
         IdleConnection, Pool, PooledConnection, Repeat, SURPLUS_TIMEOUT, is_silent,
         retry_on_dead_socket,
     },
-    replicas::{Evidence, REPLICA_POLL_INTERVAL, Refusal, ReplicaSet, ReplicationReport},
+    replicas::{
+        Evidence, PeerList, REPLICA_POLL_INTERVAL, Refusal, ReplicaSet, ReplicationReport,
+        WaitStart, encode_barrier,
+    },
     routing::{
         Dialer, IN_SYNC, IN_SYNC_THEN_MORE, RedirectState, Target, TopologyProblem,
         follow_redirects, is_redirect, retry_until, retry_write,

@@ -267,6 +267,10 @@ impl Transport for XaddTransport {
         self.wait.encode(self.connection.replicas(), out)
     }
 
+    fn watch_wait(&self, timeout: Duration) {
+        self.connection.watch_wait(timeout);
+    }
+
     fn parse_wait(&self, reply: Reply<'_>) -> Result<bool> {
         self.wait.parse(self.connection.replicas(), reply)
     }

@@ -105,7 +105,7 @@ impl PublishContext {
 
         let target = context.topics.server(topic).with_acl(rules);
         Ok(Self {
-            target: target.with_replicas(durability.follows_in_sync()),
+            target: target.for_waits(durability),
             topic: context.watch_topic(topic, &topic_settings),
             client_name: client_name(&[name, topic, &context.pod]),
             connect_timeout: settings.effective_connect_timeout(),

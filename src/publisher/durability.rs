@@ -10,7 +10,8 @@ use crate::{
     config::Durability,
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     net::{
-        Connection, IN_SYNC, IN_SYNC_THEN_MORE, Refusal, ReplicaSet, commands,
+        Connection, IN_SYNC, IN_SYNC_THEN_MORE, Refusal, ReplicaSet, WaitStart, commands,
+        encode_barrier,
         scripts::{NO_ARGS, scripts},
     },
     wire::{
@@ -129,11 +130,6 @@ pub(crate) fn replicas_of_node(c: &mut Connection, key: &str, timeout: Duration)
     Ok(in_sync.max(has_replica.into()))
 }
 
-/// Appends a write of the short-lived `key`. See [`DurableWait::write_barrier`].
-pub(crate) fn encode_barrier(out: &mut Vec<u8>, key: &[u8]) {
-    resp::encode_command(out, &[b"SET", key, b"", b"PX", b"1000"]);
-}
-
 /// Appends a `WAIT`.
 pub(super) fn encode_wait(out: &mut Vec<u8>, replicas: u32, time: Duration) {
     let mut digits = NumBuffer::new();
@@ -239,7 +235,13 @@ impl WaitReply {
                 let required = set.map_or(0, ReplicaSet::required);
                 (true, [acknowledged?, required.into()])
             }
-            (WaitStep::Replicas(n), _) => (true, [number(reply.text()?), n.into()]),
+            (WaitStep::Replicas(n), _) => {
+                let acknowledged = number(reply.text()?);
+                if let InSync::Of(Some(set)) = in_sync {
+                    set.on_wait_reply(acknowledged >= n.into());
+                }
+                (true, [acknowledged, n.into()])
+            }
             (WaitStep::Disks(n), _) => {
                 let [primary, replicas] = pair()?;
                 (primary > 0, [replicas, n.into()])
@@ -446,7 +448,9 @@ impl<'a> DurableWait<'a> {
 
     /// Reads the reply to [`encode_first_wait`].
     pub(crate) fn read_first(&mut self, step: WaitStep, deadline: Deadline) -> Result<WaitReply> {
-        self.connection.read_reply(reply_timeout(deadline).into())?;
+        let by = reply_timeout(deadline).into();
+        self.watch(step, WaitStart::AfterReplies, by);
+        self.connection.read_reply(by)?;
         self.last_reply(step)
     }
 
@@ -521,13 +525,25 @@ impl<'a> DurableWait<'a> {
             encode_step(out, step, self.durability, in_sync, time);
             1
         };
+        let by = reply_timeout(deadline).into();
+        let count = self.connection.send_commands(by, encode)?;
+        if !time.is_zero() {
+            self.watch(step, WaitStart::Sent, by);
+        }
+
         let mut parsed = None;
-        self.connection
-            .exchange(reply_timeout(deadline), encode, |_, reply| {
-                parsed = Some(WaitReply::parse(step, reply, in_sync)?);
-                Ok(())
-            })?;
+        self.connection.read_each(by, count, |_, reply| {
+            parsed = Some(WaitReply::parse(step, reply, in_sync)?);
+            Ok(())
+        })?;
         Ok(parsed.expect("the exchange has read one reply"))
+    }
+
+    /// See [`Connection::watch_wait`]. A barrier does not end a wait for disks sooner.
+    fn watch(&self, step: WaitStep, start: WaitStart, by: Deadline) {
+        if !matches!(step, WaitStep::Disks(_)) {
+            self.connection.watch_wait(start, by.remaining());
+        }
     }
 
     fn last_reply(&self, step: WaitStep) -> Result<WaitReply> {

@@ -41,7 +41,9 @@ impl GroupWait {
     /// Appends the next part of the wait, and returns its length. That does not depend on the callers' timeouts.
     pub(crate) fn encode(&self, in_sync: Option<&ReplicaSet>, out: &mut Vec<u8>) -> Duration {
         let time = match *self.shortfall.lock() {
-            _ if in_sync.is_some_and(ReplicaSet::is_stalled) => STALLED_WAIT,
+            _ if self.replicas.is_none() && in_sync.is_some_and(ReplicaSet::is_stalled) => {
+                STALLED_WAIT
+            }
             Some(shortfall) => shortfall.next_part,
             None => FIRST_WAIT,
         };
@@ -52,9 +54,10 @@ impl GroupWait {
     /// Returns whether `reply` confirms the writes so far.
     pub(crate) fn parse(&self, in_sync: Option<&ReplicaSet>, reply: Reply<'_>) -> Result<bool> {
         let count = reply.text().map(|text| decimal::parse(text).unwrap_or(0));
-        let acknowledged = match in_sync {
-            Some(set) => set.count_acknowledgements(count)?,
-            None => count?,
+        let acknowledged = match (in_sync, self.replicas) {
+            (Some(set), None) => set.count_acknowledgements(count)?,
+            (Some(set), Some(n)) => count.inspect(|count| set.on_wait_reply(*count >= n.into()))?,
+            (None, _) => count?,
         };
 
         let is_confirmed = acknowledged >= self.required(in_sync).into();

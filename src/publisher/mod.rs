@@ -66,8 +66,8 @@ pub(crate) use self::{
     context::{EncodeBuffers, PublishContext},
     delay_changes::{DelayChange, QueueUpdate},
     durability::{
-        DurableWait, FIRST_WAIT, WaitStep, encode_barrier, encode_disk_wait, encode_first_wait,
-        exchange_write, needs_wait, not_durable, parse_disk_wait, replicas_of_node,
+        DurableWait, FIRST_WAIT, WaitStep, encode_disk_wait, encode_first_wait, exchange_write,
+        needs_wait, not_durable, parse_disk_wait, replicas_of_node,
     },
     encoder::PUBLISH_LATEST,
     encoder::{Encoder, protocol_error},
@@ -87,4 +87,5 @@ pub use self::{
     record::IntoBytes,
     traits::{Enqueue, Publish},
 };
+pub(crate) use crate::net::encode_barrier;
 pub use crate::{message::encode::Encode, wire::Partitioner};

@@ -392,9 +392,7 @@ impl Call<'_> {
         // A long wait for one commit also holds back the renewals, and so the other calls.
         let is_ready = state.is_ready();
         if state.calls.is_unconfirmed(self.id) || !is_ready && state.calls.has_unconfirmed() {
-            return error(
-                ", because a reply is not durable yet; check the replicas and the disk",
-            );
+            return error(", because a reply is not durable yet; check the replicas and the disk");
         }
         match &state.error {
             Some(cause) => error("").with_source(cause.clone().with_outcome(Outcome::NotApplied)),

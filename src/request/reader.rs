@@ -2,7 +2,7 @@
 //!
 //! It remembers which replies of the server are outstanding, so a caller can time out and leave them to the next one.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, mem, time::Duration};
 
 use super::server_clock::join_time;
 use crate::{
@@ -85,6 +85,8 @@ pub(super) struct Reader {
     has_barrier: bool,
     /// Whether the waits of the current request have succeeded so far.
     is_confirmed: bool,
+    /// Whether the last reply was that of the barrier before a `WAIT`.
+    is_wait_next: bool,
 }
 
 impl Reader {
@@ -103,6 +105,7 @@ impl Reader {
             renewed_us: None,
             has_barrier: false,
             is_confirmed: false,
+            is_wait_next: false,
         }
     }
 
@@ -121,8 +124,12 @@ impl Reader {
             sent.map_err(|(_, e)| e)?;
         }
 
-        let timeout = deadline.io_timeout().min(self.silence.io_timeout());
-        match self.socket.recv(self.replies.spare(), timeout)? {
+        let timeout = || deadline.io_timeout().min(self.silence.io_timeout());
+        if mem::take(&mut self.is_wait_next) {
+            self.socket.watch_wait(timeout());
+        }
+
+        match self.socket.recv(self.replies.spare(), timeout())? {
             Some(len) => {
                 self.replies.advance(len);
                 self.silence = Deadline::after(self.silence.timeout());
@@ -224,7 +231,10 @@ impl Reader {
             let needs_wait = self.waits_for_replicas() || self.durability.fsync;
             let reply = self.replies.reply();
 
-            let is_confirmed = match self.outstanding.pop_front() {
+            let request = self.outstanding.pop_front();
+            self.is_wait_next = matches!(self.outstanding.front(), Some(Outstanding::Replicas));
+
+            let is_confirmed = match request {
                 None => return Err(invalid_reply("no request")),
                 Some(Outstanding::Renewal(sent_us)) => {
                     let [seconds, micros, created] = parse_numbers(reply)?;

@@ -7,13 +7,15 @@
 //! - `reservations`: the keys that transactional lanes reserve after repeated conflicts.
 //! - `topic_watcher`: the service that detects new partitions and changed retention limits, and runs the janitor.
 //! - `registrations`: restores the lost registrations of running consumers, for the topic watcher.
-//! - `replica_watch`: keeps the replicas in sync up to date.
+//! - `replica_watch`: keeps the replicas in sync up to date, and checks whether a name has moved.
+//! - `barrier_connection`: the connection on which a late wait for replicas writes its barrier.
 //! - `state_exchange`: reads stored pauses and stores the state of lanes, after each round of lag sampling.
 //! - `wakeups`: wakes the assignment tasks when members or leases change.
 //! - `setup_queue`: sets up new handles, in the background after an outage.
 //! - `counters`: per-topic metrics.
 //! - `durability_check`: refuses the writes that a server would lose, by the rules in `loss_risk`.
 
+mod barrier_connection;
 mod consumer_env;
 mod consumers;
 mod counters;
@@ -138,7 +140,6 @@ impl Context {
         let delays_target = target.with_acl(delay_rules);
         let delays = service("delays", &delays_target);
         let watcher = Arc::new(service("topics", &target));
-        replica_watch::poll_replicas(&target, &watcher, settings.effective_connect_timeout());
         let sampler = service("sampler", &target);
 
         let registry_client = client_name(&["streams-topics", &pod]);
@@ -158,9 +159,12 @@ impl Context {
             &counters.trims,
             retention,
         );
+        let topics = Arc::new(topics);
+        let timeout = settings.effective_connect_timeout();
+        replica_watch::poll_replicas(&target, &watcher, &topics, timeout);
 
         let context = Self {
-            topics: Arc::new(topics),
+            topics,
             token: hex::encode(random::bytes::<8>()).into(),
             handle_pools: Arc::default(),
             counters,
@@ -339,7 +343,8 @@ impl Context {
     /// Connects to any primary, so that startup does not depend on an unrelated cluster node.
     fn dial_any(&self, role: &str) -> Result<Connection> {
         let dial = |target: &Target| self.dial(target, role, Duration::MAX);
-        dial(&self.target).or_else(|e| {
+        // The handshake identifies the server, so that the client notices if its name moves.
+        dial(&self.target.with_history()).or_else(|e| {
             let mut others = self.target.nodes();
             others.retain(|node| !node.same_node(&self.target) && node.outage().is_none());
             others.iter().find_map(|node| dial(node).ok()).ok_or(e)

@@ -1,32 +1,43 @@
 //! Keeps the replicas in sync up to date.
 //!
 //! Each server that replicates has its own task, so that a silent cluster node does not delay the others. The topic
-//! watcher checks the remaining servers for a first replica.
+//! watcher checks the remaining servers for a first replica, and whether a name has moved.
 
 use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
 
+use super::barrier_connection::BarrierConnection;
 use crate::{
     background::{NextStep, Round, ServiceHandle, Task},
     base::{clock, log},
     error::Result,
     net::{
-        Evidence, PooledConnection, REPLICA_POLL_INTERVAL, Refusal, ReplicaSet, ReplicationReport,
-        STOP, Target,
+        Evidence, PeerList, PooledConnection, REPLICA_POLL_INTERVAL, Refusal, ReplicaSet,
+        ReplicationReport, STOP, Target,
         commands::{self, if_available},
     },
+    topic::ActiveTopics,
 };
 
 const CLIENT_NAME: &str = "streams-replicas";
 /// The interval between attempts to use a refused command. Each attempt adds to the server's ACL log.
 const REFUSAL_RETRY: Duration = Duration::from_secs(10);
-/// The interval between new connections to a name while a replica is overdue, but cannot leave yet.
+/// The interval between new connections to a name, or to a cluster's primaries, while a replica is overdue but cannot
+/// leave yet.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(1);
+/// No poll runs while the primaries of a cluster are queried.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Makes the servers of `target` be polled on the threads of `watcher`, for as long as that exists.
-pub(super) fn poll_replicas(target: &Target, watcher: &Arc<ServiceHandle>, timeout: Duration) {
+pub(super) fn poll_replicas(
+    target: &Target,
+    watcher: &Arc<ServiceHandle>,
+    topics: &Arc<ActiveTopics>,
+    timeout: Duration,
+) {
+    let topics = Arc::downgrade(topics);
     let watcher = Arc::downgrade(watcher);
     target.replica_sets().poll_with(move |set| {
         let Some(watcher) = watcher.upgrade() else {
@@ -36,6 +47,7 @@ pub(super) fn poll_replicas(target: &Target, watcher: &Arc<ServiceHandle>, timeo
         let started = watcher.spawn_helper(|connection| ReplicaPoll {
             set: Arc::clone(set),
             connection,
+            barriers: BarrierConnection::new(&topics),
             timeout,
             next_retry: None,
             next_verification: clock::now(),
@@ -59,6 +71,40 @@ pub(super) fn find_replicas(round: &mut Round, target: &Target) {
     }
 }
 
+/// Opens a new connection if the only configured address may have moved. Its handshake then moves the other connections.
+pub(super) fn check_name(round: &mut Round, target: &Arc<Target>) {
+    let Some(name) = target.named_server() else {
+        return;
+    };
+
+    let timeout = round.timeout();
+    if name.needs_report() {
+        round.for_each_server(
+            &mut [target],
+            |server| server,
+            |c, _, _| {
+                let report = if_available(commands::replication_report().run(c, timeout))?;
+                name.observe(report.as_ref());
+                Ok(())
+            },
+        );
+    }
+
+    if name.begin_check() {
+        let probe = target.with_history().for_probe();
+        if let Err(e) = probe.connect(CLIENT_NAME, Some(round.interrupt()), timeout) {
+            log::debug!("failed to check whether the address has moved: {e}");
+        }
+    }
+}
+
+/// Passes the report of an existing connection on to the [`Target::named_server`].
+fn observe_name(target: &Target, report: &ReplicationReport) {
+    if let Some(name) = target.named_server() {
+        name.observe(Some(report));
+    }
+}
+
 /// Returns `false` if a connection has reached another server process than the expected one.
 fn observe_primaries(round: &mut Round, target: &Target, is_new_connection: bool) -> bool {
     let mut primaries = target.tracked_primaries();
@@ -71,6 +117,7 @@ fn observe_primaries(round: &mut Round, target: &Target, is_new_connection: bool
         |(server, _)| server,
         |c, primaries, _| {
             if let Some(report) = if_available(commands::replication_report().run(c, timeout))? {
+                observe_name(target, &report);
                 target
                     .replica_sets()
                     .observe(c.address(), &report, is_new_connection);
@@ -86,6 +133,7 @@ fn observe_primaries(round: &mut Round, target: &Target, is_new_connection: bool
 struct ReplicaPoll {
     set: Arc<ReplicaSet>,
     connection: PooledConnection,
+    barriers: BarrierConnection,
     timeout: Duration,
     /// When a refused command is tried again.
     next_retry: Option<Instant>,
@@ -130,6 +178,7 @@ impl ReplicaPoll {
 
         let mut report = self.read()?;
         if !is_selected && !self.set.is_source_of(&report) {
+            self.barriers.close();
             // A replaced cluster node can be promoted again, with the connections that it still has.
             return Ok(self.set.has_connections());
         }
@@ -143,14 +192,23 @@ impl ReplicaPoll {
             return Ok(false);
         }
 
+        observe_name(self.connection.target(), &report);
         let is_needed = self.set.poll(&report);
         if self.set.has_overdue() {
-            let Some(evidence) = self.gather_evidence() else {
+            let evidence = if self.connection.target().is_in_cluster() {
+                Some(self.check_primaries()?)
+            } else {
+                self.gather_evidence()
+            };
+            let Some(evidence) = evidence else {
                 self.set.retire();
                 return Ok(false);
             };
             self.set.remove_overdue(evidence);
         }
+
+        self.barriers
+            .maintain(&self.set, &self.connection, self.timeout);
         Ok(is_needed)
     }
 
@@ -197,6 +255,43 @@ impl ReplicaPoll {
             .add_turn_wait(self.timeout);
         let connection = self.connection.get_or_connect(timeout)?;
         commands::replication_report().run(connection, self.timeout)
+    }
+
+    /// Before a silent replica leaves, checks that its cluster node is not the one that is cut off.
+    fn check_primaries(&mut self) -> Result<Evidence> {
+        let is_leaving = self.set.would_shrink(Evidence::Selected);
+        let Some(partition_time) = self.set.partition_time().filter(|_| is_leaving) else {
+            return Ok(Evidence::Selected);
+        };
+
+        let connection = self.connection.get_or_connect(self.timeout)?;
+        let peers = match commands::peer_list(connection, self.timeout) {
+            Err(e) if e.is_permanent_rejection() => {
+                self.set.warn(Refusal::Nodes, &e);
+                return Ok(Evidence::Selected);
+            }
+            peers => peers?,
+        };
+
+        let is_connected = peers.has_majority_within(clock::ceil_ms(partition_time))
+            || !peers.suspects_partition() && self.is_confirmed_by_primaries(&peers);
+        Ok(if is_connected {
+            Evidence::Selected
+        } else {
+            Evidence::NotReachedByPrimaries
+        })
+    }
+
+    fn is_confirmed_by_primaries(&mut self, peers: &PeerList) -> bool {
+        if clock::now() < self.next_verification {
+            return false;
+        }
+
+        let (target, interrupt) = (self.connection.target(), self.connection.interrupt());
+        let lists =
+            target.survey_primaries(CLIENT_NAME, interrupt, SURVEY_TIMEOUT, commands::peer_list);
+        self.next_verification = clock::after(VERIFY_INTERVAL);
+        peers.is_confirmed_by(&lists)
     }
 
     /// Returns `None` if the server was replaced. Behind one name, only a new connection shows that.

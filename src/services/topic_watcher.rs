@@ -11,8 +11,10 @@ use std::{
 };
 
 use super::{
-    consumers::ConsumerSet, counters::TopicCounters, registrations::restore_registrations,
-    replica_watch::find_replicas,
+    consumers::ConsumerSet,
+    counters::TopicCounters,
+    registrations::restore_registrations,
+    replica_watch::{check_name, find_replicas},
 };
 use crate::{
     background::{Round, RoundErrors, Service},
@@ -116,8 +118,9 @@ impl Service for TopicWatcher {
 
         let checks_idle = self.refreshes.is_multiple_of(IDLE_CHECK_PERIOD);
         self.refreshes += 1;
-        if has_topics {
+        if has_topics || self.target.replica_sets().has_connections() {
             find_replicas(round, &self.target);
+            check_name(round, &self.target);
         }
         restore_registrations(round, &self.consumers);
         self.refresh_topics(round, checks_idle);

@@ -82,6 +82,10 @@ impl PrefixClient {
         scripts: Vec<&'static Script>,
     ) -> Arc<Self> {
         let target = target.for_key(prefix.as_bytes());
+        if target.tracks_replicas() {
+            target.replica_sets().add_barrier_key(&prefix);
+        }
+
         let client_name = client_name(&[kind, name, &context.pod]);
         let client = Arc::new(Self {
             pool: context.new_handle_pool(&client_name),

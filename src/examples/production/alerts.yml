@@ -59,6 +59,14 @@ groups:
         expr: up{job="billing"} == 0
         for: 2m30s
         labels: { severity: warning }
+      # A failover to such a replica loses acknowledged messages. The second line finds one that has disconnected, and so
+      # also fires for an hour after you remove a replica.
+      - alert: StreamlaneReplicaNotInSync
+        expr: >
+          streams_replicas_in_sync < streams_replicas_connected
+          or streams_replicas_in_sync < max_over_time(streams_replicas_in_sync[1h])
+        for: 3m30s
+        labels: { severity: warning }
       # The other rules use the metrics of redis_exporter. This one also fires if the exporter is down.
       - alert: RedisDown
         expr: up{job=~"redis|sentinel"} == 0 or redis_up{job=~"redis|sentinel"} == 0

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     error::Result,
     net::{
-        Connection, ReplicationReport,
+        Connection, PeerList, ReplicationReport,
         routing::NODE_OF,
         scripts::{NO_ARGS, scripts},
     },
@@ -46,6 +46,13 @@ pub(crate) fn info_replication() -> Request<HashMap<String, String>> {
 pub(crate) fn replication_report() -> Request<ReplicationReport> {
     request("INFO", &ReplicationReport::SECTIONS[..])
         .map(|text: String| ReplicationReport::parse(&text))
+}
+
+/// Returns a cluster node's list of its peers. Reads the time with `INFO`, because some roles lack `TIME`.
+pub(crate) fn peer_list(c: &mut Connection, timeout: Duration) -> Result<PeerList> {
+    let time_ms = replication_report().run(c, timeout)?.time_ms;
+    let nodes = request::<String>("CLUSTER", "NODES").run(c, timeout)?;
+    Ok(PeerList::parse(&nodes, time_ms))
 }
 
 /// Sends a `WAIT` that returns at once.

@@ -16,7 +16,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         handshake::{CredentialsCache, Handshake, RequiredRole},
-        replicas::ReplicaSets,
+        replicas::{NamedServer, ReplicaSets},
         transport::{CircuitBreaker, Interrupt, circuit_breaker, dial},
     },
     wire::resp::ReplyReader,
@@ -24,6 +24,15 @@ use crate::{
 
 /// Without TLS, the timeout divided by this is reserved for connecting after waiting at the circuit breaker.
 const DIAL_RESERVE_DIVISOR: u32 = 4;
+
+/// Why a connection needs the replicas of its server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::net) enum Tracking {
+    /// Its writes wait for those in sync.
+    Required,
+    /// Its writes wait for a fixed number. Only the barriers of late waits depend on the set.
+    Optional,
+}
 
 /// The parameters of a connection attempt that are the same for every server.
 #[derive(Clone)]
@@ -39,8 +48,10 @@ pub(in crate::net) struct Connector<'a> {
     pub(in crate::net) is_probe: bool,
     /// Whether the handshake also reads the history ID.
     pub(in crate::net) reads_history: bool,
-    /// Set if the connection's writes wait for the replicas in sync.
-    pub(in crate::net) replicas: Option<&'a ReplicaSets>,
+    /// Set if the connection's writes wait for replicas.
+    pub(in crate::net) replicas: Option<(&'a ReplicaSets, Tracking)>,
+    /// Set for the only configured address, which can move to another server.
+    pub(in crate::net) name: Option<&'a NamedServer>,
 }
 
 impl Connector<'_> {
@@ -151,7 +162,9 @@ impl Connector<'_> {
             address,
             options: provided.as_ref().unwrap_or(self.options),
             required_role,
-            reads_history: self.reads_history || self.replicas.is_some(),
+            reads_history: self.reads_history
+                || self.replicas.is_some()
+                || self.name.is_some_and(NamedServer::is_replicating),
             deadline,
             timeout,
         };
@@ -162,11 +175,14 @@ impl Connector<'_> {
         let history_id = info.and_then(Result::ok).map(HistoryId::from_info);
 
         let replicas = match self.replicas.zip(info) {
-            Some((sets, info)) => sets.of_connection(address, info)?,
-            None => None,
+            Some(((_, Tracking::Optional), Err(_))) | None => None,
+            Some(((sets, _), info)) => sets.of_connection(address, info)?,
         };
         if let Some(set) = &replicas {
             set.attach(&socket);
+        }
+        if let Some(name) = self.name.filter(|_| !server.is_in_cluster()) {
+            name.add(&socket, address, info);
         }
 
         let node = NodeConnection {

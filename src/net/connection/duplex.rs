@@ -12,7 +12,7 @@ use std::{
 use super::{Connection, node::NodeConnection};
 use crate::{
     error::{Error, Result},
-    net::replicas::ReplicaSet,
+    net::replicas::{ReplicaSet, WaitStart},
 };
 
 /// A connection that one thread can write to while another reads.
@@ -76,6 +76,18 @@ impl Duplex {
     #[inline]
     pub(crate) fn replicas(&self) -> Option<&ReplicaSet> {
         self.connection.replicas.as_deref()
+    }
+
+    /// See [`Connection::watch_wait`]. The replies before that of the `WAIT` must have been read.
+    pub(crate) fn watch_wait(&self, timeout: Duration) {
+        self.connection.watch_wait(WaitStart::AfterReplies, timeout);
+    }
+
+    /// Makes the late waits for this server write `key` on this connection. The owner must only read from it.
+    pub(crate) fn carry_barriers(&self, key: &[u8]) {
+        if let Some(set) = self.replicas() {
+            set.late_waits.write_to(&self.connection.socket, key);
+        }
     }
 
     /// See [`Connection::check_idle`].

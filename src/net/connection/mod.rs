@@ -32,7 +32,7 @@ use redis::{Cmd, Value};
 use self::{channel::Channel, error_context::add_context};
 pub(super) use self::{
     channel::CommandRouter,
-    connector::Connector,
+    connector::{Connector, Tracking},
     error_context::{add_advice, key_of},
     node::{ErrorListener, NodeConnection},
     set::ConnectionSet,
@@ -41,7 +41,10 @@ pub(crate) use self::{
     channel::Routing, duplex::Duplex, error_context::add_encoded_context, history_id::HistoryId,
     pacer::Pacer,
 };
-use super::{replicas::ReplicaSet, transport::Interrupt};
+use super::{
+    replicas::{ReplicaSet, WaitStart},
+    transport::Interrupt,
+};
 use crate::{
     base::Deadline,
     config::{AclRules, Address},
@@ -174,6 +177,14 @@ impl Connection {
             Some(router) => router.replicas(link),
             None => self.channel.node.replicas.as_ref(),
         })
+    }
+
+    /// Blocks for up to `timeout` until the next reply arrives, which must be that of a `WAIT`. If it is late, writes
+    /// barriers on another connection. Read the reply afterwards in any case. A cluster's router does this itself.
+    pub(crate) fn watch_wait(&self, start: WaitStart, timeout: Duration) {
+        if self.channel.router.is_none() && !self.has_unread_data() {
+            self.channel.node.watch_wait(start, timeout);
+        }
     }
 
     /// Returns whether the last `WAIT` has confirmed the writes of `socket`, given whether it

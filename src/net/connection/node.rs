@@ -15,7 +15,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     net::{
         handshake::{HelloReply, Login},
-        replicas::ReplicaSet,
+        replicas::{ReplicaSet, WaitStart},
         transport::{CircuitBreaker, Interrupt, MIN_UPLOAD_BYTES, SendError, Socket},
     },
     wire::resp::{self, Head, ReplyReader},
@@ -37,7 +37,7 @@ pub(in crate::net) struct NodeConnection {
     pub(super) _counted: Arc<()>,
     pub(super) address: Address,
     pub(super) server: HelloReply,
-    /// `None` if the connection's writes do not wait for the replicas in sync, or these are unknown.
+    /// `None` if the connection's writes do not wait for replicas, or these are unknown.
     pub(in crate::net) replicas: Option<Arc<ReplicaSet>>,
     pub(super) listener: Arc<dyn ErrorListener>,
     pub(super) process: Process,
@@ -214,6 +214,13 @@ impl NodeConnection {
         };
         self.breaker.on_reply();
         Ok(len)
+    }
+
+    /// See [`Connection::watch_wait`](super::Connection::watch_wait).
+    pub(in crate::net) fn watch_wait(&self, start: WaitStart, timeout: Duration) {
+        if let Some(set) = &self.replicas {
+            set.late_waits.watch(&self.socket, start, timeout);
+        }
     }
 
     /// Checks without blocking that the socket is open and has no unread data.

@@ -23,6 +23,8 @@ const STALL_POLLS: u32 = 5;
 const SLOW_POLLS: u32 = 3 * POLLS_PER_SECOND;
 /// A server whose replicas are all out of sync for this long is reported. Some hide the offsets.
 const NONE_IN_SYNC_POLLS: u32 = 60 * POLLS_PER_SECOND;
+/// A network partition can have begun this long after the time from which a replica counts as behind.
+const PARTITION_MARGIN: Duration = Duration::from_millis(1500);
 
 /// What is known about whether the polled server is still the primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,6 +33,8 @@ pub(crate) enum Evidence {
     ReachedBySentinels,
     /// Most sentinels are unreachable, or do not reach it.
     NotReachedBySentinels,
+    /// A replica is silent, and the primary may be cut off from most primaries of its cluster.
+    NotReachedByPrimaries,
     /// New connections go to it. They also would on the wrong side of a network partition.
     Selected,
     /// Its name may lead to another server by now.
@@ -51,6 +55,8 @@ pub(super) struct Membership {
 #[derive(Debug, Default)]
 struct Member {
     name: String,
+    /// See [`Replica::is_tool`]. It counts only beside another member, because `WAIT` does not report who has confirmed.
+    is_tool: bool,
     /// The number of polls since the primary had the offset that this replica has acknowledged.
     behind: u32,
     offset: u64,
@@ -60,8 +66,20 @@ struct Member {
     trailing: u32,
     /// `false` while it is only presumed to be in sync.
     has_caught_up: bool,
-    /// Whether it is still listed, as during a network partition.
-    may_be_cut_off: bool,
+    link: LinkState,
+}
+
+/// What the primary's reports show of the link to a member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum LinkState {
+    /// It has disconnected or restarted, or it advances without ever catching up.
+    #[default]
+    Failed,
+    Open,
+    /// It is listed but sends nothing, as during a network partition.
+    Silent,
+    /// It was silent until it was no longer listed, as after `repl-timeout`.
+    TimedOut,
 }
 
 /// An event to log. The strings are names of replicas.
@@ -101,6 +119,20 @@ impl Membership {
         self.members.iter().any(Member::is_overdue)
     }
 
+    /// Returns the number of replicas in `report`, without the tools that do not count.
+    pub(super) fn connected(&self, report: &ReplicationReport) -> u32 {
+        let counts = |r: &&Replica| !r.is_tool || self.members.iter().any(|m| m.name == r.name);
+        report.online.iter().filter(counts).count() as u32
+    }
+
+    /// If an overdue member may be cut off, returns the time for which that partition has lasted at least.
+    pub(super) fn partition_time(&self) -> Option<Duration> {
+        let members = self.members.iter();
+        let silent = members.filter(|m| m.is_overdue() && m.may_be_cut_off());
+        let polls = silent.map(|member| member.behind).min()?;
+        Some((REPLICA_POLL_INTERVAL * polls).saturating_sub(PARTITION_MARGIN))
+    }
+
     /// Applies a report that does not count as a poll.
     ///
     /// Before the first poll, one report cannot show who keeps up. A short-lived process needs protection too, so every
@@ -112,7 +144,7 @@ impl Membership {
         }
 
         // A silent replica counts for as long as it would have stayed in the set.
-        let has_responsive = report.online.iter().any(is_responsive);
+        let has_responsive = report.online.iter().any(|r| !r.is_tool && is_responsive(r));
         let limit = if has_responsive {
             LEAVE_POLLS
         } else {
@@ -120,7 +152,7 @@ impl Membership {
         };
 
         let mut changes = Vec::new();
-        for replica in report.online.iter().filter(|replica| replica.offset > 0) {
+        for replica in tools_last(report).filter(|replica| replica.offset > 0) {
             // The lag is rounded, so it is also 1 for a replica that keeps up.
             let silent = replica.lag.saturating_sub(1);
             let behind = silent.saturating_mul(POLLS_PER_SECOND);
@@ -153,7 +185,7 @@ impl Membership {
             }
         }
 
-        for replica in report.online.iter().filter(|r| is_responsive(r)) {
+        for replica in tools_last(report).filter(|r| is_responsive(r)) {
             if let Some(behind @ ..=JOIN_POLLS) = polls_behind(&self.offsets, replica) {
                 changes.extend(self.add(replica, behind, true));
             }
@@ -172,16 +204,24 @@ impl Membership {
 
     /// Returns whether [`Self::remove_overdue`] would remove a member.
     pub(super) fn would_shrink(&self, evidence: Evidence) -> bool {
-        let is_last = self.members.iter().all(Member::is_overdue);
+        let is_last = self.is_none_keeping_up();
         self.members.iter().any(|m| m.may_leave(is_last, evidence))
     }
 
     pub(super) fn remove_overdue(&mut self, evidence: Evidence) -> Vec<Change> {
-        let is_last = self.members.iter().all(Member::is_overdue);
+        let is_last = self.is_none_keeping_up();
         let left = self
             .members
             .extract_if(.., |member| member.may_leave(is_last, evidence));
-        left.map(|member| Change::Left(member.name)).collect()
+        let changes = left.map(|member| Change::Left(member.name)).collect();
+        if self.members.iter().all(|member| member.is_tool) {
+            self.members.clear();
+        }
+        changes
+    }
+
+    fn is_none_keeping_up(&self) -> bool {
+        self.members.iter().all(|m| m.is_tool || m.is_overdue())
     }
 
     /// Forgets the polls. The members stay, because a replaced primary must not confirm writes alone.
@@ -203,12 +243,14 @@ impl Membership {
     }
 
     fn add(&mut self, replica: &Replica, behind: u32, has_caught_up: bool) -> Option<Change> {
-        if self.members.iter().any(|m| m.name == replica.name) {
+        let is_lone_tool = replica.is_tool && self.members.is_empty();
+        if is_lone_tool || self.members.iter().any(|m| m.name == replica.name) {
             return None;
         }
 
         self.members.push(Member {
             name: replica.name.clone(),
+            is_tool: replica.is_tool,
             behind,
             offset: replica.offset,
             stalled: behind,
@@ -241,9 +283,21 @@ impl Member {
             0
         };
 
-        // One that has restarted has no offset. One that advances without ever catching up is only slow.
-        let is_listed = replica.is_some_and(|replica| replica.offset > 0);
-        self.may_be_cut_off = is_listed && (self.has_caught_up || self.stalled >= STALL_POLLS);
+        self.link = match replica {
+            None if self.may_be_cut_off() => LinkState::TimedOut,
+            // One that has restarted has no offset.
+            None | Some(Replica { offset: 0, .. }) => LinkState::Failed,
+            Some(replica) if replica.is_silent() || self.stalled >= STALL_POLLS => {
+                LinkState::Silent
+            }
+            Some(_) if self.has_caught_up => LinkState::Open,
+            Some(_) => LinkState::Failed,
+        };
+    }
+
+    /// Returns whether it can have been promoted on the other side of a network partition.
+    fn may_be_cut_off(&self) -> bool {
+        !self.is_tool && matches!(self.link, LinkState::Silent | LinkState::TimedOut)
     }
 
     fn is_overdue(&self) -> bool {
@@ -252,14 +306,24 @@ impl Member {
 
     /// `is_last` is set if no member keeps up. A primary that is cut off from the rest looks like that.
     fn may_leave(&self, is_last: bool, evidence: Evidence) -> bool {
+        use Evidence::{NotReachedByPrimaries, NotReachedBySentinels, Selected, Unverified};
+
+        let is_listed = matches!(self.link, LinkState::Open | LinkState::Silent);
         let polls = match evidence {
-            Evidence::NotReachedBySentinels if is_last => return false,
-            Evidence::Selected if is_last && self.may_be_cut_off => CUT_OFF_POLLS,
-            Evidence::Unverified => CUT_OFF_POLLS,
+            NotReachedBySentinels if is_last => return false,
+            NotReachedBySentinels | NotReachedByPrimaries if self.may_be_cut_off() => return false,
+            Selected | NotReachedByPrimaries if is_last && is_listed => CUT_OFF_POLLS,
+            Unverified => CUT_OFF_POLLS,
             _ => LEAVE_POLLS,
         };
         self.behind >= polls
     }
+}
+
+/// Returns the replicas in the order in which they can join.
+fn tools_last(report: &ReplicationReport) -> impl Iterator<Item = &Replica> {
+    let select = |is_tool| report.online.iter().filter(move |r| r.is_tool == is_tool);
+    select(false).chain(select(true))
 }
 
 /// A frozen replica of an idle primary has the latest offset too.

@@ -4,17 +4,28 @@
 //! - `membership` decides which replicas join and leave, without I/O.
 //! - `set` shares the result with the connections to one server process.
 //! - `registry` finds the set of a new connection.
+//! - `peers` checks whether a cluster's primary is cut off from the other primaries.
+//! - `late_waits` ends a wait whose acknowledgement is held back, at the times that `barrier_schedule` decides.
+//! - `named_server` moves all connections when one name has moved to a promoted replica.
 //!
 //! `services/replica_watch.rs` polls the servers.
 
+mod barrier_schedule;
+mod late_waits;
 mod membership;
+mod named_server;
+mod peers;
 mod registry;
 mod report;
 mod set;
 
 pub use self::set::ReplicaStatus;
 pub(crate) use self::{
+    barrier_schedule::WaitStart,
+    late_waits::encode_barrier,
     membership::{Evidence, REPLICA_POLL_INTERVAL},
+    named_server::NamedServer,
+    peers::PeerList,
     registry::ReplicaSets,
     report::ReplicationReport,
     set::{Refusal, ReplicaSet},

@@ -1,6 +1,7 @@
 //! The replica sets of one client.
 
 use std::{
+    collections::BTreeSet,
     fmt,
     sync::{Arc, OnceLock},
 };
@@ -18,6 +19,8 @@ use crate::{
 /// The number of sets without a connection that are kept. A new connection to a replaced primary must find its old set,
 /// because that server now looks like one without replicas.
 const MAX_UNUSED_SETS: usize = 64;
+/// Limits the memory of a client that creates a handle for each of many prefixes.
+const MAX_BARRIER_KEYS: usize = 256;
 
 type StartPolls = dyn Fn(&Arc<ReplicaSet>) + Send + Sync;
 
@@ -27,6 +30,7 @@ pub(crate) struct ReplicaSets {
     /// The set of the latest connection is last. A set can have several addresses.
     known: Mutex<Vec<(Address, Arc<ReplicaSet>)>>,
     refusal_log: Arc<RefusalLog>,
+    barrier_keys: Mutex<BTreeSet<String>>,
     start_polls: OnceLock<Box<StartPolls>>,
 }
 
@@ -38,6 +42,24 @@ impl ReplicaSets {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.known.lock().is_empty()
+    }
+
+    /// Records an unused key that this client may write, for the barriers of late waits. Those of topics need no call.
+    pub(crate) fn add_barrier_key(&self, key: &str) {
+        let mut keys = self.barrier_keys.lock();
+        if keys.len() < MAX_BARRIER_KEYS {
+            keys.insert(key.to_owned());
+        }
+    }
+
+    pub(crate) fn barrier_keys(&self) -> BTreeSet<String> {
+        self.barrier_keys.lock().clone()
+    }
+
+    /// Returns whether any open connection waits for the replicas in sync.
+    pub(crate) fn has_connections(&self) -> bool {
+        let known = self.known.lock();
+        known.iter().any(|(_, set)| set.has_connections())
     }
 
     /// Returns the set of the latest connection to a cluster `node`, or else to any address.

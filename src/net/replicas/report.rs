@@ -7,6 +7,8 @@ use std::cmp::Reverse;
 pub(crate) struct ReplicationReport {
     /// Identifies the server process. Empty if a proxy omits it.
     pub(super) run_id: String,
+    /// The server's Unix time in milliseconds, or 0 if it omits that.
+    pub(crate) time_ms: u64,
     pub(super) is_replica: bool,
     /// The replication ID that the server followed until its last promotion.
     pub(super) promoted_from: Option<String>,
@@ -28,7 +30,12 @@ pub(super) struct Replica {
     pub(super) offset: u64,
     /// The seconds since the primary has heard from it.
     pub(super) lag: u32,
+    /// Whether it announces port 0, as migration tools do. It can then not be promoted.
+    pub(super) is_tool: bool,
 }
+
+/// A healthy replica acknowledges once a second, and its lag is rounded.
+const MAX_HEALTHY_LAG: u32 = 1;
 
 impl ReplicationReport {
     /// The sections that [`Self::parse`] needs.
@@ -42,6 +49,7 @@ impl ReplicationReport {
         for (name, value) in info.lines().filter_map(|line| line.split_once(':')) {
             match name {
                 "run_id" => value.clone_into(&mut report.run_id),
+                "server_time_usec" => report.time_ms = value.parse().map_or(0, |us: u64| us / 1000),
                 "role" => report.is_replica = value != "master",
                 "master_replid2" => earlier_id = Some(value.to_owned()),
                 "second_repl_offset" => is_promoted = value != "-1",
@@ -59,6 +67,12 @@ impl ReplicationReport {
         report
     }
 
+    /// Returns the names of the replicas that follow this server and could be promoted.
+    pub(super) fn candidates(&self) -> impl Iterator<Item = &str> {
+        let replicas = self.online.iter().filter(|r| !r.is_tool && !r.is_silent());
+        replicas.map(|replica| &*replica.name)
+    }
+
     /// Replicas behind NAT can share an address. A dead connection is also listed beside its successor for a while, so
     /// the newest offset keeps the plain name.
     fn number_duplicates(&mut self) {
@@ -73,6 +87,10 @@ impl ReplicationReport {
 }
 
 impl Replica {
+    pub(super) fn is_silent(&self) -> bool {
+        self.lag > MAX_HEALTHY_LAG
+    }
+
     /// Returns `None` unless the line describes a replica that is online.
     fn parse(line: &str) -> Option<Self> {
         let field = |name: &str| {
@@ -85,6 +103,7 @@ impl Replica {
             name: format!("{}:{}", field("ip")?, field("port")?),
             offset: field("offset")?.parse().ok()?,
             lag: field("lag").and_then(|lag| lag.parse().ok()).unwrap_or(0),
+            is_tool: field("port") == Some("0"),
         })
     }
 }

@@ -6,11 +6,13 @@ use std::{
         Arc, Weak,
         atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use serde::Serialize;
 
 use super::{
+    late_waits::LateWaits,
     membership::{Change, Evidence, Membership},
     report::ReplicationReport,
 };
@@ -29,7 +31,8 @@ pub struct ReplicaStatus {
     /// The number of replicas in sync. By default, a publish waits for all of them. It is 0 while the server
     /// refuses `WAIT`.
     pub in_sync: u32,
-    /// The number of replicas that are connected and have received their snapshot, including those that lag.
+    /// The number of replicas that are connected and have received their snapshot, including those that lag. A tool
+    /// that announces port 0 is included only while publishes wait for it.
     pub connected: u32,
 }
 
@@ -40,11 +43,13 @@ pub(crate) enum Refusal {
     Wait,
     /// The `SET` that makes a wait cover the writes of other connections.
     Barrier,
+    /// The `CLUSTER NODES` that shows whether a primary is cut off.
+    Nodes,
 }
 
 /// Logs each [`Refusal`] once for a client.
 #[derive(Debug, Default)]
-pub(super) struct RefusalLog([AtomicBool; 3]);
+pub(super) struct RefusalLog([AtomicBool; 4]);
 
 impl RefusalLog {
     pub(super) fn warn(&self, refusal: Refusal, server: &str, e: &Error) {
@@ -56,6 +61,11 @@ impl RefusalLog {
             Refusal::Info => ("publishes do", "INFO", "+info, and restart this process"),
             Refusal::Wait => ("publishes do", "WAIT", "+wait"),
             Refusal::Barrier => ("a retry that finds its earlier attempt does", "SET", "+set"),
+            Refusal::Nodes => (
+                "during a network partition, publishes do",
+                "CLUSTER",
+                "+cluster|nodes",
+            ),
         };
         log::warn!(
             "{subject} not wait for replicas, so a failover can lose acknowledged messages: {} \
@@ -76,6 +86,7 @@ pub(crate) struct ReplicaSet {
     has_unlogged_refusal: AtomicBool,
     refusal_log: Arc<RefusalLog>,
     state: Mutex<SetState>,
+    pub(in crate::net) late_waits: LateWaits,
 }
 
 #[derive(Debug, Default)]
@@ -102,6 +113,7 @@ impl ReplicaSet {
             has_unlogged_refusal: AtomicBool::new(false),
             refusal_log: Arc::clone(log),
             state: Mutex::default(),
+            late_waits: LateWaits::default(),
         }
     }
 
@@ -153,8 +165,8 @@ impl ReplicaSet {
                 return state.membership.observe(report);
             }
 
-            state.connected = report.online.len() as u32;
             let changes = state.membership.observe(report);
+            state.connected = state.membership.connected(report);
             must_poll = report.is_replicating || state.membership.len() > 0;
             state.is_polled = must_poll;
             changes
@@ -172,8 +184,8 @@ impl ReplicaSet {
         self.update(|state| {
             state.poll_error = None;
             state.refusal.take_if(|(kind, _)| *kind == Refusal::Info);
-            state.connected = report.online.len() as u32;
             let changes = state.membership.poll(report);
+            state.connected = state.membership.connected(report);
             is_needed |= state.membership.len() > 0;
             changes
         });
@@ -205,6 +217,11 @@ impl ReplicaSet {
     /// Returns whether [`Self::remove_overdue`] would remove a replica.
     pub(crate) fn would_shrink(&self, evidence: Evidence) -> bool {
         self.state.lock().membership.would_shrink(evidence)
+    }
+
+    /// See [`Membership::partition_time`].
+    pub(crate) fn partition_time(&self) -> Option<Duration> {
+        self.state.lock().membership.partition_time()
     }
 
     pub(crate) fn remove_overdue(&self, evidence: Evidence) {
@@ -240,7 +257,10 @@ impl ReplicaSet {
     #[inline]
     pub(crate) fn count_acknowledgements(&self, reply: Result<u64, Error>) -> Result<u64, Error> {
         match reply {
-            Ok(_) => self.has_accepted_wait.store(true, Relaxed),
+            Ok(count) => {
+                self.has_accepted_wait.store(true, Relaxed);
+                self.on_wait_reply(count >= self.required().into());
+            }
             // A proxy has its own words for a refusal, but also for the failure of its server.
             Err(e)
                 if is_forbidden(&e)
@@ -252,6 +272,11 @@ impl ReplicaSet {
             Err(_) => {}
         }
         reply
+    }
+
+    /// Records the result of a `WAIT` whose reply is not passed to [`Self::count_acknowledgements`].
+    pub(crate) fn on_wait_reply(&self, is_confirmed: bool) {
+        self.late_waits.on_reply(is_confirmed);
     }
 
     #[cold]
@@ -310,13 +335,13 @@ impl ReplicaSet {
         for change in changes {
             match change {
                 Change::Joined(replica) => log::info!(
-                    "a replica is in sync, and publishes wait for it (event=replica_joined server={server} \
+                    "a replica is in sync, and by default publishes wait for it (event=replica_joined server={server} \
                      replica={replica} in_sync={in_sync})"
                 ),
                 Change::Left(replica) => log::warn!(
-                    "a replica is out of sync, so publishes no longer wait for it, and its promotion would lose \
-                     messages (event=replica_left server={server} replica={replica} in_sync={in_sync}); check \
-                     the replica and its link"
+                    "a replica is out of sync, so by default publishes no longer wait for it, and its promotion \
+                     would lose messages (event=replica_left server={server} replica={replica} \
+                     in_sync={in_sync}); check the replica and its link"
                 ),
                 Change::NoneInSync => log::warn!(
                     "no replica has been in sync for a minute, so a failover would lose acknowledged messages \

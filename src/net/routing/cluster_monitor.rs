@@ -63,6 +63,7 @@ pub(super) fn start(
                 is_probe: true,
                 reads_history: false,
                 replicas: None,
+                name: None,
             },
             cluster: &cluster,
             node: cluster.source(),

@@ -60,6 +60,11 @@ impl<'a> ClusterWait<'a> {
         }
     }
 
+    /// Returns `false` for a wait for disks, which a barrier does not end sooner.
+    pub(super) fn is_for_replicas(&self) -> bool {
+        matches!(self.args[..], [b"WAIT", ..])
+    }
+
     /// Adds the command for the node of `link`. Returns `false` if it needs none.
     pub(super) fn push_to(&self, link: &mut Link) -> bool {
         let Some(timeout) = self.in_sync_timeout() else {
@@ -97,6 +102,9 @@ impl<'a> ClusterWait<'a> {
             let found = counts_of(reply);
             let is_confirmed = found.len() == required.len()
                 && found.iter().zip(&required).all(|(n, min)| n >= min);
+            if let Some(set) = link.replicas().filter(|_| self.is_for_replicas()) {
+                set.on_wait_reply(is_confirmed);
+            }
             worst.add(reply, is_confirmed);
             is_confirmed
         };

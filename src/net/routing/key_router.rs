@@ -29,8 +29,8 @@ use crate::{
     config::Address,
     error::{Error, ErrorKind, Result},
     net::{
-        connection::{CommandRouter, ErrorListener, NodeConnection, Routing, key_of},
-        replicas::ReplicaSet,
+        connection::{CommandRouter, ErrorListener, NodeConnection, Routing, Tracking, key_of},
+        replicas::{ReplicaSet, WaitStart},
         transport::Interrupt,
     },
     wire::{
@@ -75,7 +75,7 @@ pub(super) struct KeyRouter {
     router: Arc<Router>,
     client_name: Box<str>,
     interrupt: Arc<Interrupt>,
-    tracks_replicas: bool,
+    tracks_replicas: Option<Tracking>,
     home_slot: u16,
     routing: Routing,
     links: Vec<Link>,
@@ -118,7 +118,7 @@ impl KeyRouter {
         home: Link,
         client_name: &str,
         interrupt: Arc<Interrupt>,
-        tracks_replicas: bool,
+        tracks_replicas: Option<Tracking>,
     ) -> Self {
         Self {
             router,
@@ -269,8 +269,8 @@ impl KeyRouter {
             let interrupt = self.interrupt.child();
             let connect_timeout = router.options().add_turn_wait(connect_timeout);
             let inspection = Inspection {
-                history: false,
                 replicas: self.tracks_replicas,
+                ..Inspection::default()
             };
             let connect: Connect = Arc::new(move || {
                 let connection =
@@ -458,7 +458,15 @@ impl KeyRouter {
         });
 
         let mut worst = WorstReply::default();
-        for link in waiting {
+        for (i, link) in waiting.into_iter().enumerate() {
+            if wait.is_for_replicas() {
+                let start = match i {
+                    0 if pipelined.contains(&link) => WaitStart::AfterReplies,
+                    0 => WaitStart::Sent,
+                    _ => WaitStart::Unknown,
+                };
+                self.links[link].watch_wait(home, start, by);
+            }
             match self.read(home, link, Follow::All, by) {
                 Ok(()) => wait.apply(&mut self.links[link], &self.reply, &mut worst),
                 Err(e) => result = result.and(Err(e)),

@@ -9,7 +9,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{
         connection::{Connection, IDLE_CHECK_MS, NodeConnection},
-        replicas::ReplicaSet,
+        replicas::{ReplicaSet, WaitStart},
         transport::Interrupt,
     },
     wire::resp::{ReadError, ReplyReader, invalid_reply},
@@ -248,6 +248,15 @@ impl Link {
     /// Returns bytes that [`recv`](Self::recv) has read beyond a reply.
     pub(super) fn unread(&mut self, bytes: &[u8]) {
         self.received.push_front(bytes);
+    }
+
+    /// See [`Connection::watch_wait`].
+    pub(super) fn watch_wait(&mut self, home: &mut NodeConnection, start: WaitStart, by: Deadline) {
+        if self.received.is_empty()
+            && let Ok(connection) = self.state.connection(home)
+        {
+            connection.watch_wait(start, by.remaining());
+        }
     }
 
     pub(super) fn record_write(&mut self) {

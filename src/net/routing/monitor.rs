@@ -352,6 +352,7 @@ impl<D: Discovery> HostPoller<D> {
             is_probe: false,
             reads_history: false,
             replicas: None,
+            name: None,
         };
 
         let address = &self.address;

@@ -24,9 +24,9 @@ use crate::{
     config::{Address, ConnectOptions},
     error::{Error, ErrorKind, Result},
     net::{
-        connection::{Connection, Connector},
+        connection::{Connection, Connector, Tracking},
         handshake::{CredentialsCache, RequiredRole},
-        replicas::{Evidence, ReplicaSets},
+        replicas::{Evidence, NamedServer, ReplicaSets},
         transport::{CircuitBreaker, DialQueue, Interrupt, resolver},
     },
 };
@@ -47,13 +47,16 @@ pub(super) struct Router {
     /// By cluster node. Outside a cluster there is one queue, because the next primary is not known during a failover.
     lane_queues: Mutex<HashMap<Option<Address>, Arc<DialQueue>>>,
     pub(super) replicas: ReplicaSets,
+    pub(super) name: NamedServer,
 }
 
-/// What a handshake reads from `INFO`.
+/// What a handshake reads from `INFO`, and whether its failure counts.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Inspection {
     pub(super) history: bool,
-    pub(super) replicas: bool,
+    pub(super) replicas: Option<Tracking>,
+    /// See [`Connector::is_probe`].
+    pub(super) is_probe: bool,
 }
 
 impl Router {
@@ -68,6 +71,7 @@ impl Router {
             cluster_monitor: OnceLock::new(),
             lane_queues: Mutex::default(),
             replicas: ReplicaSets::default(),
+            name: NamedServer::default(),
         }
     }
 
@@ -178,6 +182,10 @@ impl Router {
                 timeout.saturating_sub(Duration::from_millis(started.elapsed().as_millis() as u64));
         }
 
+        let connector = Connector {
+            name: Some(&self.name),
+            ..connector.clone()
+        };
         let result = connector.connect(address, RequiredRole::AnyNode, timeout);
         self.has_one_server.store(result.is_ok(), Relaxed);
         result.map(Some)
@@ -236,6 +244,32 @@ impl Router {
         Ok(())
     }
 
+    /// Calls `read` on a new connection to each primary of the cluster, and returns the results within `timeout`.
+    pub(super) fn survey_primaries<T: Send>(
+        &self,
+        client_name: &str,
+        interrupt: &Arc<Interrupt>,
+        timeout: Duration,
+        read: fn(&mut Connection, Duration) -> Result<T>,
+    ) -> Vec<T> {
+        let inspection = Inspection {
+            is_probe: true,
+            ..Inspection::default()
+        };
+        let connector = self.connector(client_name, interrupt, inspection);
+        let slots = self.cluster.one_slot_per_primary().into_iter();
+        let hosts: Vec<_> = slots.filter_map(|slot| self.cluster.owner(slot)).collect();
+
+        let by = Deadline::after(timeout);
+        let results = survey(&connector, &hosts, RequiredRole::Primary, by, read, |_| {
+            false
+        });
+        results
+            .into_iter()
+            .filter_map(|(_, result)| result.ok())
+            .collect()
+    }
+
     /// See [`Cluster::connect_node`].
     pub(super) fn connect_node(
         &self,
@@ -262,9 +296,12 @@ impl Router {
             interrupt,
             listener: Arc::<Cluster>::clone(&self.cluster),
             origin: None,
-            is_probe: false,
+            is_probe: inspection.is_probe,
             reads_history: inspection.history,
-            replicas: inspection.replicas.then_some(&self.replicas),
+            replicas: inspection
+                .replicas
+                .map(|tracking| (&self.replicas, tracking)),
+            name: None,
         }
     }
 

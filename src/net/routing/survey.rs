@@ -2,7 +2,6 @@
 
 use std::{sync::mpsc, thread, time::Duration};
 
-use super::view::View;
 use crate::{
     base::{
         Deadline, clock,
@@ -26,15 +25,15 @@ const THREAD_ROLE: ThreadRole = ThreadRole::Background("discovery");
 /// Connects to every address of every host, on one thread each, and calls `read`. Returns each result
 /// with its host.
 ///
-/// Returns when all attempts have ended, or shortly after a view that `is_sufficient`.
-pub(super) fn survey<'a>(
+/// Returns when all attempts have ended, or shortly after a reply that `is_sufficient`.
+pub(super) fn survey<'a, T: Send>(
     connector: &Connector<'_>,
     hosts: &'a [Address],
     role: RequiredRole,
     deadline: Deadline,
-    read: fn(&mut Connection, Duration) -> Result<View>,
-    is_sufficient: impl Fn(&View) -> bool,
-) -> Vec<(&'a Address, Result<View>)> {
+    read: fn(&mut Connection, Duration) -> Result<T>,
+    is_sufficient: impl Fn(&T) -> bool,
+) -> Vec<(&'a Address, Result<T>)> {
     let interrupt = &connector.interrupt.child();
     let connector = &Connector {
         interrupt,

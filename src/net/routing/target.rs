@@ -11,11 +11,11 @@ use super::{
 };
 use crate::{
     base::{Deadline, clock, fork::Process},
-    config::{AclRole, AclRules, Address, ConnectOptions},
+    config::{AclRole, AclRules, Address, ConnectOptions, Durability},
     error::{Error, ErrorKind, Result},
     net::{
-        connection::{Connection, ErrorListener, add_advice},
-        replicas::{Evidence, ReplicaSet, ReplicaSets},
+        connection::{Connection, ErrorListener, Tracking, add_advice},
+        replicas::{Evidence, NamedServer, ReplicaSet, ReplicaSets},
         transport::{DialTicket, Interrupt, circuit_breaker},
     },
     wire::slot_of,
@@ -94,6 +94,18 @@ impl Target {
         slots.into_iter().map(|slot| self.for_slot(slot)).collect()
     }
 
+    /// See [`Router::survey_primaries`].
+    pub(crate) fn survey_primaries<T: Send>(
+        &self,
+        client_name: &str,
+        interrupt: &Arc<Interrupt>,
+        timeout: Duration,
+        read: fn(&mut Connection, Duration) -> Result<T>,
+    ) -> Vec<T> {
+        self.router
+            .survey_primaries(client_name, interrupt, timeout, read)
+    }
+
     pub(crate) fn options(&self) -> &ConnectOptions {
         self.router.options()
     }
@@ -156,12 +168,37 @@ impl Target {
     #[must_use]
     pub(crate) fn with_replicas(&self, is_needed: bool) -> Arc<Self> {
         let mut target = self.clone();
-        target.inspection.replicas = is_needed;
+        target.inspection.replicas = is_needed.then_some(Tracking::Required);
         Arc::new(target)
     }
 
     pub(crate) fn tracks_replicas(&self) -> bool {
-        self.inspection.replicas
+        self.inspection.replicas == Some(Tracking::Required)
+    }
+
+    /// Like [`Self::with_replicas`], for writes with `durability`.
+    #[must_use]
+    pub(crate) fn for_waits(&self, durability: Durability) -> Arc<Self> {
+        let mut target = self.clone();
+        target.inspection.replicas = match durability.replicas {
+            None => Some(Tracking::Required),
+            Some(0) => None,
+            Some(_) => Some(Tracking::Optional),
+        };
+        Arc::new(target)
+    }
+
+    /// Returns this target for an optional connection, whose failure is not reported as an outage.
+    #[must_use]
+    pub(crate) fn for_probe(&self) -> Arc<Self> {
+        let mut target = self.clone();
+        target.inspection.is_probe = true;
+        Arc::new(target)
+    }
+
+    /// Returns the server behind the only configured address, unless the primary is discovered in another way.
+    pub(crate) fn named_server(&self) -> Option<&NamedServer> {
+        (!self.can_redirect()).then_some(&self.router.name)
     }
 
     pub(crate) fn replica_sets(&self) -> &ReplicaSets {

@@ -164,6 +164,17 @@ impl Socket {
         }
     }
 
+    /// Blocks until a read would return data or fail. Returns `false` if the deadline comes first.
+    pub(in crate::net) fn wait_for_data(&self, deadline: Instant) -> bool {
+        #[cfg(feature = "tls")]
+        if self.tls.get().is_some_and(|tls| tls.has_buffered_data()) {
+            return true;
+        }
+
+        let polled = self.poll_until(PollFlags::IN, deadline);
+        !polled.is_err_and(|e| e.kind() == TimedOut)
+    }
+
     /// Checks an idle connection without blocking. Fails with `UnexpectedEof` if it is closed, or
     /// `InvalidData` if it has unread data.
     pub(crate) fn check_idle(&self) -> io::Result<()> {

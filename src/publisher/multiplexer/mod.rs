@@ -87,6 +87,9 @@ pub(super) trait Transport {
     /// Appends a wait, and returns how long the server may take for it.
     fn encode_wait(&self, out: &mut Vec<u8>) -> Duration;
 
+    /// Called before a read that expects only the reply to a wait. May block until that arrives, for up to `timeout`.
+    fn watch_wait(&self, _timeout: Duration) {}
+
     /// Returns whether the reply to a wait confirms the earlier commands. An error fails the connection.
     fn parse_wait(&self, reply: Reply<'_>) -> Result<bool>;
 }
@@ -110,6 +113,8 @@ struct ReaderState<A> {
     replies: ReplyReader,
     /// Waiters to wake after releasing the state lock.
     to_wake: Vec<Arc<Waiter<A>>>,
+    /// Whether the last read has left only the reply to a wait outstanding.
+    is_wait_next: bool,
 }
 
 /// The parameters of one call.
@@ -128,6 +133,7 @@ impl<T: Transport> Multiplexer<T> {
             reader_state: Mutex::new(ReaderState {
                 replies: ReplyReader::with_limit(MAX_REPLY_BYTES),
                 to_wake: Vec::with_capacity(16),
+                is_wait_next: false,
             }),
             max_silence,
             last_active_ms: AtomicU64::new(clock::coarse_ms()),
@@ -367,9 +373,15 @@ impl<T: Transport> Multiplexer<T> {
     fn read(&self, call: &Call<'_, T::Reply>) -> Option<Result<T::Reply>> {
         let mut reader_state = self.reader_state.lock();
         loop {
-            let buf = reader_state.replies.spare();
-            let timeout = call.deadline.io_timeout().min(self.silence_left());
-            let received = self.transport.receive(buf, timeout);
+            let timeout = || call.deadline.io_timeout().min(self.silence_left());
+            if reader_state.is_wait_next {
+                reader_state.is_wait_next = false;
+                self.transport.watch_wait(timeout());
+            }
+
+            let received = self
+                .transport
+                .receive(reader_state.replies.spare(), timeout());
             let mut state = self.state.lock();
             let mut own_reply = None;
             let failed = match received {
@@ -487,8 +499,10 @@ impl<T: Transport> Multiplexer<T> {
             }
         }
 
-        if state.pending.is_empty() && !reader_state.replies.is_empty() {
-            return Err(unsolicited_reply());
+        match state.pending.front() {
+            None if !reader_state.replies.is_empty() => return Err(unsolicited_reply()),
+            None => {}
+            Some(next) => reader_state.is_wait_next = state.wait_end == Some(next.end),
         }
         Ok(())
     }

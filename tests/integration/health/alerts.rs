@@ -180,6 +180,31 @@ fn lost_host_fires_within_four_minutes_but_a_reboot_does_not() {
 }
 
 #[test]
+fn replica_that_is_not_in_sync_fires_but_a_reboot_does_not() {
+    // The replicas in sync and the connected ones, with one sample per minute.
+    let histories = [
+        ("lagging", "2+0x25 1+0x13 2+0x20", "2+0x60", true),
+        ("never joined", "1+0x39 2+0x20", "1+0x25 2+0x34", true),
+        ("lost", "1+0x25 0+0x13 1+0x20", "1+0x25 0+0x13 1+0x20", true),
+        (
+            "rebooted",
+            "2+0x25 1+0x2 2+0x31",
+            "2+0x25 1+0x1 2+0x32",
+            false,
+        ),
+        ("no replica", "0+0x60", "0+0x60", false),
+    ];
+    check(&histories.map(|(name, in_sync, connected, fires)| {
+        let series = [("in_sync", in_sync), ("connected", connected)].map(|(metric, values)| {
+            let series = format!(r#"streams_replicas_{metric}{{server="a:1"}}"#);
+            (series, values.to_owned())
+        });
+        let alert = fires.then_some("StreamlaneReplicaNotInSync");
+        case(name, series.into_iter(), alert)
+    }));
+}
+
+#[test]
 fn first_scrape_of_a_consumer_fires_for_dead_letters_but_not_for_a_trimmed_topic() {
     for (max_len, counter, alert) in [
         ("205", "streams_dead_total", Some("StreamlaneDeadLetters")),

@@ -525,7 +525,8 @@ fn replicas(peaks: &mut Peaks) {
     let pair = replication::Replicated::start();
     let streams = open(&pair.primary.url(), "m-replicas", 1);
     let _publisher = streams.publisher("m-replicas").unwrap();
-    peaks.wait_for_nonzero(&streams, &["streams.replicas.in_sync"]);
+    let names = ["streams.replicas.in_sync", "streams.replicas.connected"];
+    peaks.wait_for_nonzero(&streams, &names);
 }
 
 fn requests(peaks: &mut Peaks) {

@@ -45,7 +45,7 @@ impl Deployment {
         let replicas = ["a", "b"].into_iter().zip(&mut self.acknowledged);
         for (state, (name, acknowledged)) in states.split(',').zip(replicas) {
             *acknowledged = match state {
-                "ok" => (now, self.polls),
+                "ok" | "tool" => (now, self.polls),
                 "far" => (now - 30, self.polls),
                 "2s" => (now - 800, self.polls),
                 "5s" => (now - 2000, self.polls),
@@ -64,6 +64,7 @@ impl Deployment {
                 name: name.to_owned(),
                 offset,
                 lag: (self.polls - heard) / POLLS_PER_SECOND,
+                is_tool: state == "tool",
             });
         }
     }
@@ -114,6 +115,55 @@ fn replicas_join_and_leave_by_the_rules() {
             "+a@1 +b@1",
         ),
         ("8:ok 200:gone", Unverified, "+a@1 -a@128"),
+        // A partition that leaves the primary one replica, also beyond `repl-timeout`.
+        (
+            "8:ok,ok 240:ok,frozen 900:ok,gone",
+            NotReachedBySentinels,
+            "+a@1 +b@1",
+        ),
+        (
+            "8:ok,ok 240:ok,frozen 900:ok,gone",
+            NotReachedByPrimaries,
+            "+a@1 +b@1",
+        ),
+        (
+            "8:ok,ok 8:ok,frozen 900:ok,gone",
+            NotReachedBySentinels,
+            "+a@1 +b@1",
+        ),
+        ("8:ok 900:frozen", NotReachedByPrimaries, "+a@1"),
+        // The same evidence holds no replica that the primary hears from, or that has disconnected.
+        (
+            "8:ok,ok 20:ok,frozen 1:ok,loading",
+            NotReachedBySentinels,
+            "+a@1 +b@1 -b@29",
+        ),
+        (
+            "8:ok,ok 8:ok,frozen 4:ok,ok 20:ok,gone",
+            NotReachedBySentinels,
+            "+a@1 +b@1 -b@32",
+        ),
+        ("20:ok,5s", NotReachedBySentinels, "+a@1 +b@1 -b@12"),
+        (
+            "8:ok,ok 200:ok,gone",
+            NotReachedByPrimaries,
+            "+a@1 +b@1 -b@20",
+        ),
+        (
+            "8:ok,ok 200:ok,frozen",
+            ReachedBySentinels,
+            "+a@1 +b@1 -b@20",
+        ),
+        ("8:ok 20:frozen 1:gone", Selected, "+a@1 -a@29"),
+        // A tool counts only beside a replica, and does not show that the primary is still connected.
+        ("200:tool", Selected, ""),
+        ("8:tool,gone 8:tool,ok", Selected, "+b@9 +a@9"),
+        (
+            "8:tool,ok 20:tool,gone 1:tool,ok",
+            Selected,
+            "+b@1 +a@1 -b@20 +b@29 +a@29",
+        ),
+        ("8:tool,ok 200:tool,frozen", Selected, "+b@1 +a@1 -b@128"),
         // A slow replica is reported once, and only beside a faster one.
         ("8:ok,ok 200:ok,far", Selected, "+a@1 +b@1 ~b@20"),
         ("8:ok,ok 200:far,far", Selected, "+a@1 +b@1"),
@@ -144,6 +194,7 @@ fn first_report_presumes_the_replicas_that_a_running_client_would_wait_for() {
             name: format!("{n}"),
             offset,
             lag,
+            is_tool: false,
         });
         let report = ReplicationReport {
             online: online.collect(),

@@ -52,6 +52,7 @@ fn replica_outage_fails_no_send_with_the_default_timeout() {
         (Sentinel(2), Restart),
         (Endpoint(2), Crash),
         (Hosts(2), Freeze),
+        (Cluster(2), Freeze),
         (Endpoint(1), Crash),
         (Hosts(1), Restart),
     ];
@@ -79,6 +80,20 @@ fn replica_outage_fails_no_send_with_the_default_timeout() {
             Freeze => replica.pause().unwrap(),
         }
         assert_no_write_fails(writers);
+    });
+}
+
+#[test]
+fn frozen_replica_leaves_with_a_warning_if_cluster_nodes_is_denied() {
+    run_cases(&[Cluster(2)], |topology| {
+        let deployment = Deployment::start(topology);
+        let denial = ["ACL", "SETUSER", "default", "-cluster|nodes"];
+        run_command(deployment.primary(), &denial);
+        let writers = Writers::start(&open(&deployment.url(), TOPIC, 1), &APIS);
+
+        deployment.replicas()[0].pause().unwrap();
+        assert_no_write_fails(writers);
+        wait_for_log(&["event=replicas_not_awaited", "grant +cluster|nodes"]);
     });
 }
 

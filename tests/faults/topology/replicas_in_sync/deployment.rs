@@ -190,12 +190,57 @@ impl Deployment {
 
     /// Separates the primary and the clients from the replicas and the sentinels.
     pub(super) fn isolate_primary(&self) {
-        for relay in self.client_relays.iter().chain([&self.link]) {
+        self.link.fault(Direction::Requests, Fault::BlackHole);
+        self.link.fault(Direction::Replies, Fault::BlackHole);
+        self.isolate_sentinels();
+    }
+
+    fn isolate_sentinels(&self) {
+        for relay in &self.client_relays {
             relay.fault(Direction::Requests, Fault::BlackHole);
             relay.fault(Direction::Replies, Fault::BlackHole);
         }
         // Clients and sentinels use the same address of the primary, so a relay cannot separate them.
         run_command(self.primary(), &["ACL", "SETUSER", SENTINEL_USER, "-@all"]);
+    }
+
+    /// Leaves the primary and the clients one of two replicas, and separates them from the other replica and from the
+    /// sentinels or the other cluster primary.
+    pub(super) fn split(&self) {
+        self.link
+            .fault_connection(self.replica_connections, Fault::BlackHole);
+        if let Topology::Cluster(_) = self.topology {
+            self.servers.all()[1].pause().unwrap();
+        } else {
+            self.isolate_sentinels();
+        }
+    }
+
+    /// Kills the servers on the primary's side of a [split](Self::split), and promotes the other replica.
+    pub(super) fn fail_over_after_split(&self) -> &PrivateServer {
+        let mut replicas = self.replicas();
+        replicas.sort_by_key(|r| run_command(r, &["ROLE"]).items()[4].int());
+        let [cut_off, other] = replicas[..] else {
+            panic!("a split needs two replicas");
+        };
+        self.kill_primary();
+        other.kill();
+
+        if let Topology::Cluster(_) = self.topology {
+            self.servers.all()[1].resume().unwrap();
+            run_command(cut_off, &["CLUSTER", "FAILOVER", "TAKEOVER"]);
+            return cut_off;
+        }
+        self.client_relays.iter().for_each(Relay::heal);
+        let silence = [
+            "SENTINEL",
+            "SET",
+            SERVICE,
+            "down-after-milliseconds",
+            "2000",
+        ];
+        run_command(&self.sentinels[0], &silence);
+        self.fail_over_with_sentinel()
     }
 
     pub(super) fn end_isolation(&self) {
@@ -242,6 +287,11 @@ impl Deployment {
             promoted.is_some()
         });
         promoted.unwrap()
+    }
+
+    /// Returns the relay that stands for the name of a [`Topology::Endpoint`].
+    pub(super) fn endpoint(&self) -> &Relay {
+        &self.client_relays[0]
     }
 
     /// Makes the old primary a replica, unless Sentinel or the cluster does that.

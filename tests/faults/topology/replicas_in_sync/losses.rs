@@ -33,6 +33,8 @@ enum Failure {
     Promotion,
     /// The primary and the client are cut off from the replicas and the sentinels.
     Isolation,
+    /// The same, but the primary keeps one of its two replicas. It disconnects the other one after `repl-timeout`.
+    Split { repl_timeout: &'static str },
 }
 
 impl Failure {
@@ -68,6 +70,13 @@ impl Failure {
                 thread::sleep(SPLIT_BRAIN_TIME);
                 deployment.end_isolation();
                 new_primary
+            }
+            Self::Split { repl_timeout } => {
+                let config = ["CONFIG", "SET", "repl-timeout", repl_timeout];
+                run_command(deployment.primary(), &config);
+                deployment.split();
+                thread::sleep(SPLIT_BRAIN_TIME + SECOND);
+                deployment.fail_over_after_split()
             }
         }
     }
@@ -121,6 +130,15 @@ fn failover_loses_no_acknowledged_write() {
         .into_iter()
         .flat_map(|failure| topologies.map(|topology| (topology, failure)))
         .chain([(Sentinel(2), Isolation), (Sentinel(1), Isolation)]);
+    run_cases(&select(&sample, all), assert_nothing_is_lost);
+}
+
+#[test]
+fn partition_that_leaves_the_primary_one_replica_loses_no_acknowledged_write() {
+    let split = |repl_timeout| Failure::Split { repl_timeout };
+    let sample = [(Sentinel(2), split("3")), (Cluster(2), split("3"))];
+    let longer = [(Sentinel(2), split("60")), (Cluster(2), split("60"))];
+    let all = sample.into_iter().chain(longer);
     run_cases(&select(&sample, all), assert_nothing_is_lost);
 }
 

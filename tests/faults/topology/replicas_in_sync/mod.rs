@@ -2,6 +2,7 @@
 //!
 //! - `losses`: a failover loses no acknowledged write.
 //! - `availability`: publishing continues when a replica fails, joins or is promoted.
+//! - `moved_name`: every connection follows a name that moves to the promoted replica.
 //! - `deployment`, `writers` and `table`: the servers, the load, and the runner for a table of cases.
 //!
 //! Each table runs a sample of its cases. `STREAMLANE_ALL_FAILOVERS=1` runs them all.
@@ -10,6 +11,7 @@
 mod availability;
 mod deployment;
 mod losses;
+mod moved_name;
 mod table;
 mod writers;
 

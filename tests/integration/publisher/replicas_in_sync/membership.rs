@@ -2,7 +2,7 @@
 
 use streamlane::{health::Status, testing::PrivateServer, *};
 
-use super::{TOPIC, fixtures::*, writes::*};
+use super::{TOPIC, fixtures::*, follower::Follower, writes::*};
 use crate::support::{
     cluster::single_node_cluster,
     replication::{Replicated, demote},
@@ -49,11 +49,38 @@ fn assert_reported(streams: &Streams, replicas: u32) -> String {
 
     let address = streams.health().replicas.remove(0).server;
     let families = prometheus::parse(&streams.metrics().to_prometheus()).unwrap();
-    let series = families["streams_replicas_in_sync"].series.iter();
-    let values = series.map(|(_, (labels, value))| (labels["server"].clone(), value.to_string()));
-    let expected = (address.clone(), replicas.to_string());
-    assert_eq!(values.collect::<Vec<_>>(), [expected]);
+    for name in ["streams_replicas_in_sync", "streams_replicas_connected"] {
+        let series = families[name].series.iter().map(|(_, sample)| sample);
+        let values = series.map(|(labels, value)| (labels["server"].clone(), value.to_string()));
+        let expected = (address.clone(), replicas.to_string());
+        assert_eq!(values.collect::<Vec<_>>(), [expected], "{name}");
+    }
     address
+}
+
+#[test]
+fn tool_with_port_0_counts_only_beside_a_real_replica() {
+    let builder = PrivateServer::builder().tcp();
+    let [primary, replica] = [(); 2].map(|()| builder.clone().start().unwrap());
+    let _tool = Follower::start(&primary, 0);
+    let streams = Streams::open(limited_settings(&primary.url(), WAIT_TIMEOUT)).unwrap();
+    let publisher = streams.publisher(TOPIC).unwrap();
+    let count_waits = || {
+        let before = call_count(&primary, "wait");
+        publisher.publish("", "T", "").unwrap();
+        call_count(&primary, "wait") - before
+    };
+
+    assert_eq!(count_waits(), 0);
+    assert_reported(&streams, 0);
+
+    demote(&replica, &primary);
+    assert_reported(&streams, 2);
+    assert_ne!(count_waits(), 0);
+
+    replica.kill();
+    assert_reported(&streams, 0);
+    assert_eq!(count_waits(), 0);
 }
 
 #[test]

@@ -5,6 +5,8 @@
 mod backlog;
 mod cluster;
 mod fixtures;
+mod follower;
+mod late_waits;
 mod membership;
 mod refusals;
 mod shared_connection;

@@ -127,6 +127,19 @@ fn write_ends_with_its_data_across_key_updates() {
 }
 
 #[test]
+fn rest_of_a_record_counts_as_buffered_until_it_is_read() {
+    let pair = Pair::connect(cipher_suite::TLS13_AES_128_GCM_SHA256);
+    let mut server = pair.server.borrow_mut();
+    server.writer().write_all(b"ab").unwrap();
+
+    for expected in [true, false] {
+        let recv = |mut buf: &mut [u8]| server.write_tls(&mut buf);
+        assert_eq!(pair.client.read(&mut [0], recv).unwrap(), 1);
+        assert_eq!(pair.client.has_buffered_data(), expected);
+    }
+}
+
+#[test]
 fn exhausted_key_of_tls_1_2_aborts_the_connection() {
     for suite in [
         cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
