@@ -125,9 +125,14 @@ impl Replicated {
         self.link.fault(Direction::Replies, Fault::Delay(delay));
     }
 
+    /// Ends a stall without a write or a wait.
+    pub fn resume(&self) {
+        self.link.heal();
+    }
+
     /// Waits until the replica has all writes so far.
     pub fn catch_up(&self) {
-        self.link.heal();
+        self.resume();
         let n = super::command_int(&self.primary, &["INCR", "replicated"]);
         wait_until("the replica to catch up", || {
             run_command(&self.replica, &["ROLE"]).items()[3].text() == "connected"

@@ -20,6 +20,7 @@ mod rate_limit;
 mod reading;
 mod rebalance_hooks;
 mod recipes;
+mod replicas;
 mod round_trips;
 mod sharing;
 mod slow_links;
