@@ -101,7 +101,11 @@ fn run(topology: Topology, tls: bool) {
     let mut overlaps = 0;
     let continues = |n| run_time.map_or(n < count, |time| start.elapsed() < time);
     while continues(n) {
-        let fault = schedule.next_fault();
+        // Even a short run must lose writes that consumers could have read.
+        let fault = match n {
+            0 => schedule.lagging_failover(),
+            _ => schedule.next_fault(),
+        };
         n += 1;
         overlaps += u32::from(fault.overlaps());
         eprintln!("{name} {n}: {fault:?}");

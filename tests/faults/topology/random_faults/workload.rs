@@ -117,6 +117,8 @@ struct Attempt {
     result: Option<Result<()>>,
     /// How long the round of this message took.
     took: Duration,
+    /// The consumer and the ID of every handler call, including those that deferred the message.
+    calls: Vec<(Delivery, StreamId)>,
     deliveries: Vec<Handled>,
     /// The IDs of its copies, except those that a failover has lost.
     stored: BTreeSet<StreamId>,
@@ -192,6 +194,7 @@ impl TopicRecord {
             partition,
             result: None,
             took: Duration::ZERO,
+            calls: Vec::new(),
             deliveries: Vec::new(),
             stored: BTreeSet::new(),
         }));
@@ -236,16 +239,16 @@ impl TopicRecord {
         let topic_record = Arc::clone(self);
         let builder = self.builder(streams, mode, timeouts).handler(move |m| {
             let n: usize = body_text(m).parse().unwrap();
+            let attempt = &mut topic_record.attempts.lock().unwrap()[n];
+            attempt.calls.push((mode, m.id()));
             if topic_record.is_throttled() && n.is_multiple_of(7) && m.attempt() == 1 {
                 return Err("later").or_retry_after(ROUND_INTERVAL + SHORT);
             }
-            topic_record.attempts.lock().unwrap()[n]
-                .deliveries
-                .push(Handled {
-                    mode,
-                    id: m.id(),
-                    time_ns: now_ns(),
-                });
+            attempt.deliveries.push(Handled {
+                mode,
+                id: m.id(),
+                time_ns: now_ns(),
+            });
             Ok(())
         });
         builder.start()
@@ -348,6 +351,22 @@ impl TopicRecord {
         ))
     }
 
+    /// Describes the calls of one consumer for entries that a failover has lost.
+    fn find_undone_calls(&self, mode: Delivery) -> Option<String> {
+        let attempts = self.attempts.lock().unwrap();
+        let is_undone = |a: &Attempt| {
+            let mut calls = a.calls.iter().filter(|(called, _)| *called == mode);
+            calls.any(|(_, id)| !a.stored.contains(id))
+        };
+        let n = attempts.iter().position(is_undone)?;
+        let count = attempts.iter().filter(|a| is_undone(a)).count();
+
+        Some(format!(
+            "{mode:?} has received {count} messages of {} that the primary lacks, such as {n}: {:?}",
+            self.topic, attempts[n]
+        ))
+    }
+
     /// Checks one consumer. A delivery after `NotApplied` is reported as an unexpected message.
     fn check(&self, mode: Delivery) -> Report {
         let mut checker = Checker::new(Rules {
@@ -373,7 +392,7 @@ impl TopicRecord {
                 checker.add(&event(kind));
             }
 
-            // A consumer can receive a copy that a failover then loses, before the publisher finds out.
+            // With `wait_for_replicas = 0`, a consumer can receive a copy that a failover then loses.
             let is_copy_lost = |id| !attempt.stored.contains(id) && attempt.api.resends();
             let deliveries = attempt.deliveries.iter();
             for &Handled { time_ns, .. } in
@@ -727,6 +746,8 @@ impl Workload {
                 if topic_record.is_durable {
                     totals.lost += report.losses.len();
                     totals.duplicated += report.duplicates.len();
+                    let undone = topic_record.find_undone_calls(mode);
+                    totals.violations.extend(undone);
                 }
                 if !report.is_clean() {
                     totals.violations.push(format!("{mode:?}: {report}"));
