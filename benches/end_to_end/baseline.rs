@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-use crate::{KEY, MAX_LEN, TYPE};
+use crate::{KEY, MAX_LEN, TIMEOUT, TYPE};
 
 trait Duplex: Read + Write + Send {}
 impl<T: Read + Write + Send> Duplex for T {}
@@ -104,6 +104,22 @@ impl RawConnection {
         }
     }
 
+    /// Receives all replies of a pipeline that ends with [`barrier_and_wait`]. The first replies can be scanned afterwards.
+    pub(crate) fn confirmation(&mut self) -> io::Result<()> {
+        loop {
+            self.receive()?;
+            let bytes = &self.buffer[..self.filled];
+            if bytes.ends_with(b"+OK\r\n:1\r\n") {
+                return Ok(());
+            }
+
+            let last_line = bytes.rsplit(|b| *b == b'\n').nth(1).unwrap_or_default();
+            if bytes.ends_with(b"+OK\r\n:0\r\n") || last_line.starts_with(b"-") {
+                return Err(server_error(bytes));
+            }
+        }
+    }
+
     /// Receives the replies to `n` `XADD` commands.
     pub(crate) fn ids(&mut self, n: usize) -> io::Result<()> {
         let mut at = 0;
@@ -149,8 +165,10 @@ impl RawConnection {
         ids.clear();
         let mut at = 0;
         while acknowledged && at == 0 {
-            self.receive()?;
-            at = header(&self.buffer[..self.filled], 0).map_or(0, |(_, end)| end);
+            match header(&self.buffer[..self.filled], 0) {
+                Some((_, end)) => at = end,
+                None => self.receive()?,
+            }
         }
 
         self.scan_from(at, &mut Vec::new(), |bytes, id, body| {
@@ -311,6 +329,14 @@ pub(crate) fn command(args: &[&[u8]]) -> Vec<u8> {
     out
 }
 
+/// Encodes a write and a `WAIT` for one replica, which then has every entry that the connection has read.
+pub(crate) fn barrier_and_wait(key: &str) -> Vec<u8> {
+    let barrier = format!("{key}:barrier");
+    let timeout = TIMEOUT.as_millis().to_string();
+    let set = command(&[b"SET", barrier.as_bytes(), b""]);
+    [set, command(&[b"WAIT", b"1", timeout.as_bytes()])].concat()
+}
+
 /// Returns the stream key of a single-partition topic.
 pub(crate) fn stream(topic: &str) -> String {
     partition(topic, 0)
@@ -375,6 +401,41 @@ impl Request {
         let _ = write!(self.bytes, "${}\r\n", cursor.len());
         self.bytes.extend_from_slice(cursor);
         self.bytes.extend_from_slice(b"\r\n");
+        &self.bytes
+    }
+}
+
+/// A pre-encoded `XREADGROUP`, and the `XACK` for the previous batch.
+pub(crate) struct GroupRequest {
+    bytes: Vec<u8>,
+    /// The arguments of `XACK` before the IDs.
+    ack: Vec<u8>,
+    read: Vec<u8>,
+}
+
+impl GroupRequest {
+    pub(crate) fn new(key: &str, group: &str, count: u32) -> Self {
+        let read = format!("XREADGROUP GROUP {group} m COUNT {count} BLOCK 1000 STREAMS {key} >");
+        let read: Vec<_> = read.split(' ').map(str::as_bytes).collect();
+        let mut ack = command(&[b"XACK", key.as_bytes(), group.as_bytes()]);
+
+        Self {
+            bytes: Vec::new(),
+            ack: ack.split_off(b"*3\r\n".len()),
+            read: command(&read),
+        }
+    }
+
+    /// Returns the commands that follow a batch of `delivered` entries. `ids` is from [`RawConnection::group_entries`].
+    pub(crate) fn after(&mut self, delivered: usize, ids: &[u8]) -> &[u8] {
+        self.bytes.clear();
+        if delivered > 0 {
+            // Writing to a `Vec` cannot fail.
+            let _ = write!(self.bytes, "*{}\r\n", 3 + delivered);
+            self.bytes.extend_from_slice(&self.ack);
+            self.bytes.extend_from_slice(ids);
+        }
+        self.bytes.extend_from_slice(&self.read);
         &self.bytes
     }
 }

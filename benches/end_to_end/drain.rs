@@ -13,7 +13,7 @@ use streamlane::{
 
 use crate::{
     Bench, BenchResult,
-    baseline::{Request, command, stream},
+    baseline::{GroupRequest, Request, stream},
     meter::Meter,
     report::{self, Case, Samples, compare},
     setup,
@@ -297,37 +297,14 @@ impl DrainBench<'_> {
         self.bench.server.command(&create)?;
 
         let fits = (BATCH_BYTES / (self.body.len() + FRAMING)) as u32;
-        let count = self.count.min(fits).to_string();
-        let read = [
-            "XREADGROUP",
-            "GROUP",
-            &group,
-            "m",
-            "COUNT",
-            &count,
-            "BLOCK",
-            "1000",
-        ];
-        let read: Vec<&[u8]> = read.iter().map(|w| w.as_bytes()).collect();
-        let read = command(&[&read[..], &[b"STREAMS", key.as_bytes(), b">"]].concat());
+        let mut request = GroupRequest::new(&key, &group, self.count.min(fits));
         let mut lane_meter = meter.lane(0);
         let mut connection = self.bench.connect()?;
 
-        let mut out = Vec::new();
         let mut ids = Vec::new();
         let mut delivered = 0;
         while lane_meter.is_running() {
-            out.clear();
-            if delivered > 0 {
-                let head = command(&[b"XACK", key.as_bytes(), group.as_bytes()]);
-                let names = head.iter().position(|b| *b == b'\n').map_or(0, |at| at + 1);
-                out.extend_from_slice(format!("*{}\r\n", 3 + delivered).as_bytes());
-                out.extend_from_slice(&head[names..]);
-                out.extend_from_slice(&ids);
-            }
-
-            out.extend_from_slice(&read);
-            connection.send(&out)?;
+            connection.send(request.after(delivered, &ids))?;
             let mut bytes = 0;
             delivered =
                 connection.group_entries(delivered > 0, &mut ids, |body| bytes += sum(body))?;

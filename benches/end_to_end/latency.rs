@@ -7,14 +7,14 @@ use streamlane::config::{BufferedPublisherSettings, ConsumerSettings, Delivery};
 use crate::{
     Bench, BenchResult,
     buffered::LINGER,
-    paced::{self, Client, Durability, Load, PARTITIONS, RATE},
+    paced::{self, Client, Durability, Latencies, Load, PARTITIONS, RATE},
     report::{Case, compare},
 };
 
 const WORKERS: u32 = 4;
 /// Longer than the time between two messages, so that the lane never sleeps.
 const SPIN: Duration = Duration::from_micros(2_000_000 / RATE);
-const COLUMNS: [&str; 5] = [
+pub(crate) const COLUMNS: [&str; 5] = [
     "call p50 us",
     "p99",
     "handler p50 us",
@@ -102,12 +102,15 @@ fn compare_with_defaults(
 }
 
 fn round(bench: &Bench, load: Load, client: &Client) -> BenchResult<Vec<f64>> {
-    let latencies = paced::library(bench, load, client)?;
+    Ok(columns(&paced::library(bench, load, client)?))
+}
 
+/// Returns the [`COLUMNS`].
+pub(crate) fn columns(latencies: &Latencies) -> Vec<f64> {
     let mut columns = Vec::new();
     for times in [&latencies.publish, &latencies.handler] {
         columns.extend([0.5, 0.99].map(|q| times.value_at_quantile(q) as f64 / 1e3));
     }
     columns.push(latencies.cpu_us);
-    Ok(columns)
+    columns
 }

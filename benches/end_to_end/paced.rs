@@ -4,7 +4,7 @@
 //! Each time starts when its message is due, so a slow call also counts against the messages that it delays.
 
 use std::{
-    io::Write,
+    io::{self, Write},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -17,14 +17,14 @@ use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 use streamlane::{
     MessageType, Record, Streams,
-    config::{BufferedPublisherSettings, ConsumerSettings, StartFrom, TopicSettings},
+    config::{BufferedPublisherSettings, ConsumerSettings, Delivery, StartFrom, TopicSettings},
     consumer::LaneState,
     testing::{PrivateServer, eventually},
 };
 
 use crate::{
     Bench, BenchResult, MAX_LEN, TIMEOUT, TYPE,
-    baseline::{RawConnection, Request, command, partition},
+    baseline::{GroupRequest, RawConnection, Request, barrier_and_wait, command, partition},
     drain,
     machine::{ClockSample, minimize_timer_slack, now_ns, sleep_until, with_busy_thread},
     setup,
@@ -40,6 +40,8 @@ const TOPIC: &str = "paced";
 /// IDs from 2023. The library would keep the messages of the last two minutes instead of trimming them.
 const OLD_IDS: &str = "1700000000000-*";
 const KEYS: usize = 1024;
+/// The default of a consumer.
+const BATCH_SIZE: u32 = 100;
 /// Long enough for all threads to start before the first message is due.
 const HEAD_START_NS: u64 = 20_000_000;
 
@@ -62,6 +64,8 @@ pub(crate) type Event = fn(&PrivateServer) -> BenchResult<()>;
 pub(crate) enum Durability {
     /// The primary has the message.
     Primary,
+    /// The same, with `wait_for_replicas = 0` on a server that has a replica.
+    OptedOut,
     /// One replica has it too.
     Replica,
     /// Both have it on disk.
@@ -73,8 +77,13 @@ impl Durability {
     pub(crate) fn apply(self, topic: TopicSettings) -> TopicSettings {
         match self {
             Self::Primary | Self::Replica => topic,
+            Self::OptedOut => topic.wait_for_replicas(0),
             Self::Disks => topic.wait_for_replicas(1).wait_for_fsync(true),
         }
+    }
+
+    fn needs_replica(self) -> bool {
+        matches!(self, Self::Replica | Self::Disks)
     }
 }
 
@@ -260,6 +269,11 @@ pub(crate) fn library(bench: &Bench, load: Load, client: &Client) -> BenchResult
 
 /// Runs the load with a bare socket for each publishing thread and each partition. They also encode and decode JSON.
 pub(crate) fn bare(bench: &Bench, load: Load) -> BenchResult<Latencies> {
+    bare_as(bench, load, Delivery::Ordered)
+}
+
+/// Like [`bare`], but the readers of a queue use a consumer group.
+pub(crate) fn bare_as(bench: &Bench, load: Load, delivery: Delivery) -> BenchResult<Latencies> {
     with_full_topic(bench, load, || {
         let handled = &Timestamps::new(load);
         let senders = (0..load.threads).map(|_| Ok(bare_sender(bench.connect()?, load)));
@@ -269,16 +283,17 @@ pub(crate) fn bare(bench: &Bench, load: Load) -> BenchResult<Latencies> {
             let mut readers = Vec::new();
             for p in 0..load.partitions {
                 let key = partition(TOPIC, p);
-                let newest = bench
-                    .server
-                    .command(&["XREVRANGE", &key, "+", "-", "COUNT", "1"])?;
-                let cursor = newest.items()[0].items()[0].text().into_bytes();
+                let reader = BareReader::new(&bench.server, &key, delivery)?;
+                let wait = load
+                    .durability
+                    .needs_replica()
+                    .then(|| barrier_and_wait(&key));
                 let count = (p as usize..load.messages())
                     .step_by(load.partitions as usize)
                     .count();
                 let connection = bench.connect()?;
-                readers
-                    .push(scope.spawn(move || read_bare(connection, &key, cursor, count, handled)));
+                let read = move || read_bare(connection, reader, wait.as_deref(), count, handled);
+                readers.push(scope.spawn(read));
             }
 
             let latencies = run(bench, load, senders, handled)?;
@@ -336,7 +351,7 @@ fn bare_sender(
         bytes.extend_from_slice(&body);
         bytes.extend_from_slice(b"\r\n");
 
-        if load.durability == Durability::Primary {
+        if !load.durability.needs_replica() {
             connection.send(&bytes)?;
             return Ok(connection.ids(1)?);
         }
@@ -353,19 +368,84 @@ fn bare_sender(
     }
 }
 
+/// The requests of a bare reader, and its progress.
+enum BareReader {
+    Ordered {
+        request: Request,
+        cursor: Vec<u8>,
+    },
+    Queue {
+        request: GroupRequest,
+        /// The number of entries to acknowledge, and their IDs.
+        delivered: usize,
+        ids: Vec<u8>,
+    },
+}
+
+impl BareReader {
+    /// Returns a reader that starts at the end of the stream.
+    fn new(server: &PrivateServer, key: &str, delivery: Delivery) -> BenchResult<Self> {
+        if delivery == Delivery::Ordered {
+            let newest = server.command(&["XREVRANGE", key, "+", "-", "COUNT", "1"])?;
+            return Ok(Self::Ordered {
+                request: Request::new(key, BATCH_SIZE),
+                cursor: newest.items()[0].items()[0].text().into_bytes(),
+            });
+        }
+
+        server.command(&["XGROUP", "CREATE", key, TOPIC, "$"])?;
+        Ok(Self::Queue {
+            request: GroupRequest::new(key, TOPIC, BATCH_SIZE),
+            delivered: 0,
+            ids: Vec::new(),
+        })
+    }
+
+    fn request(&mut self) -> &[u8] {
+        match self {
+            Self::Ordered { request, cursor } => request.after(cursor),
+            Self::Queue {
+                request,
+                delivered,
+                ids,
+            } => request.after(*delivered, ids),
+        }
+    }
+
+    fn entries(&mut self, from: &mut RawConnection, each: impl FnMut(&[u8])) -> io::Result<usize> {
+        match self {
+            Self::Ordered { cursor, .. } => from.entries(cursor, each),
+            Self::Queue { delivered, ids, .. } => {
+                *delivered = from.group_entries(*delivered > 0, ids, each)?;
+                Ok(*delivered)
+            }
+        }
+    }
+}
+
+/// Sends any `wait` with each read, and handles the messages after its reply.
 fn read_bare(
     mut connection: RawConnection,
-    key: &str,
-    mut cursor: Vec<u8>,
+    mut reader: BareReader,
+    wait: Option<&[u8]>,
     mut left: usize,
     handled: &Timestamps,
 ) -> BenchResult<()> {
-    let mut request = Request::new(key, 100);
+    let mut pipeline = Vec::new();
     let timeout_ns = TIMEOUT.as_nanos() as u64;
     let mut deadline = now_ns() + timeout_ns;
     while left > 0 && now_ns() < deadline {
-        connection.send(request.after(&cursor))?;
-        left -= connection.entries(&mut cursor, |body| {
+        if let Some(wait) = wait {
+            pipeline.clear();
+            pipeline.extend_from_slice(reader.request());
+            pipeline.extend_from_slice(wait);
+            connection.send(&pipeline)?;
+            connection.confirmation()?;
+        } else {
+            connection.send(reader.request())?;
+        }
+
+        left -= reader.entries(&mut connection, |body| {
             // `run` fails if a message is missing.
             if let Ok(order) = serde_json::from_slice::<OrderPlaced>(body) {
                 handled.set(order.number);

@@ -1,5 +1,7 @@
 //! Measures the default wait for the replicas in sync, with one and two replicas on the server's cores.
 
+mod consumers;
+
 use streamlane::{Record, Streams, config::TopicSettings, testing::PrivateServer};
 
 use crate::{
@@ -37,17 +39,18 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
             compare_backlogs(bench, &title("buffered"), count, &body)?;
         }
     }
-    Ok(())
+    drop(replicas);
+    consumers::measure(bench)
 }
 
 /// Opens a client whose topic has this `wait_for_replicas`.
-fn open(bench: &Bench, replicas: Option<u32>) -> BenchResult<Streams> {
+fn open(bench: &Bench, name: &str, replicas: Option<u32>) -> BenchResult<Streams> {
     let mut settings = bench.streams.settings().clone();
     settings.buffered_publishers.clear();
     let topic = replicas
         .into_iter()
-        .fold(settings.topic(TOPIC), TopicSettings::wait_for_replicas);
-    Ok(Streams::open(settings.with_topic(TOPIC, topic))?)
+        .fold(settings.topic(name), TopicSettings::wait_for_replicas);
+    Ok(Streams::open(settings.with_topic(name, topic))?)
 }
 
 fn compare_sends(
@@ -67,7 +70,7 @@ fn compare_sends(
     let sockets = (0..threads).map(|_| bench.connect());
     let mut sockets = sockets.collect::<Result<Vec<_>, _>>()?;
 
-    let streams = open(bench, None)?;
+    let streams = open(bench, TOPIC, None)?;
     let publisher = streams.publisher(TOPIC)?;
     let publish = || -> BenchResult<()> {
         publisher.publish(KEY, TYPE, body)?;
@@ -102,8 +105,8 @@ fn compare_backlogs(bench: &Bench, title: &str, count: u32, body: &[u8]) -> Benc
         })
     };
 
-    let unconfirmed = open(bench, Some(0))?;
-    let confirmed = open(bench, None)?;
+    let unconfirmed = open(bench, TOPIC, Some(0))?;
+    let confirmed = open(bench, TOPIC, None)?;
     let cases = vec![
         Case::baseline("enqueue, wait_for_replicas = 0", || {
             let results = run(&unconfirmed)?;
