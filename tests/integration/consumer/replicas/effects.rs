@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use streamlane::{config::TopicSettings, state::KeyedState};
+use streamlane::{
+    config::{Commit, TopicSettings},
+    state::KeyedState,
+};
 
 use super::*;
 
@@ -87,4 +90,42 @@ fn handler_repeats_the_writes_that_a_failover_loses() {
 #[test]
 fn handler_repeats_the_writes_that_a_restart_loses() {
     assert_lost_writes_are_repeated(Topology::Lone);
+}
+
+#[test]
+fn call_that_outlasts_a_failover_is_repeated() {
+    let rows = [
+        ("ordered", (Mode::ORDERED, Commit::Interval)),
+        ("commit message", (Mode::ORDERED, Commit::Message)),
+        ("concurrency", (Mode::KEYED, Commit::Interval)),
+        ("polling", (Mode::POLLING, Commit::Interval)),
+        ("work queue", (Mode::WORK_QUEUE, Commit::Interval)),
+        ("pool", (Mode::POOL, Commit::Interval)),
+        ("leased queue", (Mode::LEASED_QUEUE, Commit::Interval)),
+    ];
+    check_rows(rows, |(mode, commit)| {
+        let servers = Arc::new(Deployment::start(Topology::Pair, mode));
+        let (write, finish) = (HandlerGate::default(), Switch::default());
+        let (own, entry, exit) = (Arc::clone(&servers), write.clone(), finish.clone());
+        let handler = move |m: &Message<'_>| {
+            entry.enter(m)?;
+            own.primary().command(&["SET", "written", "1"]).or_block()?;
+            // Unlike a gate, this succeeds even if the call is cancelled.
+            wait_until("the failover", || exit.is_on());
+            Ok(())
+        };
+        let _consumer = servers.consume(mode, |b| b.commit(commit), handler);
+        servers.store(&["only"]);
+
+        write.wait_for(0);
+        servers.freeze();
+        write.open();
+        wait_until("the write", || exists(servers.primary(), "written"));
+        servers.fail_over();
+
+        // Idle connections reach the new primary in this time.
+        thread::sleep(2 * QUIET_TIME);
+        finish.turn_on();
+        wait_until("the repetition", || exists(servers.primary(), "written"));
+    });
 }
