@@ -36,7 +36,7 @@ pub struct Deployment {
 
 enum Servers {
     Lone(PrivateServer),
-    Pair(Replicated),
+    Pair(Box<Replicated>),
     Cluster(Shard),
 }
 
@@ -100,7 +100,7 @@ impl Deployment {
         capture_logs();
         let (servers, topic) = match topology {
             Topology::Lone => (Servers::Lone(server()), unique_topic()),
-            Topology::Pair => (Servers::Pair(Replicated::start()), unique_topic()),
+            Topology::Pair => (Servers::Pair(Replicated::start().into()), unique_topic()),
             Topology::Cluster | Topology::Spread => {
                 let (shard, topic) = Shard::start(topology == Topology::Spread);
                 (Servers::Cluster(shard), topic)
