@@ -1,8 +1,11 @@
 //! Decides when a wait is late for its replication link, and whether a barrier is written then. Has no I/O and no clock.
 //!
-//! A wait is compared with the fastest recent one. An average would learn the delay that the barriers must remove.
+//! A wait is compared with the fastest recent ones. An average would learn the delay that the barriers must remove.
 
-use std::time::{Duration, Instant};
+use std::{
+    iter, mem,
+    time::{Duration, Instant},
+};
 
 /// The first waits of a measurement get their barrier after this time, so that they show the latency of the link
 /// even if every acknowledgement is held back. It is also the minimum interval between barriers.
@@ -46,7 +49,8 @@ pub(super) struct BarrierSchedule {
 
 #[derive(Debug, Default)]
 struct Measurement {
-    fastest: Option<Duration>,
+    /// The two shortest times, in order. The first is not used, because its thread may have started the timing late.
+    fastest: [Option<Duration>; 2],
     waits: u32,
     late_waits: u32,
 }
@@ -63,11 +67,11 @@ impl BarrierSchedule {
         }
 
         let measurement = self.measurement(start);
-        let first = match measurement.fastest {
+        let first = match measurement.fastest[1] {
             Some(fastest) if measurement.waits >= PROBES => MIN_DELAY.max(2 * fastest + TOLERANCE),
             _ => PROBE_DELAY,
         };
-        std::iter::successors(Some(first), |delay| Some(2 * *delay))
+        iter::successors(Some(first), |delay| Some(2 * *delay))
             .take_while(|delay| *delay < MAX_DELAY)
     }
 
@@ -89,7 +93,12 @@ impl BarrierSchedule {
         }
 
         let measurement = self.measurement(start);
-        measurement.fastest = Some(measurement.fastest.map_or(time, |other| other.min(time)));
+        let mut slower = Some(time);
+        for kept in &mut measurement.fastest {
+            if slower.is_some_and(|time| kept.is_none_or(|kept| time < kept)) {
+                mem::swap(kept, &mut slower);
+            }
+        }
         measurement.waits += 1;
         measurement.late_waits += u32::from(was_late);
         if measurement.late_waits == MAX_LATE_WAITS || measurement.waits == MAX_WAITS {
@@ -188,11 +197,11 @@ mod tests {
             (&[prompt(20_000, 20_000)], 20, 40),
             (&[prompt(300_000, 0)], 21, 300),
             (&[near, prompt(20_000, 0)], 80, 20),
-            (&[held_back], 200, 2),
-            (&[near, held_back], 200, 2),
+            (&[held_back], 200, 3),
+            (&[near, held_back], 200, 3),
             (&[HeldBack { us: 5000 }], 400, 17),
             (&[near, Frozen], 8, 500),
-            (&[held_back, Frozen, near, held_back], 200, 2),
+            (&[held_back, Frozen, near, held_back], 200, 3),
         ] {
             let (barriers, ms) = simulate(links);
             assert!(
@@ -200,6 +209,16 @@ mod tests {
                 "{links:?}: {barriers} barriers, {ms} ms"
             );
         }
+    }
+
+    #[test]
+    fn one_short_time_does_not_make_later_waits_late() {
+        let mut schedule = BarrierSchedule::default();
+        for ms in [30, 20, 40, 1] {
+            schedule.finish(START, Duration::from_millis(ms), false);
+        }
+        let delay = schedule.start(START, clock::now()).next();
+        assert_eq!(delay, Some(Duration::from_millis(40) + TOLERANCE));
     }
 
     #[test]

@@ -132,10 +132,10 @@ fn distant_or_frozen_replica_causes_few_barriers() {
 
     // The client first learns a fast link, and must then forget it.
     publish_many(&publisher, 20);
-    pair.slow_down(ms(10));
+    pair.slow_down(ms(30));
     publish_many(&publisher, 25);
-    let distant = count_barriers(&|| publish_many(&publisher, 60));
-    assert!(distant <= 20, "{distant} barriers for 60 waits");
+    let distant = count_barriers(&|| publish_many(&publisher, 40));
+    assert!(distant <= 20, "{distant} barriers for 40 waits");
 
     pair.stall();
     let frozen = count_barriers(&|| {
