@@ -249,7 +249,7 @@ impl Idempotency {
         let attempt = || {
             let reply = shared.write(&claim.key, command, |reply| *reply == Value::Nil, deadline);
             reply.inspect_err(|e| {
-                has_run.update(|has_run| has_run || e.kind() == ErrorKind::NotDurable)
+                has_run.update(|has_run| has_run || e.kind() == ErrorKind::NotDurable);
             })
         };
 

@@ -156,7 +156,7 @@ impl ReplyBackend for RedisBackend {
             let result = require_server(c, server, by).and_then(|()| {
                 let sent = c.request(by, encode).map(drop);
                 sent.inspect_err(|e| {
-                    may_be_stored.update(|was| was || e.outcome() != Outcome::NotApplied)
+                    may_be_stored.update(|was| was || e.outcome() != Outcome::NotApplied);
                 })
             });
             *self.server.lock() = (c.history_id(), clock::coarse_ms());

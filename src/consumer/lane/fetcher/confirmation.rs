@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::FetchResult;
 use crate::{
-    base::Deadline,
+    base::{Deadline, clock},
     config::Durability,
     error::Result,
     net::{
@@ -30,6 +30,11 @@ scripts! {
 
 /// The number of commands that can follow a read.
 pub(super) const TRAILING_COMMANDS: usize = 2;
+
+/// Within a confirmed backlog, the messages that have arrived since are confirmed at most this often.
+const MIN_REFRESH_MS: u64 = 250;
+/// The interval is at least this multiple of the last wait, so that a distant or frozen replica hardly slows the backlog.
+const REFRESH_FACTOR: u64 = 30;
 
 /// The write that follows a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -97,6 +102,8 @@ pub(crate) struct Confirmation {
     confirmed: StreamId,
     server: Option<HistoryId>,
     traffic: Traffic,
+    /// When a confirmed backlog is extended next, on the coarse clock.
+    refresh_ms: u64,
     /// The commands that follow the outstanding read.
     trailing: Option<(Barrier, WaitStep)>,
     /// The connection of a barrier that [`Self::wait`] has written, and the last ID that it covers.
@@ -118,6 +125,7 @@ impl Confirmation {
             confirmed: StreamId::MIN,
             server: None,
             traffic: Traffic::Unknown,
+            refresh_ms: 0,
             trailing: None,
             unconfirmed_barrier: None,
         }
@@ -148,6 +156,9 @@ impl Confirmation {
         is_blocking: bool,
     ) -> bool {
         let confirmed = self.confirmed(connection);
+        if self.traffic == Traffic::ConfirmedBacklog && clock::coarse_ms() >= self.refresh_ms {
+            self.traffic = Traffic::Unknown;
+        }
         let Some(barrier) = self
             .traffic
             .barrier(is_blocking, connection.is_in_cluster())
@@ -194,6 +205,22 @@ impl Confirmation {
         };
 
         let deadline = Deadline::after(FIRST_WAIT + timeout);
+        let received = self.read_replies(connection, barrier, wait, last, deadline);
+
+        let now_ms = clock::coarse_ms();
+        let waited_ms = now_ms.saturating_sub(deadline.started_ms());
+        self.refresh_ms = now_ms + MIN_REFRESH_MS.max(REFRESH_FACTOR * waited_ms);
+        received
+    }
+
+    fn read_replies(
+        &mut self,
+        connection: &mut Connection,
+        barrier: Barrier,
+        wait: WaitStep,
+        last: Option<StreamId>,
+        deadline: Deadline,
+    ) -> Result<()> {
         let reply = connection.read_reply(deadline)?;
         let covered = match (reply.head(), barrier) {
             (Head::Error(_) | Head::Nil, _) => None,

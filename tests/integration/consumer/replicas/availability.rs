@@ -39,6 +39,36 @@ fn replicated_backlog_is_finished_while_the_replica_is_frozen() {
     });
 }
 
+#[test]
+fn backlog_that_has_grown_is_finished_while_the_replica_is_frozen() {
+    /// Longer than the interval after a wait that a busy machine has delayed.
+    const MAX_REFRESH_TIME: Duration = Duration::from_secs(20);
+
+    check_rows(ORDERED_AND_QUEUE, |mode| {
+        let (servers, calls) = (Deployment::start(Topology::Pair, mode), Calls::default());
+        servers.store(&["hold"; 500]);
+        let _consumer = servers.consume(mode, |b| b.batch_size(2), calls.handler());
+        calls.wait_for("hold");
+        servers.store(&["appended"]);
+        servers.catch_up();
+
+        // The wait for the appended message has ended once the lane has read twice more.
+        let waits = call_count(servers.primary(), "wait");
+        let has_waited = || {
+            calls.gate.release(1);
+            thread::sleep(ms(50));
+            call_count(servers.primary(), "wait") > waits
+        };
+        assert!(testing::eventually(MAX_REFRESH_TIME, has_waited));
+        calls.gate.release(6);
+        calls.seen.wait_for(calls.seen.len() + 5);
+
+        servers.freeze();
+        calls.gate.open();
+        calls.wait_for("appended");
+    });
+}
+
 const MODES: [(&str, Mode); 5] = [
     ("ordered", Mode::ORDERED),
     ("concurrency", Mode::KEYED),
