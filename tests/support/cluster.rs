@@ -1,6 +1,7 @@
 //! Redis Cluster fixtures.
 
 use std::{
+    collections::HashSet,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
@@ -88,7 +89,9 @@ pub fn publish_with(streams: &Streams, disturb: impl FnOnce()) {
     for sent in sent {
         let api = sent[0].rsplit_once(' ').unwrap().0;
         let mut read: Vec<_> = ordered.iter().filter(|b| b.starts_with(api)).collect();
-        read.dedup();
+        // On a new server, the consumer repeats its uncommitted messages.
+        let mut distinct = HashSet::new();
+        read.retain(|body| distinct.insert(*body));
         assert_eq!(read, sent.iter().collect::<Vec<_>>(), "{api}");
         let missing = sent.iter().find(|body| shared.binary_search(body).is_err());
         assert_eq!(missing, None, "the work queue missed a message");

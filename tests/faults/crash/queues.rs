@@ -27,7 +27,9 @@ use crate::{
     workload::{
         CONSUMER, SLACK, TOPIC, WAIT_TIMEOUT,
         load::Load,
-        open, stalls,
+        open,
+        restarts::Restarts,
+        stalls,
         worker::{CommitPolicy, HandlerOutcome, QueueMode, RETRIES, Worker, WorkerConfig},
     },
 };
@@ -122,11 +124,11 @@ fn outages_lose_nothing_and_respect_retry_limit() {
     for n in 0..outages {
         rng.wait_ms(200..500);
         match n % 3 {
-            0 => {
+            0 => fixture.restarts.record(|| {
                 fixture.server.kill();
                 rng.wait_ms(0..100);
                 fixture.server.restart().unwrap();
-            }
+            }),
             1 => {
                 relay.fault_existing(Direction::Replies, Fault::Swallow);
                 rng.wait_ms(50..300);
@@ -143,8 +145,8 @@ fn outages_lose_nothing_and_respect_retry_limit() {
     fixture.settle(workers);
     let report = fixture.check("workers through outages");
 
-    // No worker was killed, so no duplicates are allowed.
-    assert!(report.duplicates.is_empty(), "{report}");
+    // No worker was killed, so only a restart may cause a duplicate.
+    fixture.assert_only_restarts_repeat(&report);
 }
 
 #[test]
@@ -223,6 +225,7 @@ pub struct Fixture {
     load: Mutex<Option<Load>>,
     control: Consumer,
     control_logs: Logs,
+    restarts: Restarts,
 }
 
 impl Fixture {
@@ -266,6 +269,7 @@ impl Fixture {
             server: Arc::clone(server),
             logs,
             control_logs,
+            restarts: Restarts::default(),
         }
     }
 
@@ -420,19 +424,32 @@ return {n, missing}";
                     partition: duplicate.message.partition,
                     id: duplicate.message.id,
                 });
-            assert!(!late || was_resumed, "{description}: {duplicate}");
+            let was_restarted = self.restarts.explains(duplicate, INTERVAL + SLACK);
+            assert!(
+                !late || was_resumed || was_restarted,
+                "{description}: {duplicate}"
+            );
         }
 
         self.replay(&groups, &letters);
         // Retries and replays must not reach the control group.
-        self.control_logs.check(Rules {
+        self.assert_only_restarts_repeat(&self.control_logs.check(Rules {
             ordered: false,
             exclusive: false,
+            duplicate_window: Duration::MAX,
             ..Rules::default()
-        });
+        }));
         let _ = self.control.stop();
         key_audit::assert_only_documented_keys(&self.server, TOPIC, &[CONSUMER, CONTROL_GROUP]);
         report
+    }
+
+    #[track_caller]
+    fn assert_only_restarts_repeat(&self, report: &Report) {
+        for duplicate in &report.duplicates {
+            let is_explained = self.restarts.explains(duplicate, INTERVAL + SLACK);
+            assert!(is_explained, "{duplicate}");
+        }
     }
 
     /// Returns the messages with a matching key, including trimmed ones.
@@ -481,7 +498,7 @@ return {n, missing}";
     }
 
     /// Asserts that each failing message was attempted `1 + RETRIES` times, plus at most once per
-    /// killed or frozen member that received it.
+    /// killed or frozen member that received it, and per restart of the server.
     #[track_caller]
     fn check_attempts(&self, description: &str) {
         let ended = self.ended();
@@ -504,7 +521,7 @@ return {n, missing}";
             let by = calls.get(entry_key).map_or(&[][..], |by| by);
             let interrupted: BTreeSet<_> = by.iter().filter(|by| ended.contains(*by)).collect();
             let fewest = 1 + RETRIES as usize;
-            let allowed = fewest..=fewest + interrupted.len();
+            let allowed = fewest..=fewest + interrupted.len() + self.restarts.count();
             assert!(
                 allowed.contains(&by.len()),
                 "{description}: {entry_key:?} was tried by {by:?}"

@@ -24,9 +24,11 @@ use crate::{
         rng::Rng,
     },
     workload::{
-        CONSUMER, TOPIC, WAIT_TIMEOUT,
+        CONSUMER, SLACK, TOPIC, WAIT_TIMEOUT,
         load::{Load, publish},
-        positions_key, settings,
+        positions_key,
+        restarts::Restarts,
+        settings,
     },
 };
 
@@ -97,8 +99,14 @@ fn kill_server_repeatedly() {
     let stopped = fixture.consumer.stop();
     assert!(stopped.uncommitted.is_empty() && stopped.still_running.is_empty());
 
-    // The consumer was never killed, so no duplicates are allowed.
-    fixture.logs.check(Rules::default());
+    // The consumer was never killed, so it repeats only the messages that a restart has kept it from committing.
+    let report = fixture.logs.check(Rules {
+        duplicate_window: Duration::MAX,
+        ..Rules::default()
+    });
+    for duplicate in &report.duplicates {
+        assert!(fixture.restarts.explains(duplicate, SLACK), "{duplicate}");
+    }
 }
 
 struct Fixture {
@@ -106,6 +114,7 @@ struct Fixture {
     logs: Logs,
     log: Recorder,
     rng: Rng,
+    restarts: Restarts,
     publisher: Publisher,
     load: Load,
     gate: Arc<HandlerGate>,
@@ -156,6 +165,7 @@ impl Fixture {
             server,
             logs,
             rng,
+            restarts: Restarts::default(),
             gate,
             consumer,
         }
@@ -183,9 +193,11 @@ impl Fixture {
     }
 
     fn restart_server(&mut self) {
-        self.server.kill();
-        self.rng.wait_ms(100..1500);
-        self.server.restart().unwrap();
+        self.restarts.record(|| {
+            self.server.kill();
+            self.rng.wait_ms(100..1500);
+            self.server.restart().unwrap();
+        });
     }
 
     /// Waits for the next position flush.

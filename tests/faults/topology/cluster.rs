@@ -224,7 +224,12 @@ fn client_follows_primary_among_listed_servers() {
     wait_until("a publish to the new primary", || {
         publisher.publish("k", "T", "1").is_ok()
     });
-    wait_until("the consumer to resume", || seen.all() == ["0", "1"]);
+    wait_until("the consumer to resume", || {
+        seen.all().contains(&"1".into())
+    });
+    let mut seen = seen.all();
+    seen.dedup(); // The first message may not have been committed.
+    assert_eq!(seen, ["0", "1"]);
     wait_until("a healthy status", || {
         streams.health().status == Status::Healthy
     });

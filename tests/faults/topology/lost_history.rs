@@ -69,9 +69,13 @@ fn for_each(name: &str, consumers: &[(&str, Configure)], test: impl Fn(&Deployme
 }
 
 impl Deployment {
+    /// The consumer does not wait for the replica, so it receives the messages that a failover loses.
     fn builder(&self, url: &str, pod: &str) -> (Streams, ConsumerBuilder) {
+        let settings = settings(url, &self.topic, 1);
+        let without_wait = settings.topic(&self.topic).wait_for_replicas(0);
         let streams = Streams::open(
-            settings(url, &self.topic, 1)
+            settings
+                .with_topic(&self.topic, without_wait)
                 .instance_name(pod)
                 .topic_refresh(SECOND),
         )
@@ -529,7 +533,7 @@ fn entries_read_from_a_demoted_primary_do_not_validate_the_cursor() {
 }
 
 #[test]
-fn clean_failover_reports_nothing_and_keeps_the_cursor() {
+fn clean_failover_reports_nothing_and_repeats_only_uncommitted_messages() {
     let _serial = serial_guard();
     let unflushed: (_, Configure) = ("static", |b| {
         b.assignment(Assignment::Static { index: 0, count: 1 })
@@ -537,7 +541,7 @@ fn clean_failover_reports_nothing_and_keeps_the_cursor() {
     });
     for_each(
         "lossless",
-        &[unflushed, CONSUMERS[2], CONSUMERS[3]],
+        &[unflushed, CONSUMERS[2], CONSUMERS[3], CONSUMERS[5]],
         |deployment| {
             let (streams, _consumer) = deployment.consume();
             deployment.wait_for(0..5);
@@ -552,6 +556,12 @@ fn clean_failover_reports_nothing_and_keeps_the_cursor() {
             );
 
             if deployment.topic.ends_with("static") {
+                assert_eq!(
+                    deployment.seen.all(),
+                    [numbers(0..5), numbers(0..10)].concat()
+                );
+            }
+            if deployment.topic.ends_with("volatile") {
                 assert_eq!(deployment.seen.all(), numbers(0..10));
             }
         },

@@ -86,10 +86,12 @@ fn run(failure: Failure, replicas: u32) {
         let without_wait = TopicSettings::default().wait_for_replicas(0);
         let streams = open_with_topic(&old.url(), topic, without_wait);
         publish_to(&streams, topic, 0, &["unreplicated"]);
-        wait_until("the delivery", || {
-            seen.iter()
-                .all(|s| s.all().contains(&"unreplicated".into()))
-        });
+        if replicas == 0 {
+            wait_until("the delivery", || {
+                seen.iter()
+                    .all(|s| s.all().contains(&"unreplicated".into()))
+            });
+        }
     };
 
     let mut consumers = consume();
@@ -140,6 +142,7 @@ fn run(failure: Failure, replicas: u32) {
         });
         let is_reported = || gaps.all().contains(&(*mode, GapCause::Failover));
         if seen.all().iter().any(|body| body == "unreplicated") {
+            assert_eq!(replicas, 0, "{topic}: {mode:?} has handled a lost message");
             wait_until(
                 &format!("{topic}: {mode:?} to report the loss"),
                 is_reported,

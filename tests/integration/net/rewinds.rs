@@ -3,6 +3,7 @@
 use std::thread;
 
 use streamlane::{
+    config::TopicSettings,
     consumer::LaneState,
     testing::{PrivateServer, Relay},
     *,

@@ -5,6 +5,7 @@
 #![allow(dead_code)]
 
 pub mod load;
+pub mod restarts;
 pub mod slots;
 pub mod stalls;
 pub mod worker;
