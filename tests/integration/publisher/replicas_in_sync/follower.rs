@@ -46,8 +46,8 @@ impl Follower {
         let this = Self::default();
         let follower = this.clone();
         thread::spawn(move || follower.follow(input, offset));
+        run_command(primary, &["INCR", "followed"]);
         wait_until("the follower's acknowledgement", || {
-            run_command(primary, &["INCR", "followed"]);
             let info = command_text(primary, &["INFO", "replication"]);
             info.contains(&format!(",port={port},state=online")) && !info.contains(",offset=0,")
         });
