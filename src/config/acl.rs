@@ -56,7 +56,7 @@ roles! {
          xpending xrange xread xrevrange xtrim zadd zcard zrange zrem zscan zscore";
     FieldExpiry, "Consumers on Redis 7.4, Valkey 9 or later. Older servers reject these rules":
         "hpexpire hpttl";
-    Cluster, "Redis Cluster": "asking cluster|info cluster|slots";
+    Cluster, "Redis Cluster": "asking cluster|info cluster|nodes cluster|slots";
     Database, "A database other than 0": "select";
     Markers, "Dedupe IDs and `Idempotency`": "del eval evalsha exists get info script|load set wait";
     ClaimCheck, "Every publisher of a topic with `claim_check_above`": "del set zrange zrem zscore";
@@ -86,11 +86,12 @@ roles! {
 }
 
 /// Commands that clients can work without.
-const OPTIONAL: [&str; 10] = [
+const OPTIONAL: [&str; 11] = [
     "acl|dryrun",
     "client|kill",
     "client|list",
     "client|setname",
+    "cluster|nodes",
     "config|get",
     "info",
     "memory|usage",

@@ -296,9 +296,10 @@ impl<R: Reader> Lane<R> {
 fn new_io(control: &Control) -> LaneIo {
     let env = &control.resources().env;
     let spec = control.spec();
-    let follows_in_sync = read_durability(control).is_some_and(Durability::follows_in_sync);
-    let target = env.target.for_key(&spec.key).with_history();
-    let target = target.with_replicas(follows_in_sync);
+    let mut target = env.target.for_key(&spec.key).with_history();
+    if let Some(durability) = read_durability(control) {
+        target = target.for_waits(durability);
+    }
     let name = spec.client_name.clone();
     LaneIo::new(env, &target, name, Arc::clone(&spec.interrupt))
 }

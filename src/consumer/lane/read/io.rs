@@ -32,10 +32,10 @@ pub(crate) struct LaneIo {
 }
 
 impl LaneIo {
-    /// Does not connect. `interrupt` ends the connection's waits. If `target` tracks replicas, the connection does too.
+    /// Does not connect. `interrupt` ends the connection's waits.
     pub(crate) fn new(
         env: &Arc<ConsumerEnv>,
-        target: &Target,
+        target: &Arc<Target>,
         client_name: String,
         interrupt: Arc<Interrupt>,
     ) -> Self {
@@ -43,7 +43,11 @@ impl LaneIo {
         let topic = &env.topic_settings;
         let may_be_spread = !topic.co_locate_partitions || topic.has_existing_streams();
         let waits = may_be_spread && target.is_in_cluster() && !env.is_live();
-        let target = target.with_replicas(waits || target.tracks_replicas());
+        let target = if waits {
+            target.with_replicas(true)
+        } else {
+            Arc::clone(target)
+        };
         Self::unconnected(env, target, client_name, interrupt)
     }
 

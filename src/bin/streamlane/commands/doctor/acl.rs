@@ -52,7 +52,8 @@ pub(crate) enum Access {
 /// `S` and `H` stand for a nonexistent stream and another nonexistent key, and `D` for the database.
 fn probe_arguments(command: &str) -> &'static str {
     match command {
-        "ping" | "time" | "asking" | "cluster|info" | "cluster|slots" | "multi" | "exec" => "",
+        "ping" | "time" | "asking" | "cluster|info" | "cluster|nodes" | "cluster|slots"
+        | "multi" | "exec" => "",
         "client|kill" | "client|list" => "ID 9223372036854775807", // No connection has this ID.
         "info" | "scan" | "client|setname" | "script|load" => "streamlane-doctor",
         "eval" | "evalsha" => "return 1 H",
