@@ -172,6 +172,10 @@ impl Target {
         Arc::new(target)
     }
 
+    pub(crate) fn tracks_replicas(&self) -> bool {
+        self.inspection.replicas == Some(Tracking::Required)
+    }
+
     /// Like [`Self::with_replicas`], for writes with `durability`.
     #[must_use]
     pub(crate) fn for_waits(&self, durability: Durability) -> Arc<Self> {

@@ -58,11 +58,17 @@ impl Way {
         }
     }
 
-    /// Returns a handle that stops the consumer when it is dropped.
-    fn start(self, servers: &Deployment, calls: &Calls, gaps: &Seen<String>) -> Box<dyn Send> {
+    /// Returns the client, and a handle that stops the consumer when it is dropped.
+    fn start(
+        self,
+        servers: &Deployment,
+        calls: &Calls,
+        gaps: &Seen<String>,
+    ) -> (Streams, Box<dyn Send>) {
         let handler = calls.handler();
         if !self.forwards {
-            return Box::new(servers.consume(self.mode, |b| self.configure(b, gaps), handler));
+            let instance = servers.consume(self.mode, |b| self.configure(b, gaps), handler);
+            return (instance.streams.clone(), Box::new(instance));
         }
 
         let streams = servers.open();
@@ -72,7 +78,7 @@ impl Way {
             outputs.push(Record::new("T", m.body()));
             handler(m)
         });
-        Box::new((builder.start().unwrap(), streams))
+        (streams, Box::new(builder.start().unwrap()))
     }
 
     fn wait_until_blocked(self, servers: &Deployment) {
@@ -102,8 +108,9 @@ fn assert_only_replicated_messages_are_delivered(way: Way) {
 
     servers.freeze();
     servers.store(&["not started"]);
-    let _consumer = way.start(&servers, &calls, &gaps);
+    let (streams, _consumer) = way.start(&servers, &calls, &gaps);
     check_and_thaw("not started");
+    servers.wait_until_in_sync(&streams); // If the start has taken seconds, the replica may have left.
 
     way.wait_until_blocked(&servers);
     servers.freeze();

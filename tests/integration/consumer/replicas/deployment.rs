@@ -216,6 +216,22 @@ impl Deployment {
         });
     }
 
+    /// Waits until `client` has seen the replica catch up.
+    pub fn wait_until_in_sync(&self, client: &Streams) {
+        let offset = self.replication_offset();
+        wait_until("the replica's acknowledgement", || {
+            let info = command_text(self.primary(), &["INFO", "replication"]);
+            let mut fields = info.split(',');
+            let acknowledged = fields.find_map(|field| field.strip_prefix("offset=")?.parse().ok());
+            acknowledged >= Some(offset)
+        });
+
+        std::thread::sleep(ms(500)); // Two polls.
+        wait_until("the replica to be in sync", || {
+            client.health().replicas.iter().all(|of| of.in_sync == 1)
+        });
+    }
+
     /// Makes [`Self::fail_over`] keep all earlier writes, and lose all later ones.
     pub fn freeze(&self) {
         self.catch_up();
