@@ -204,21 +204,6 @@ impl ConsumerEnv {
         self.key_names.stream(&self.topic, partition, co_located)
     }
 
-    /// Returns the hash tag of the keys in the cluster slot of a partition's `stream`.
-    pub(crate) fn hash_tag<'a>(&'a self, stream: &'a str) -> &'a str {
-        if self.topic_settings.co_locate_partitions {
-            &self.topic
-        } else {
-            stream
-        }
-    }
-
-    /// Returns the key whose write makes a wait cover a partition. Publishers use the same one.
-    pub(crate) fn barrier_key(&self, partition: u32) -> String {
-        let stream = self.stream_key(partition);
-        self.key_names.dedupe_marker_prefix(self.hash_tag(&stream))
-    }
-
     /// Returns which replicas must have a message before it is delivered, or `None` if it need not wait.
     ///
     /// The commit of a transactional handler is replicated after its input, so a failover keeps both or undoes both.

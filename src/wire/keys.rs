@@ -273,6 +273,16 @@ impl Keys {
         format!("{}once:{{{tag}}}:", self.prefix)
     }
 
+    /// The key whose write makes a wait for replicas cover `stream`: the marker of the invalid empty dedupe ID, in the
+    /// stream's slot.
+    pub(crate) fn barrier(&self, topic: &str, stream: &[u8]) -> String {
+        let of_topic = self.dedupe_marker_prefix(topic);
+        if slot_of(of_topic.as_bytes()) == slot_of(stream) {
+            return of_topic;
+        }
+        self.dedupe_marker_prefix(&String::from_utf8_lossy(hash_tag(stream)))
+    }
+
     /// The prefix of a topic's reply streams.
     pub(crate) fn replies_prefix(&self, topic: &str) -> String {
         format!("{}rp:{{{topic}}}:", self.prefix)

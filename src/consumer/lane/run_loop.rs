@@ -309,7 +309,7 @@ fn new_fetcher(control: &Control, io: LaneIo) -> Fetcher {
     let spec = control.spec();
     let skips = Arc::clone(&control.resources().skips);
     let confirmation = read_durability(control).map(|durability| {
-        let barrier = env.barrier_key(control.partition());
+        let barrier = env.key_names.barrier(&env.topic, &spec.key);
         Confirmation::new(
             durability,
             &spec.key,

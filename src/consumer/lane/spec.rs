@@ -52,10 +52,8 @@ impl LaneSpec {
             LaneId::Partition(partition) => (env.stream_key(partition), format!("p{partition}")),
             LaneId::Retry => (env.keys.retries.clone(), "retries".into()),
         };
-        let tag = match id {
-            LaneId::Partition(_) => env.hash_tag(&key),
-            LaneId::Retry => topic,
-        };
+        let is_co_located = env.topic_settings.co_locate_partitions || id == LaneId::Retry;
+        let tag = if is_co_located { topic } else { &*key };
         let stats = Arc::<LaneStats>::default();
 
         Self {

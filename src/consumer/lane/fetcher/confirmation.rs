@@ -39,10 +39,10 @@ const REFRESH_FACTOR: u64 = 30;
 /// The write that follows a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Barrier {
-    /// `SET`, which confirms only the entries of that read, and costs the server least.
+    /// Confirms only the entries of that read, and costs the server least.
     Plain,
-    /// The script, which confirms the whole stream, and writes nothing if it has no new entry.
-    Script,
+    /// Also finds the end of the stream, which copies its last entry. Writes nothing if there is no new one.
+    WholeStream,
 }
 
 /// What the last read of new entries suggests about the next one.
@@ -77,15 +77,14 @@ impl Traffic {
     }
 
     /// Returns the barrier for the next read, if it should have one.
-    fn barrier(self, is_blocking: bool, is_in_cluster: bool) -> Option<Barrier> {
+    fn barrier(self, is_blocking: bool) -> Option<Barrier> {
         match self {
             // A wait would stall the backlog while a replica does not reply.
             Self::ConfirmedBacklog => None,
             // On Redis 7.0, each wait adds to the replication stream, and polls can be frequent.
             Self::Idle if !is_blocking => None,
-            // While a slot migrates, `SET` can reach another node than the stream's. The script then fails.
-            Self::Steady { .. } if !is_in_cluster => Some(Barrier::Plain),
-            _ => Some(Barrier::Script),
+            Self::Steady { .. } => Some(Barrier::Plain),
+            Self::Unknown | Self::Idle => Some(Barrier::WholeStream),
         }
     }
 }
@@ -159,17 +158,19 @@ impl Confirmation {
         if self.traffic == Traffic::ConfirmedBacklog && clock::coarse_ms() >= self.refresh_ms {
             self.traffic = Traffic::Unknown;
         }
-        let Some(barrier) = self
-            .traffic
-            .barrier(is_blocking, connection.is_in_cluster())
-        else {
+        let Some(barrier) = self.traffic.barrier(is_blocking) else {
             return false;
         };
 
         let read_end = out.len();
         match barrier {
+            // While a slot migrates, a lone `SET` can reach another node than the stream's. The script then fails.
+            Barrier::Plain if connection.is_in_cluster() => self.encode_script(out, None),
             Barrier::Plain => encode_barrier(out, &self.barrier_key),
-            Barrier::Script => self.encode_script(out, confirmed.encode(&mut [0; MAX_ID_BYTES])),
+            Barrier::WholeStream => {
+                let buf = &mut [0; MAX_ID_BYTES];
+                self.encode_script(out, Some(confirmed.encode(buf)));
+            }
         }
         connection.forget_writes();
         let wait = encode_first_wait(out, self.durability, connection, FIRST_WAIT.into());
@@ -181,11 +182,13 @@ impl Confirmation {
         wait.is_some()
     }
 
-    fn encode_script(&self, out: &mut Vec<u8>, after: &[u8]) {
-        READ_BARRIER.begin(out, EvalMode::Eval, 2, 1);
+    fn encode_script(&self, out: &mut Vec<u8>, after: Option<&[u8]>) {
+        READ_BARRIER.begin(out, EvalMode::Eval, 2, after.is_some().into());
         resp::arg(out, &self.stream);
         resp::arg(out, &self.barrier_key);
-        resp::arg(out, after);
+        if let Some(after) = after {
+            resp::arg(out, after);
+        }
     }
 
     /// Receives the replies to [`Self::encode`]. `last` is the last ID of the read. Blocks for up to [`FIRST_WAIT`] plus
@@ -225,7 +228,7 @@ impl Confirmation {
         let covered = match (reply.head(), barrier) {
             (Head::Error(_) | Head::Nil, _) => None,
             (_, Barrier::Plain) => last,
-            (_, Barrier::Script) => last.max(StreamId::parse(reply.contents())),
+            (_, Barrier::WholeStream) => last.max(StreamId::parse(reply.contents())),
         };
         let Some(covered) = covered else {
             // The reply of a demoted server must not count as a refusal of `WAIT`.
@@ -266,7 +269,8 @@ impl Confirmation {
             Some((id, covered)) if id == connection.id() && covered >= last => covered,
             _ => {
                 connection.forget_writes();
-                let reply = connection.request(timeout, |out| self.encode_script(out, b"-"))?;
+                let encode = |out: &mut _| self.encode_script(out, Some(b"-"));
+                let reply = connection.request(timeout, encode)?;
                 last.max(StreamId::parse(reply.contents()).unwrap_or_default())
             }
         };
@@ -302,29 +306,24 @@ mod tests {
 
     #[test]
     fn only_a_lane_that_keeps_up_with_traffic_writes_a_plain_barrier() {
-        use Barrier::{Plain, Script};
+        use Barrier::{Plain, WholeStream};
 
         for (reads, blocking, polling) in [
-            ("", Some(Script), Some(Script)),
+            ("", Some(WholeStream), Some(WholeStream)),
             ("3", Some(Plain), Some(Plain)),
-            ("3 0", Some(Script), None),
-            ("0 9f", Some(Script), Some(Script)),
+            ("3 0", Some(WholeStream), None),
+            ("0 9f", Some(WholeStream), Some(WholeStream)),
             ("9fc", None, None),
             ("9fc 3", Some(Plain), Some(Plain)),
             // A work queue requests one job until a read is full.
             ("0 1f", Some(Plain), Some(Plain)),
             ("0 1f 1 1f", Some(Plain), Some(Plain)),
-            ("0 1f 1f", Some(Script), Some(Script)),
-            ("0 1f 1f 1f", Some(Script), Some(Script)),
+            ("0 1f 1f", Some(WholeStream), Some(WholeStream)),
+            ("0 1f 1f 1f", Some(WholeStream), Some(WholeStream)),
         ] {
             let traffic = traffic_after(reads);
-            assert_eq!(traffic.barrier(true, false), blocking, "{reads}");
-            assert_eq!(traffic.barrier(false, false), polling, "{reads}");
-            assert_eq!(
-                traffic.barrier(true, true),
-                blocking.map(|_| Script),
-                "{reads}"
-            );
+            assert_eq!(traffic.barrier(true), blocking, "{reads}");
+            assert_eq!(traffic.barrier(false), polling, "{reads}");
         }
     }
 }

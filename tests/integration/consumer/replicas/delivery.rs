@@ -1,6 +1,6 @@
 //! Which consumers receive a message that the replica lacks.
 
-use streamlane::config::Commit;
+use streamlane::config::{Commit, TopicSettings};
 
 use super::*;
 
@@ -186,6 +186,33 @@ fn consumer_in_a_cluster_receives_only_replicated_messages() {
         ("spread work queue", queue.on(Topology::Spread)),
     ];
     check_rows(ways, assert_only_replicated_messages_are_delivered);
+}
+
+/// Such a stream is not in the slot of its topic.
+#[test]
+fn existing_stream_in_a_cluster_delivers_only_replicated_messages() {
+    check_rows(ORDERED_AND_QUEUE, |mode| {
+        let (servers, calls) = (Deployment::start(Topology::Cluster, mode), Calls::default());
+        let append = |body| run_command(servers.primary(), &["XADD", "events", "*", "b", body]);
+        append("first");
+
+        let topic = TopicSettings::default()
+            .stream_keys(["events"])
+            .body_field("b");
+        let streams = Streams::open(servers.settings().with_topic("existing", topic)).unwrap();
+        let builder = mode.builder(&streams, "existing");
+        let _consumer = builder.handler(calls.handler()).start().unwrap();
+        calls.wait_for("first");
+        servers.wait_until_in_sync(&streams);
+
+        for body in ["after a pause", "under traffic"] {
+            servers.freeze();
+            append(body);
+            assert!(!calls.receives(body));
+            servers.catch_up();
+            calls.wait_for(body);
+        }
+    });
 }
 
 #[test]
