@@ -51,7 +51,7 @@ pub use self::replicas::ReplicaStatus;
 pub(crate) use self::transport::{check_tls_options, is_certificate_error};
 pub(crate) use self::{
     connection::{
-        Connection, Duplex, HistoryId, IDLE_CHECK_MS, Pacer, Routing, WriteSocket,
+        Connection, Duplex, HistoryId, IDLE_CHECK_MS, Pacer, Routing, RunId, WriteSocket,
         add_encoded_context,
     },
     handshake::ClientId,

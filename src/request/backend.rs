@@ -9,33 +9,35 @@ use super::{
 use crate::{
     base::{Deadline, MIN_SILENCE, clock, lock::Mutex},
     error::{Error, ErrorKind, Outcome, Result},
-    net::{Connection, HistoryId, IDLE_CHECK_MS, Repeat, commands},
+    net::{Connection, Repeat, RunId},
     services::{ConsumerEnv, Context},
     state::{HandlerTransaction, PendingReply, PrefixClient},
     wire::{ReplyEntry, ReplyStreamName, StreamId, resp},
 };
+
+/// The result of [`ReplyBackend::send`].
+pub(crate) enum Sent {
+    Stored,
+    /// No server has the reply, because this one has replaced the expected one.
+    Withheld(RunId),
+}
 
 /// Redis, or the test consumer.
 pub(crate) trait ReplyBackend: Send + Sync {
     /// Returns the server's time for the message `id`. Blocks for a round trip if the last reading is over `max_age`.
     fn now(&self, id: StreamId, max_age: Duration) -> Result<TimeRange>;
 
-    /// Returns the server that replies go to now. Blocks only if it has to connect.
-    fn server(&self) -> Option<HistoryId> {
-        None
-    }
-
     /// Appends a reply, if the stream exists. The caller waits for at most `time_left`.
     ///
-    /// Fails if `server` was replaced, because its successor may lack the writes that the reply would confirm. The outcome
-    /// is [`NotApplied`](Outcome::NotApplied) only if no server has the reply.
+    /// The reply is withheld if `server` was replaced, because its successor may lack the writes that it would confirm. The
+    /// outcome of an error is [`NotApplied`](Outcome::NotApplied) only if no server has the reply.
     fn send(
         &self,
         to: ReplyStreamName,
         reply: &ReplyEntry<'_>,
-        server: Option<HistoryId>,
+        server: Option<RunId>,
         time_left: Duration,
-    ) -> Result<()>;
+    ) -> Result<Sent>;
 
     /// Like [`Self::send`], as the last effect of a message's transaction.
     fn add(
@@ -55,8 +57,6 @@ pub(crate) struct RedisBackend {
     /// The keys of the topic's reply streams start with this.
     prefix: String,
     clock: Mutex<Option<ServerClock>>,
-    /// The server of the last connection that was used, and when that was, on the coarse clock.
-    server: Mutex<(Option<HistoryId>, u64)>,
 }
 
 impl RedisBackend {
@@ -80,7 +80,6 @@ impl RedisBackend {
             ),
             prefix,
             clock: Mutex::default(),
-            server: Mutex::default(),
         };
 
         // The second reading corrects a slow one. The first request reports an error that persists.
@@ -116,29 +115,13 @@ impl ReplyBackend for RedisBackend {
         }
     }
 
-    fn server(&self) -> Option<HistoryId> {
-        let (server, used_ms) = *self.server.lock();
-        if clock::coarse_ms().saturating_sub(used_ms) <= IDLE_CHECK_MS {
-            return server;
-        }
-
-        // Borrowing a connection replaces one that a failover or restart has closed.
-        let deadline = Deadline::after(MIN_SILENCE.min(self.client.timeout()));
-        let current = self
-            .client
-            .request(Repeat::Always, deadline, |c, _| Ok(c.history_id()));
-        let server = current.unwrap_or(server);
-        *self.server.lock() = (server, clock::coarse_ms());
-        server
-    }
-
     fn send(
         &self,
         to: ReplyStreamName,
         reply: &ReplyEntry<'_>,
-        server: Option<HistoryId>,
+        server: Option<RunId>,
         time_left: Duration,
-    ) -> Result<()> {
+    ) -> Result<Sent> {
         let encode = |out: &mut Vec<u8>| {
             resp::command(out, 2 + reply.arg_count());
             resp::arg(out, b"XADD");
@@ -153,14 +136,20 @@ impl ReplyBackend for RedisBackend {
         // The caller ignores a second copy.
         let may_be_stored = Cell::new(false);
         let sent = self.client.request(Repeat::Always, deadline, |c, by| {
-            let result = require_server(c, server, by).and_then(|()| {
-                let sent = c.request(by, encode).map(drop);
-                sent.inspect_err(|e| {
-                    may_be_stored.update(|was| was || e.outcome() != Outcome::NotApplied);
-                })
-            });
-            *self.server.lock() = (c.history_id(), clock::coarse_ms());
-            result
+            let successor = c
+                .run_id()
+                .filter(|id| server.is_some_and(|server| server != *id));
+            match successor {
+                // The caller may have received an earlier attempt, so the request must not run again.
+                Some(_) if may_be_stored.get() => Err(server_changed()),
+                Some(successor) => Ok(Sent::Withheld(successor)),
+                None => c
+                    .request(by, encode)
+                    .map(|_| Sent::Stored)
+                    .inspect_err(|e| {
+                        may_be_stored.update(|was| was || e.outcome() != Outcome::NotApplied);
+                    }),
+            }
         });
 
         let outcome = if may_be_stored.get() {
@@ -182,19 +171,8 @@ impl ReplyBackend for RedisBackend {
     }
 }
 
-/// Fails if the connection has reached another server than `expected`.
-#[inline]
-fn require_server(c: &mut Connection, expected: Option<HistoryId>, by: Deadline) -> Result<()> {
-    let Some((current, expected)) = c.history_id().zip(expected) else {
-        return Ok(());
-    };
-
-    // A first replica can change the ID of a server, so that of an old connection may be outdated.
-    if current.has_changed_from(expected)
-        && commands::refresh_history_id(c, by.remaining())?.has_changed_from(expected)
-    {
-        let reason = "the server has changed during the call, and may lack the handler's writes";
-        return Err(Error::new(ErrorKind::Conflict, "reply", reason));
-    }
-    Ok(())
+#[cold]
+fn server_changed() -> Error {
+    let reason = "Redis has failed over or restarted while the reply was sent";
+    Error::new(ErrorKind::Conflict, "reply", reason)
 }

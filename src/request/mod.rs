@@ -27,7 +27,7 @@ pub(crate) use self::{
 };
 #[cfg(feature = "testing")]
 pub(crate) use self::{
-    backend::ReplyBackend,
+    backend::{ReplyBackend, Sent},
     requester::{check_request, no_reply_error},
     server_clock::TimeRange,
 };

@@ -7,15 +7,15 @@ use std::{
 
 use super::{
     answers::{Answer, Answers, RequestKey},
-    backend::ReplyBackend,
+    backend::{ReplyBackend, Sent},
 };
 use crate::{
     base::{LogThrottle, clock, lock::Mutex, log, unwind},
     error::{Error, ErrorKind, Outcome, Result},
     handler::{Action, Failure, HandlerResult, NextAction},
     message::Message,
-    metrics::ReplyCounts,
-    net::HistoryId,
+    metrics::{LaneId, ReplyCounts},
+    net::RunId,
     publisher::{PooledBuffer, Record},
     services::ConsumerEnv,
     state::HandlerTransaction,
@@ -51,6 +51,7 @@ impl ReplierSlot {
             trace: trace.clone(),
             backend,
             answers: Mutex::default(),
+            server: Mutex::default(),
             expiry_log: Mutex::default(),
             failure_log: Mutex::default(),
         });
@@ -70,6 +71,8 @@ pub(crate) struct Replier {
     trace: Tracing,
     backend: Arc<dyn ReplyBackend>,
     answers: Mutex<Answers>,
+    /// The latest known server of the requests and their replies. `None` if they can have different servers.
+    server: Mutex<Option<RunId>>,
     expiry_log: Mutex<LogThrottle>,
     failure_log: Mutex<LogThrottle>,
 }
@@ -84,9 +87,6 @@ impl Replier {
         let Some(request) = find_request(message)? else {
             return handle().map(drop);
         };
-
-        // Connecting can take time, so it precedes the check of the deadline.
-        let server = self.backend.server();
         let Some(time_left) = self.time_left(message, &request)? else {
             return self.skip(message);
         };
@@ -99,6 +99,7 @@ impl Replier {
             message.check_cancelled()?;
         }
 
+        let server = *self.server.lock();
         let (status, record) = to_reply(handle())?;
         // A slow reply must not make a pool abandon the call and repeat it.
         message.end_timeout(&self.env);
@@ -109,11 +110,21 @@ impl Replier {
             message.check_cancelled()?;
         }
 
-        let sent = self.with_entry(message, &request, status, &record, |reply| {
-            self.send(message, &request, &reply, Answer::Reply, server, time_left);
-            Ok(())
+        let is_answered = self.with_entry(message, &request, status, &record, |reply| {
+            Ok(self.send(message, &request, &reply, Answer::Reply, server, time_left))
         });
-        Ok(sent.map_err(|e| e.with_outcome(Outcome::Applied))?)
+        if is_answered.map_err(|e| e.with_outcome(Outcome::Applied))? {
+            Ok(())
+        } else {
+            Err(server_changed())
+        }
+    }
+
+    /// Records the server that a lane has connected to, if it also has the reply streams.
+    pub(crate) fn on_lane_connection(&self, lane: LaneId, stream: &[u8], server: Option<RunId>) {
+        if lane != LaneId::Retry && !self.env.target.is_cross_slot(stream) {
+            *self.server.lock() = server;
+        }
     }
 
     /// Like [`Self::handle`], but adds the reply to the transaction. A rejection replaces the effects of the call.
@@ -235,14 +246,14 @@ impl Replier {
     }
 
     /// Builds the reply, and passes it to `deliver`. Fails if it exceeds a limit.
-    fn with_entry(
+    fn with_entry<T>(
         &self,
         message: &Message<'_>,
         request: &RequestHeader,
         status: ReplyStatus,
         record: &Record<'_>,
-        deliver: impl FnOnce(ReplyEntry<'_>) -> Result<()>,
-    ) -> Result<()> {
+        deliver: impl FnOnce(ReplyEntry<'_>) -> Result<T>,
+    ) -> Result<T> {
         let current = self.trace.current();
         let inherited = || message.traceparent().map(|text| text.as_bytes());
         let trace = current
@@ -274,7 +285,7 @@ impl Replier {
         })
     }
 
-    /// Sends `reply` unless `server` was replaced, and remembers it if the caller may receive it.
+    /// Sends `reply`, and remembers it if the caller may receive it. Returns `false` instead if `server` was replaced.
     ///
     /// A lost reply is only a timeout for the caller. A failure of the call would execute the request again.
     fn send(
@@ -283,10 +294,15 @@ impl Replier {
         request: &RequestHeader,
         reply: &ReplyEntry<'_>,
         answer: Answer,
-        server: Option<HistoryId>,
+        server: Option<RunId>,
         time_left: Duration,
-    ) {
+    ) -> bool {
         let sent = self.backend.send(request.stream, reply, server, time_left);
+        if let Ok(Sent::Withheld(current)) = sent {
+            *self.server.lock() = Some(current); // The lane may not notice before the end of its batch.
+            return false;
+        }
+
         if !sent
             .as_ref()
             .is_err_and(|e| e.outcome() == Outcome::NotApplied)
@@ -296,16 +312,17 @@ impl Replier {
             let expires_ms = now_ms.saturating_add(clock::ceil_ms(time_left + EXPIRY_MARGIN));
             self.answers.lock().insert(key, answer, now_ms, expires_ms);
         }
-        let Err(e) = sent else { return };
+        let Err(e) = sent else { return true };
 
         self.counts().unsent.fetch_add(1, Relaxed);
         log::error_throttled!(
             self.failure_log.lock(),
-            "cannot send a reply, so its caller may time out: {e} (event=reply_failed {} partition={} id={}){suppressed}",
+            "cannot send a reply, so its caller times out: {e} (event=reply_failed {} partition={} id={}){suppressed}",
             self.env,
             message.partition(),
             message.id()
         );
+        true
     }
 
     fn counts(&self) -> &ReplyCounts {
@@ -346,6 +363,13 @@ fn to_reply(result: HandlerResult<Record<'_>>) -> HandlerResult<(ReplyStatus, Re
 fn reason_record(mut reason: String) -> Record<'static> {
     reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
     Record::new("", reason)
+}
+
+#[cold]
+fn server_changed() -> Failure {
+    let reason = "Redis has failed over or restarted during the call, and may lack its writes";
+    let e = Error::new(ErrorKind::Handler, "reply", reason);
+    Failure::new(Action::RetryAfter(Duration::ZERO), e)
 }
 
 #[cold]

@@ -8,9 +8,9 @@ use std::{
 use crate::{
     base::lock::Mutex,
     error::Result,
-    net::HistoryId,
+    net::RunId,
     publisher::PooledBuffer,
-    request::{Reply, ReplyBackend, TimeRange},
+    request::{Reply, ReplyBackend, Sent, TimeRange},
     state::HandlerTransaction,
     wire::{ReplyEntry, ReplyStreamName, StreamId},
 };
@@ -81,12 +81,12 @@ impl ReplyBackend for MemoryReplies {
         &self,
         _: ReplyStreamName,
         reply: &ReplyEntry<'_>,
-        _: Option<HistoryId>,
+        _: Option<RunId>,
         _: Duration,
-    ) -> Result<()> {
+    ) -> Result<Sent> {
         let sent = &mut self.0.lock().sent;
         sent.entry(reply.call).or_insert_with(|| to_result(reply));
-        Ok(())
+        Ok(Sent::Stored)
     }
 
     fn add(

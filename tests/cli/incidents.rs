@@ -1136,11 +1136,13 @@ fn transaction_that_waits_for_a_replica_stays_ready_and_suggests_no_skip() {
     let mut text = String::new();
     scene.wait("the diagnosis", |scene| {
         text = scene.status().out;
-        text.starts_with("error: orders[0] / billing: refused: ")
+        text.starts_with("error: orders[0] / billing: unreplicated: ")
     });
     assert!(text.contains("0 of 1 replicas"), "{text}");
     assert!(!text.contains(" skip "), "{text}");
-    scene.wait("health and metrics", |scene| scene.process_names("refused"));
+    scene.wait("health and metrics", |scene| {
+        scene.process_names("unreplicated")
+    });
 }
 
 /// A change after which the server rejects the writes of the user `app`.

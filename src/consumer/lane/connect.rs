@@ -32,7 +32,15 @@ pub(crate) fn connect(control: &Control, io: &mut LaneIo) -> Result<bool> {
         .settings
         .read_timeout
         .max(control.env().timeout);
-    let Err(e) = verify_history(control, io.connection("connect")?, timeout) else {
+    let connection = io.connection("connect")?;
+    if let Some(replier) = control
+        .resources()
+        .replier()
+        .filter(|_| !control.is_worker())
+    {
+        replier.on_lane_connection(control.spec().id, control.key(), connection.run_id());
+    }
+    let Err(e) = verify_history(control, connection, timeout) else {
         return Ok(true);
     };
 

@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     Connection,
-    history_id::HistoryId,
+    history_id::{HistoryId, RunId},
     node::{ErrorListener, NodeConnection},
 };
 use crate::{
@@ -173,6 +173,7 @@ impl Connector<'_> {
         let info = server.info.take();
         let info = info.as_ref().map(Result::as_deref);
         let history_id = info.and_then(Result::ok).map(HistoryId::from_info);
+        let run_id = info.and_then(Result::ok).and_then(RunId::from_info);
 
         let replicas = match self.replicas.zip(info) {
             Some(((_, Tracking::Optional), Err(_))) | None => None,
@@ -203,6 +204,7 @@ impl Connector<'_> {
         };
         Ok(Connection {
             history_id,
+            run_id,
             ..Connection::new(node, replies)
         })
     }

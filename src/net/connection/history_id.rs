@@ -1,4 +1,4 @@
-//! Identifies the sequence of writes that a server holds.
+//! Identifies the sequence of writes that a server holds, and its process.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -57,6 +57,16 @@ impl HistoryId {
     /// Returns `true` if both IDs are known and differ.
     pub(crate) fn has_changed_from(self, earlier: Self) -> bool {
         matches!((self, earlier), (Self::Known(a), Self::Known(b)) if a != b)
+    }
+}
+
+/// Identifies a server process. Unlike a history ID, that of a connection is never outdated.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct RunId(u64);
+
+impl RunId {
+    pub(super) fn from_info(info: &str) -> Option<Self> {
+        field(info, "run_id").map(|id| Self(xxh3_64(id.as_bytes())))
     }
 }
 

@@ -38,7 +38,10 @@ pub(super) use self::{
     set::ConnectionSet,
 };
 pub(crate) use self::{
-    channel::Routing, duplex::Duplex, error_context::add_encoded_context, history_id::HistoryId,
+    channel::Routing,
+    duplex::Duplex,
+    error_context::add_encoded_context,
+    history_id::{HistoryId, RunId},
     pacer::Pacer,
 };
 use super::{
@@ -85,6 +88,7 @@ pub(crate) struct Connection {
     out: Vec<u8>,
     reader: ReplyReader,
     history_id: Option<HistoryId>,
+    run_id: Option<RunId>,
     /// The permissions that the current user of this connection needs, for errors.
     acl: Option<Arc<AclRules>>,
     /// Boxed, because publishers move their connections and never have one.
@@ -100,6 +104,7 @@ impl Connection {
             out: Vec::with_capacity(SEND_BUFFER_BYTES),
             reader,
             history_id: None,
+            run_id: None,
             acl: None,
             pacer: None,
         }
@@ -285,6 +290,11 @@ impl Connection {
     /// Returns the history ID if it has been queried on this connection.
     pub(crate) fn history_id(&self) -> Option<HistoryId> {
         self.history_id
+    }
+
+    /// Returns the process of the home node, if the handshake has read `INFO`.
+    pub(crate) fn run_id(&self) -> Option<RunId> {
+        self.run_id
     }
 
     pub(crate) fn set_history_id(&mut self, id: HistoryId) {

@@ -284,7 +284,7 @@ fn commit_that_a_failover_loses_is_repeated_and_confirmed_once() {
 }
 
 #[test]
-fn only_a_transactional_reply_waits_for_the_disk() {
+fn request_and_its_reply_each_wait_for_the_disk() {
     let server = PrivateServer::builder()
         .tcp()
         .aof(Aof::Always)
@@ -301,7 +301,7 @@ fn only_a_transactional_reply_waits_for_the_disk() {
     }
 
     let requester = streams.requester("t").unwrap();
-    for (kind, waits) in [(Kind::Ordered, 1), (Kind::Transactional, 2)] {
+    for kind in [Kind::Ordered, Kind::Transactional] {
         let _engine = kind
             .engine(&streams, "t", echo(&Seen::default()))
             .start()
@@ -310,7 +310,7 @@ fn only_a_transactional_reply_waits_for_the_disk() {
 
         let before = call_count(&server, "waitaof");
         ask(&requester, "").unwrap();
-        assert_eq!(call_count(&server, "waitaof") - before, waits, "{kind:?}");
+        assert_eq!(call_count(&server, "waitaof") - before, 2, "{kind:?}");
     }
 }
 

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use streamlane::request::Requester;
+use streamlane::{
+    request::Requester,
+    testing::{Aof, PrivateServer},
+};
 
 use super::*;
 
@@ -72,6 +75,51 @@ fn caller_gets_no_reply_for_an_order_that_a_failover_undoes() {
             assert!(is_kept || !is_confirmed, "an undone order is confirmed");
         });
         wait_until_requests_succeed(&requester);
+    });
+}
+
+/// Each row changes the server, or only its replication ID, while a request runs.
+#[test]
+fn request_is_answered_across_a_restart_or_a_first_replica() {
+    let rows = ORDERED_AND_QUEUE.into_iter().flat_map(|(name, mode)| {
+        [("restart", 2), ("first replica in a cluster", 1)]
+            .map(|(event, calls)| (format!("{name}, {event}"), (mode, calls)))
+    });
+
+    check_rows(rows, |(mode, expected_calls)| {
+        let restarts = expected_calls == 2;
+        let server = if restarts {
+            PrivateServer::builder().aof(Aof::Always).start().unwrap()
+        } else {
+            cluster::single_node_cluster_with(&["enable-debug-command yes"])
+        };
+        let (streams, calls) = (open(&server.url(), "t", 1), Calls::default());
+        let handler = Arc::new(calls.handler());
+        let builder = mode.builder(&streams, "t").reply_handler_factory(move |_| {
+            let handler = Arc::clone(&handler);
+            move |m| handler(m).map(|()| Record::new("T", "ok"))
+        });
+        let _engine = builder.start().unwrap();
+        let requester = open(&server.url(), "t", 1).requester("t").unwrap();
+        wait_until_requests_succeed(&requester);
+
+        thread::scope(|s| {
+            let caller = s.spawn(|| ask(&requester, "hold", WAIT_TIMEOUT));
+            calls.wait_for("hold");
+            if restarts {
+                server.kill();
+                server.restart().unwrap();
+            } else {
+                run_command(&server, &["DEBUG", "CHANGE-REPL-ID"]);
+                let clients = command_text(&server, &["CLIENT", "LIST"]);
+                let of_replies = clients.lines().find(|c| c.contains(" name=streams-reply"));
+                let id = of_replies.unwrap().split(['=', ' ']).nth(1).unwrap();
+                run_command(&server, &["CLIENT", "KILL", "ID", id]);
+            }
+            calls.gate.open();
+            caller.join().unwrap().unwrap();
+        });
+        assert_eq!(calls.attempts("hold").len(), expected_calls);
     });
 }
 
