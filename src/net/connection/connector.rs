@@ -175,15 +175,17 @@ impl Connector<'_> {
         let history_id = info.and_then(Result::ok).map(HistoryId::from_info);
         let run_id = info.and_then(Result::ok).and_then(RunId::from_info);
 
+        // A refused connection must not make its server's set the latest.
+        if let Some(name) = self.name.filter(|_| !server.is_in_cluster()) {
+            name.add(&socket, address, info)?;
+        }
+
         let replicas = match self.replicas.zip(info) {
             Some(((_, Tracking::Optional), Err(_))) | None => None,
             Some(((sets, _), info)) => sets.of_connection(address, info)?,
         };
         if let Some(set) = &replicas {
             set.attach(&socket);
-        }
-        if let Some(name) = self.name.filter(|_| !server.is_in_cluster()) {
-            name.add(&socket, address, info);
         }
 
         let node = NodeConnection {

@@ -2,8 +2,10 @@
 //!
 //! An old primary can stay up after its name has moved, and only a new connection shows that. While the server replicates,
 //! each handshake therefore reads its run ID. A connection that reaches another server closes those to the previous one.
+//! A connection that leads back to the old primary fails instead, for as long as the promoted replica is in use.
 
 use std::{
+    mem,
     sync::{Arc, Weak},
     time::{Duration, Instant},
 };
@@ -12,8 +14,8 @@ use super::report::ReplicationReport;
 use crate::{
     base::{clock, lock::Mutex, log},
     config::Address,
-    error::Error,
-    net::transport::Socket,
+    error::{Error, Result},
+    net::transport::{Socket, circuit_breaker},
 };
 
 /// The minimum interval between checks while a replica is missing, because it may have been promoted.
@@ -26,6 +28,8 @@ const MISSING_TIME: Duration = Duration::from_hours(1);
 const MIN_SWITCH_INTERVAL: Duration = Duration::from_secs(3);
 /// A newer report needs no request.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(1);
+/// A server without a report for this long no longer excludes its predecessor. Idle sockets can outlast a failed host.
+const MAX_SILENCE: Duration = Duration::from_secs(15);
 
 /// The server behind the only configured address, and the open connections to that address.
 #[derive(Debug, Default)]
@@ -48,6 +52,7 @@ struct Server {
     report: ReplicationReport,
     reported_at: Instant,
     lost_replica_at: Option<Instant>,
+    has_logged_predecessor: bool,
 }
 
 impl NamedServer {
@@ -78,18 +83,33 @@ impl NamedServer {
     }
 
     /// Adds a new connection, given the reply to its `INFO` if it has sent one.
+    ///
+    /// Fails if it has reached the predecessor of the current server, where its writes would be lost.
     pub(in crate::net) fn add(
         &self,
         socket: &Arc<Socket>,
         address: &Address,
         info: Option<Result<&str, &Error>>,
-    ) {
+    ) -> Result<()> {
         let report = info.and_then(Result::ok).map(ReplicationReport::parse);
         let mut state = self.0.lock();
         if let Some(info) = info {
             state.is_info_refused = info.is_err_and(Error::is_permanent_rejection);
         }
-        let stale = state.add(socket, report.as_ref(), clock::now());
+        let Some(stale) = state.add(socket, report.as_ref(), clock::now()) else {
+            let current = state.current.as_mut();
+            let is_first =
+                current.is_some_and(|s| !mem::replace(&mut s.has_logged_predecessor, true));
+            drop(state);
+            if is_first {
+                log::warn!(
+                    "ignoring the previous primary, to which the address leads again, so new connections fail \
+                     (event=server_ignored server={address}); check the DNS record, or stop the promoted \
+                     replica to move back"
+                );
+            }
+            return Err(circuit_breaker::stale_address());
+        };
         drop(state);
 
         for socket in &stale {
@@ -101,6 +121,7 @@ impl NamedServer {
                  (event=primary_changed server={address})"
             );
         }
+        Ok(())
     }
 }
 
@@ -146,24 +167,45 @@ impl NameState {
         is_due
     }
 
-    /// Returns the sockets to close.
+    /// Returns whether the current server is in use, and was promoted from the server of `report`.
+    fn is_predecessor(&self, report: &ReplicationReport, now: Instant) -> bool {
+        let Some(server) = &self.current else {
+            return false;
+        };
+
+        let current = &server.report;
+        let is_open = |(run_id, socket): &(Option<String>, Weak<Socket>)| {
+            run_id.as_ref() == Some(&current.run_id)
+                && socket.upgrade().is_some_and(|s| !s.is_shut_down())
+        };
+        current.promoted_from.as_ref() == Some(&report.replication_id)
+            && !current.is_replica
+            && is_within(Some(server.reported_at), MAX_SILENCE, now)
+            && self.sockets.iter().any(is_open)
+    }
+
+    /// Returns the sockets to close, or `None` if `socket` must not be used.
     fn add(
         &mut self,
         socket: &Arc<Socket>,
         report: Option<&ReplicationReport>,
         now: Instant,
-    ) -> Vec<Arc<Socket>> {
+    ) -> Option<Vec<Arc<Socket>>> {
+        if report.is_some_and(|report| self.is_predecessor(report, now)) {
+            return None;
+        }
+
         let run_id = report.map(|report| report.run_id.clone());
         self.sockets.retain(|(_, socket)| socket.strong_count() > 0);
         self.sockets.push((run_id.clone(), Arc::downgrade(socket)));
         let Some(report) = report else {
-            return Vec::new();
+            return Some(Vec::new());
         };
 
         self.checked_at = Some(now);
         if is_within(self.switched_at, MIN_SWITCH_INTERVAL, now) {
             self.observe(report, now);
-            return Vec::new();
+            return Some(Vec::new());
         }
 
         // A server without replicas has only restarted, and has closed its connections itself.
@@ -171,6 +213,10 @@ impl NameState {
         let previous = self.current.take_if(|s| s.report.run_id != report.run_id);
         self.is_split = false;
         self.observe(report, now);
+        // The previous server counts as a missing replica, because the name can return to it.
+        if let Some(server) = self.current.as_mut().filter(|_| previous.is_some()) {
+            server.lost_replica_at = Some(now);
+        }
 
         // A connection without a run ID is older than the first replica, and so leads to the previous server.
         let is_stale = |(other, _): &mut (Option<String>, _)| {
@@ -181,7 +227,7 @@ impl NameState {
         if !stale.is_empty() {
             self.switched_at = Some(now);
         }
-        stale
+        Some(stale)
     }
 }
 
@@ -191,6 +237,7 @@ impl Server {
             report: report.clone(),
             reported_at: now,
             lost_replica_at: None,
+            has_logged_predecessor: false,
         }
     }
 }
@@ -234,11 +281,54 @@ mod tests {
                 let now = start + Duration::from_secs(second.parse().unwrap());
                 let socket = sockets.push_mut(Arc::new(Socket::pair().0));
                 let report = (text != "-").then(|| report(text));
-                state.add(socket, report.as_ref(), now).len()
+                state.add(socket, report.as_ref(), now).unwrap().len()
             };
             let closed: Vec<_> = connections.split(' ').map(connect).collect();
             assert_eq!(closed, expected, "{connections}");
         }
+    }
+
+    #[test]
+    fn predecessor_is_refused_only_while_the_promoted_replica_is_in_use() {
+        // The role of the promoted replica, whether its socket is open, the second of the connection, and its server.
+        for (role, is_open, second, id, is_refused) in [
+            ("master", true, 1, "a", true),
+            ("master", true, 10, "a", true),
+            ("master", true, 20, "a", false),
+            ("master", false, 10, "a", false),
+            ("slave", true, 10, "a", false),
+            ("master", true, 10, "c", false),
+        ] {
+            let parse = |id: &str, rest: &str| {
+                ReplicationReport::parse(&format!("run_id:{id}\nmaster_replid:{id}\n{rest}"))
+            };
+            let promoted = format!("role:{role}\nmaster_replid2:a\nsecond_repl_offset:9");
+            let [first, later] = [(); 2].map(|()| Arc::new(Socket::pair().0));
+            let mut state = NameState::default();
+            let start = clock::now();
+            state.add(&first, Some(&parse("b", &promoted)), start);
+            if !is_open {
+                first.shutdown();
+            }
+
+            let now = start + Duration::from_secs(second);
+            let stale = state.add(&later, Some(&parse(id, "")), now);
+            assert_eq!(
+                stale.is_none(),
+                is_refused,
+                "{role} {is_open} {second} {id}"
+            );
+        }
+    }
+
+    #[test]
+    fn name_is_checked_often_after_a_switch_to_a_server_with_a_replica() {
+        let mut state = NameState::default();
+        let start = clock::now();
+        for text in ["a1", "b1"] {
+            state.add(&Arc::new(Socket::pair().0), Some(&report(text)), start);
+        }
+        assert!(state.begin_check(start + URGENT_CHECK_INTERVAL));
     }
 
     #[test]

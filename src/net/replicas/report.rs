@@ -10,6 +10,8 @@ pub(crate) struct ReplicationReport {
     /// The server's Unix time in milliseconds, or 0 if it omits that.
     pub(crate) time_ms: u64,
     pub(super) is_replica: bool,
+    /// The ID of the data set's history, which a primary shares with its replicas.
+    pub(super) replication_id: String,
     /// The replication ID that the server followed until its last promotion.
     pub(super) promoted_from: Option<String>,
     /// The number of bytes that the server has produced for its replicas.
@@ -51,6 +53,7 @@ impl ReplicationReport {
                 "run_id" => value.clone_into(&mut report.run_id),
                 "server_time_usec" => report.time_ms = value.parse().map_or(0, |us: u64| us / 1000),
                 "role" => report.is_replica = value != "master",
+                "master_replid" => value.clone_into(&mut report.replication_id),
                 "master_replid2" => earlier_id = Some(value.to_owned()),
                 "second_repl_offset" => is_promoted = value != "-1",
                 "master_repl_offset" => report.offset = value.parse().unwrap_or(0),

@@ -5,8 +5,8 @@
 //! unrestricted until the next failure, except that those with TLS take turns in a [`DialQueue`]. Recovery is therefore
 //! fast, without flooding the server.
 //!
-//! Attempts also fail at `maxclients` or the open file limit, while the open connections still get replies. Such a
-//! *refusal* limits the attempts in the same way, but is not an outage.
+//! Attempts also fail at `maxclients`, at the open file limit or after a stale DNS reply, while the open connections still
+//! get replies. Such a *refusal* limits the attempts in the same way, but is not an outage.
 //!
 //! Less than a second without a reply is not reported here, because a caller's short timeout does not show an outage.
 
@@ -45,6 +45,9 @@ const TIMEOUT_PENALTY: Duration = Duration::from_secs(15);
 const ABANDONED_OUTAGE: Duration = Duration::from_secs(10);
 /// A server that has become a replica is not logged for this long, because the client may be about to find its successor.
 const FAILOVER_TIME: Duration = Duration::from_secs(3);
+
+const STALE_ADDRESS: &str = "the address leads to the previous primary, but its promoted replica still replies; \
+                             retry when the DNS caches have expired";
 
 /// The circuit breaker's state machine, without locking or logging.
 ///
@@ -134,6 +137,7 @@ impl DialLimiter {
         down.last_error.clone_from(error);
         // With TLS, the server cannot send this reply, so only the next one on an open connection shows that it is alive.
         down.is_alive |= error.is_client_limit();
+        down.is_alive |= error.message() == STALE_ADDRESS;
 
         // An error such as a wrong password does not end soon.
         if error.is_retryable() {
@@ -476,6 +480,12 @@ pub(in crate::net) fn stopped(endpoint: &str) -> Error {
     .with_endpoint(endpoint)
 }
 
+/// Returns the error for a connection to the previous primary. It counts as a refusal, because the current one replies.
+#[cold]
+pub(in crate::net) fn stale_address() -> Error {
+    Error::new(ErrorKind::Connect, "connect", STALE_ADDRESS)
+}
+
 /// Permission for one connection attempt. Dropping it without reporting a result counts as a
 /// failure.
 #[derive(Debug)]
@@ -637,6 +647,7 @@ mod tests {
         for (error, is_open, has_reply, is_refusal) in [
             (&limit, true, false, true),
             (&limit, false, true, false),
+            (&stale_address(), true, false, true),
             (&closed, true, true, true),
             (&closed, true, false, false),
             (&replica, true, true, false),

@@ -99,6 +99,50 @@ fn every_connection_follows_a_name_to_the_promoted_replica() {
 }
 
 #[test]
+fn name_leads_back_to_the_old_primary_only_once_the_promoted_one_is_gone() {
+    run_cases(&[Endpoint(1), Endpoint(2)], |topology| {
+        let deployment = Deployment::start(topology);
+        let (old, new) = (deployment.primary(), deployment.replicas()[0]);
+        let name = deployment.endpoint();
+        let settings = settings(&deployment.url(), TOPIC, 1).topic_refresh(SHORT);
+        let streams = Streams::open(settings).unwrap();
+        let publisher = streams.publisher(TOPIC).unwrap();
+        let publish = |body: &str| publisher.publish("", "T", body);
+        publish("before").unwrap();
+
+        promote(new);
+        name.redirect_to(new).unwrap();
+        wait_until("the move", || connections(old, "streams-").is_empty());
+        publish("moved").unwrap();
+
+        // A cache still has the old address, for longer than the minimum interval between switches.
+        thread::sleep(ms(1000));
+        name.redirect_to(old).unwrap();
+        let accepted = name.accepted();
+        let publishers = connections(new, "streams-pub");
+        wait_until("three checks of the name", || {
+            publish("stale").unwrap();
+            let health = streams.health();
+            assert!(health.is_ready(), "{health:?}");
+            name.accepted() >= accepted + 3
+        });
+
+        // A first reader needs a new connection.
+        let reader = recording(streams.reader(TOPIC), &Seen::default());
+        let e = reader.start().unwrap_err();
+        assert!(e.is_retryable(), "{e}");
+        assert!(e.to_string().contains("previous primary"), "{e}");
+        publish("refused").unwrap();
+        assert_eq!(stored_bodies(old, TOPIC, 0), ["before"]);
+        assert_eq!(connections(new, "streams-pub"), publishers);
+
+        new.kill();
+        wait_until("the rollback", || publish("rollback").is_ok());
+        assert_eq!(stored_bodies(old, TOPIC, 0).pop().unwrap(), "rollback");
+    });
+}
+
+#[test]
 fn name_that_stays_with_its_primary_closes_no_connection_when_a_replica_is_lost() {
     let deployment = Deployment::start(Endpoint(1));
     let settings = settings(&deployment.url(), TOPIC, 1).topic_refresh(SHORT);
