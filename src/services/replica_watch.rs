@@ -52,6 +52,7 @@ pub(super) fn poll_replicas(
             next_retry: None,
             next_verification: clock::now(),
             has_failed_verification: false,
+            has_tried_peer_list: false,
         });
         if let Err(e) = started {
             log::warn!(
@@ -139,6 +140,7 @@ struct ReplicaPoll {
     next_retry: Option<Instant>,
     next_verification: Instant,
     has_failed_verification: bool,
+    has_tried_peer_list: bool,
 }
 
 impl Task for ReplicaPoll {
@@ -194,6 +196,7 @@ impl ReplicaPoll {
 
         observe_name(self.connection.target(), &report);
         let is_needed = self.set.poll(&report);
+        self.try_peer_list()?;
         if self.set.has_overdue() {
             let evidence = if self.connection.target().is_in_cluster() {
                 Some(self.check_primaries()?)
@@ -257,6 +260,28 @@ impl ReplicaPoll {
         commands::replication_report().run(connection, self.timeout)
     }
 
+    /// Sends `CLUSTER NODES` once a cluster node has a replica in sync, so that a denial is logged before a partition.
+    fn try_peer_list(&mut self) -> Result<()> {
+        let is_needed = self.set.required() > 0 && self.connection.target().is_in_cluster();
+        if is_needed && !self.has_tried_peer_list {
+            self.read_peer_list()?;
+            self.has_tried_peer_list = true;
+        }
+        Ok(())
+    }
+
+    /// Logs a warning and returns `None` if the server refuses the command.
+    fn read_peer_list(&mut self) -> Result<Option<PeerList>> {
+        let connection = self.connection.get_or_connect(self.timeout)?;
+        match commands::peer_list(connection, self.timeout) {
+            Err(e) if e.is_permanent_rejection() => {
+                self.set.warn(Refusal::Nodes, &e);
+                Ok(None)
+            }
+            peers => peers.map(Some),
+        }
+    }
+
     /// Before a silent replica leaves, checks that its cluster node is not the one that is cut off.
     fn check_primaries(&mut self) -> Result<Evidence> {
         let is_leaving = self.set.would_shrink(Evidence::Selected);
@@ -264,13 +289,8 @@ impl ReplicaPoll {
             return Ok(Evidence::Selected);
         };
 
-        let connection = self.connection.get_or_connect(self.timeout)?;
-        let peers = match commands::peer_list(connection, self.timeout) {
-            Err(e) if e.is_permanent_rejection() => {
-                self.set.warn(Refusal::Nodes, &e);
-                return Ok(Evidence::Selected);
-            }
-            peers => peers?,
+        let Some(peers) = self.read_peer_list()? else {
+            return Ok(Evidence::Selected);
         };
 
         let is_connected = peers.has_majority_within(clock::ceil_ms(partition_time))

@@ -84,16 +84,16 @@ fn replica_outage_fails_no_send_with_the_default_timeout() {
 }
 
 #[test]
-fn frozen_replica_leaves_with_a_warning_if_cluster_nodes_is_denied() {
+fn denied_cluster_nodes_is_logged_at_once_and_a_frozen_replica_still_leaves() {
     run_cases(&[Cluster(2)], |topology| {
         let deployment = Deployment::start(topology);
         let denial = ["ACL", "SETUSER", "default", "-cluster|nodes"];
         run_command(deployment.primary(), &denial);
         let writers = Writers::start(&open(&deployment.url(), TOPIC, 1), &APIS);
+        wait_for_log(&["event=replicas_not_awaited", "grant +cluster|nodes"]);
 
         deployment.replicas()[0].pause().unwrap();
         assert_no_write_fails(writers);
-        wait_for_log(&["event=replicas_not_awaited", "grant +cluster|nodes"]);
     });
 }
 
