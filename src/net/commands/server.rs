@@ -100,7 +100,7 @@ pub(crate) fn server_memory(routing_key: Option<&[u8]>) -> Request<MemoryInfo> {
 }
 
 /// Returns whether the node that has `key` has a connected replica, or `false` if `INFO` is unavailable. Takes one round
-/// trip, and includes that node in the next `WAIT`.
+/// trip, and includes that node in the next `WAIT`. A tool that announces port 0 does not count.
 ///
 /// Only the script follows a redirect, and only the plain `INFO` works where scripts may not call it.
 pub(crate) fn has_replica(
@@ -110,9 +110,10 @@ pub(crate) fn has_replica(
 ) -> Result<bool> {
     let key = key.as_ref();
     let plain = node_info("replication", c.routing_key(key));
+    let is_replica = |line: &str| line.contains("state=online") && !line.contains(",port=0,");
     let requests = [
         script(&HAS_REPLICA, key, NO_ARGS),
-        plain.map(|text| text.contains("state=online")),
+        plain.map(move |text| text.lines().any(is_replica)),
     ];
     let mut replies = run_each(c, requests, timeout)?.into_iter();
     let mut next = || replies.next().unwrap_or(Ok(false));
@@ -146,4 +147,43 @@ pub(crate) fn unwatch() -> Request<()> {
 
 pub(crate) fn discard() -> Request<()> {
     request("DISCARD", NO_ARGS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        base::clock,
+        net::{Interrupt, Target},
+        testing::PrivateServer,
+    };
+
+    const LONG: Duration = Duration::from_secs(20);
+
+    #[test]
+    fn replica_that_announces_port_0_does_not_count() {
+        let builder = || PrivateServer::builder().config("repl-diskless-sync no");
+        let primary = builder().tcp().start().unwrap();
+        let target = Target::parse(&primary.url()).unwrap();
+        let mut c = target.connect("test", None, LONG).unwrap();
+
+        // A server without TCP announces port 0.
+        let replicas = [builder(), builder().tcp()].map(|builder| builder.start().unwrap());
+        for (count, replica) in (1..).zip(&replicas) {
+            let port = primary.port().to_string();
+            replica.command(&["REPLICAOF", "127.0.0.1", &port]).unwrap();
+            let deadline = clock::after(LONG);
+            let info = || primary.command(&["INFO", "replication"]).unwrap().text();
+            while info().matches("state=online").count() < count {
+                assert!(clock::now() < deadline, "{}", info());
+                Interrupt::default().pause(Duration::from_millis(10));
+            }
+
+            let in_script: bool = script(&HAS_REPLICA, "k", NO_ARGS)
+                .run(&mut c, LONG)
+                .unwrap();
+            assert_eq!(in_script, count == 2);
+            assert_eq!(has_replica(&mut c, "k", LONG).unwrap(), count == 2);
+        }
+    }
 }
