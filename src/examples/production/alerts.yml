@@ -60,7 +60,8 @@ groups:
         for: 2m30s
         labels: { severity: warning }
       # A failover to such a replica loses acknowledged messages. The second line finds one that has disconnected, and so
-      # also fires for an hour after you remove a replica.
+      # also fires for an hour after you remove a replica. It misses a failover that leaves no replica, because the
+      # `server` label then changes. `RedisReplicaMissing` fires in that case.
       - alert: StreamlaneReplicaNotInSync
         expr: >
           streams_replicas_in_sync < streams_replicas_connected
