@@ -10,10 +10,7 @@ use crate::{
     error::{Error, Result},
     net::{Duplex, PooledConnection, ReplicaSet, Target},
     topic::ActiveTopics,
-    wire::{
-        hash_tag,
-        resp::{ReplyReader, invalid_reply},
-    },
+    wire::resp::{ReplyReader, invalid_reply},
 };
 
 const CLIENT_NAME: &str = "streams-barrier";
@@ -101,8 +98,7 @@ impl BarrierConnection {
         let of_topics = topics.iter().flat_map(|topic| {
             (0..topic.readable().max(1)).map(|partition| {
                 let stream = topic.stream(partition);
-                let tag = String::from_utf8_lossy(hash_tag(stream.as_bytes()));
-                topic.keys.dedupe_marker_prefix(&tag)
+                topic.keys.barrier(&topic.name, stream.as_bytes())
             })
         });
         let mut keys = of_topics.chain(server.replica_sets().barrier_keys());

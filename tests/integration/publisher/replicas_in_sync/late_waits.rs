@@ -120,6 +120,21 @@ fn barrier_releases_the_acknowledgement_of_a_replica_in_a_process_that_does_not_
 }
 
 #[test]
+fn barrier_key_has_the_name_of_its_topic_if_the_prefix_has_a_hash_tag() {
+    let primary = PrivateServer::builder().tcp().start().unwrap();
+    let follower = Follower::start(&primary, 1);
+    let settings = limited_settings(&primary.url(), WAIT_TIMEOUT).key_prefix("{bank}:");
+    let (_streams, publisher) = open_with_barrier(&primary, settings);
+
+    follower.holds_back.turn_on();
+    let key = format!("{{bank}}:once:{{{TOPIC}}}:");
+    wait_until("the barrier", || {
+        publish_many(&publisher, 1);
+        run_command(&primary, &["KEYS", &key]).items().len() == 1
+    });
+}
+
+#[test]
 fn distant_or_frozen_replica_causes_few_barriers() {
     let pair = Replicated::start();
     let settings = limited_settings(&pair.primary.url(), WAIT_TIMEOUT);
