@@ -6,7 +6,7 @@
 //! Both follow the read in the same write. Redis then asks the replicas once for the publisher and the lane. A later wait
 //! would need a second acknowledgement, which the replica's socket can delay by 40 ms.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use super::FetchResult;
 use crate::{
@@ -27,9 +27,6 @@ use crate::{
 scripts! {
     READ_BARRIER = "read_barrier", "allow-oom", [];
 }
-
-/// The number of commands that can follow a read.
-pub(super) const TRAILING_COMMANDS: usize = 2;
 
 /// Within a confirmed backlog, the messages that have arrived since are confirmed at most this often.
 const MIN_REFRESH_MS: u64 = 250;
@@ -101,10 +98,12 @@ pub(crate) struct Confirmation {
     confirmed: StreamId,
     server: Option<HistoryId>,
     traffic: Traffic,
-    /// When a confirmed backlog is extended next, on the coarse clock.
+    /// When the lane next checks whether a confirmed backlog has grown, on the coarse clock.
     refresh_ms: u64,
+    /// Set if it has, until the next read confirms the new entries.
+    has_grown: bool,
     /// The commands that follow the outstanding read.
-    trailing: Option<(Barrier, WaitStep)>,
+    trailing: Option<(Barrier, Option<WaitStep>)>,
     /// The connection of a barrier that [`Self::wait`] has written, and the last ID that it covers.
     unconfirmed_barrier: Option<(u64, StreamId)>,
 }
@@ -125,6 +124,7 @@ impl Confirmation {
             server: None,
             traffic: Traffic::Unknown,
             refresh_ms: 0,
+            has_grown: false,
             trailing: None,
             unconfirmed_barrier: None,
         }
@@ -146,20 +146,28 @@ impl Confirmation {
         self.confirmed
     }
 
-    /// Appends a barrier and a wait to a read of new entries, unless that would not help. Returns `true` if it has, and
-    /// [`Self::receive`] must then follow the read's reply.
+    /// Appends a barrier and a wait to a read of new entries, unless that would not help. Returns the number of commands.
+    /// If there are any, [`Self::receive`] must follow the read's reply.
     pub(super) fn encode(
         &mut self,
         out: &mut Vec<u8>,
         connection: &mut Connection,
         is_blocking: bool,
-    ) -> bool {
+    ) -> usize {
+        let buf = &mut [0; MAX_ID_BYTES];
         let confirmed = self.confirmed(connection);
-        if self.traffic == Traffic::ConfirmedBacklog && clock::coarse_ms() >= self.refresh_ms {
+        if mem::take(&mut self.has_grown) {
             self.traffic = Traffic::Unknown;
         }
+
+        // A wait would also cover the lane's commits, so the script first runs alone.
+        if self.traffic == Traffic::ConfirmedBacklog && clock::coarse_ms() >= self.refresh_ms {
+            self.encode_script(out, Some(confirmed.encode(buf)));
+            self.trailing = Some((Barrier::WholeStream, None));
+            return 1;
+        }
         let Some(barrier) = self.traffic.barrier(is_blocking) else {
-            return false;
+            return 0;
         };
 
         let read_end = out.len();
@@ -167,19 +175,17 @@ impl Confirmation {
             // While a slot migrates, a lone `SET` can reach another node than the stream's. The script then fails.
             Barrier::Plain if connection.is_in_cluster() => self.encode_script(out, None),
             Barrier::Plain => encode_barrier(out, &self.barrier_key),
-            Barrier::WholeStream => {
-                let buf = &mut [0; MAX_ID_BYTES];
-                self.encode_script(out, Some(confirmed.encode(buf)));
-            }
+            Barrier::WholeStream => self.encode_script(out, Some(confirmed.encode(buf))),
         }
         connection.forget_writes();
         let wait = encode_first_wait(out, self.durability, connection, FIRST_WAIT.into());
         if wait.is_none() {
             out.truncate(read_end); // The last replica has just left.
+            return 0;
         }
 
-        self.trailing = wait.map(|wait| (barrier, wait));
-        wait.is_some()
+        self.trailing = Some((barrier, wait));
+        2
     }
 
     fn encode_script(&self, out: &mut Vec<u8>, after: Option<&[u8]>) {
@@ -220,11 +226,16 @@ impl Confirmation {
         &mut self,
         connection: &mut Connection,
         barrier: Barrier,
-        wait: WaitStep,
+        wait: Option<WaitStep>,
         last: Option<StreamId>,
         deadline: Deadline,
     ) -> Result<()> {
         let reply = connection.read_reply(deadline)?;
+        let Some(wait) = wait else {
+            self.has_grown = !matches!(reply.head(), Head::Error(_) | Head::Nil);
+            return Ok(());
+        };
+
         let covered = match (reply.head(), barrier) {
             (Head::Error(_) | Head::Nil, _) => None,
             (_, Barrier::Plain) => last,

@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 use smallvec::SmallVec;
 
 pub(super) use self::confirmation::Confirmation;
-use self::{confirmation::TRAILING_COMMANDS, request::RequestPrefix};
+use self::request::RequestPrefix;
 use super::{
     control::Control,
     gates::skips::Skips,
@@ -271,16 +271,17 @@ impl Fetcher {
         }
 
         let connection = self.io.connection("read")?;
-        self.has_trailing = match &mut self.confirmation {
+        let trailing = match &mut self.confirmation {
             Some(confirmation) if confirmation.is_needed(connection) && !self.reading_pending => {
                 confirmation.encode(&mut self.out, connection, block.is_some())
             }
-            _ => false,
+            _ => 0,
         };
+        self.has_trailing = trailing > 0;
 
         let sent = connection.send(&self.out, self.env.settings.read_timeout);
         if self.has_trailing {
-            connection.expect_trailing_replies(TRAILING_COMMANDS);
+            connection.expect_trailing_replies(trailing);
         }
         sent.map_err(|e| self.with_context(e))?;
         self.requested = count;
@@ -641,7 +642,17 @@ impl Fetcher {
             return Ok(());
         }
         let waited = confirmation.wait(connection, last, time, self.env.settings.read_timeout);
-        waited.map_err(|e| self.with_context(e))
+        waited.map_err(|e| match e.kind() {
+            // The original names the timeout of this part. Health adds the whole duration.
+            ErrorKind::NotDurable => {
+                let in_sync = self.io.open_connection().and_then(|c| c.replicas());
+                let delay = in_sync.and_then(|set| set.describe_delay());
+                let delay = delay.map_or_default(|delay| format!(" ({delay})"));
+                let reason = format!("the replicas have not confirmed message {last}{delay}; check `INFO replication`");
+                self.with_context(e.with_message(reason))
+            }
+            _ => self.with_context(e),
+        })
     }
 
     /// Receives the replies that follow that of a read, which has ended at offset `end`.

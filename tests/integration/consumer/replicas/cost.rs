@@ -50,16 +50,13 @@ fn replicated_backlog_needs_few_waits() {
         servers.catch_up();
 
         run_command(servers.primary(), &["CONFIG", "RESETSTAT"]);
-        let started = std::time::Instant::now();
         let configure = |b: ConsumerBuilder| b.batch_size(BATCH).block_timeout(LONG_BLOCK);
         let _consumer = servers.consume(mode, configure, calls.handler());
         calls.seen.wait_for((READS * BATCH) as usize);
 
-        // The lane looks for new messages four times a second.
-        let max = 10 + started.elapsed().as_millis() as u64 / 250;
         let waits = call_count(servers.primary(), "wait");
         assert!(read_count(&servers) >= u64::from(READS));
-        assert!((1..=max).contains(&waits), "{waits} waits");
+        assert!((1..=10).contains(&waits), "{waits} waits");
     });
 }
 
