@@ -190,9 +190,9 @@ fn counts_only_replicas_that_can_confirm_a_write() {
         ("state=online,lag=1", 3, None, &[Error]),
         ("state=online,lag=1", 1, Some(3), &[Warn]),
         ("state=online,lag=1", 2, Some(1), &[]),
-        ("state=wait_bgsave,lag=0", 2, None, &[Error]),
-        ("state=online,lag=4", 2, Some(2), &[Error, Warn]),
-        ("state=online,lag=4", 1, None, &[]),
+        ("state=wait_bgsave,lag=0", 2, None, &[Error, Warn]),
+        ("state=online,lag=4", 2, Some(2), &[Error, Warn, Warn]),
+        ("state=online,lag=4", 1, None, &[Warn]),
     ] {
         let info = [
             ("connected_slaves", "2"), // The first has no details.
