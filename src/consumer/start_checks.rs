@@ -71,8 +71,10 @@ pub(super) fn check_replica_wait(
     let replies = commands::run_each(c, trials, env.timeout)?;
     c.forget_writes();
 
-    let mut errors = replies.into_iter().filter_map(Result::err);
-    let Some(e) = errors.find(Error::is_denied) else {
+    let mut errors = ["SET", "WAIT"].into_iter().zip(replies);
+    let denial =
+        |(command, reply): (_, Result<()>)| Some((command, reply.err().filter(Error::is_denied)?));
+    let Some((command, e)) = errors.find_map(denial) else {
         return Ok(());
     };
     if needs_wait(durability, c) {
@@ -81,7 +83,7 @@ pub(super) fn check_replica_wait(
 
     log::warn!(
         "the consumer cannot wait for replicas, which it must once the server has one: {} \
-         (event=replicas_not_awaited {env}); grant +set +wait",
+         (event=replicas_not_awaited {env} command={command}); grant +set +wait",
         e.reason()
     );
     Ok(())

@@ -96,8 +96,8 @@ pub struct Health {
     pub problems: Vec<Problem>,
     /// Descriptions of failures that require a process restart. See [`is_live`](Self::is_live).
     pub liveness_failures: Vec<String>,
-    /// The replicas of each primary on which this client's writes wait for the replicas in sync. They do not affect
-    /// the status.
+    /// The replicas of each primary on which this client's writes or reads wait for the replicas in sync. They do not
+    /// affect the status.
     pub replicas: Vec<ReplicaStatus>,
     pub(super) is_ready: bool,
 }

@@ -46,8 +46,9 @@ scripts! {
 /// Created by [`Streams::idempotency`](crate::Streams::idempotency).
 /// Cloning is cheap. Clones run [up to 64 calls](crate::guide::publishing#sharing-a-handle) at the same time.
 ///
-/// IDs are compared bytewise within a scope and are shared with other RedisEvents clients. Each call takes one round
-/// trip and blocks for at most `publish_timeout`. A connection that was unused for longer than half of that may be checked first.
+/// IDs are compared bytewise within a scope and are shared with other RedisEvents clients. Without replicas, each call
+/// takes one round trip and blocks for at most `publish_timeout`. A connection that was unused for longer than half of that may
+/// be checked first.
 ///
 /// Like a publish, each call other than a release waits for the
 /// [replicas in sync](crate::guide::production#replicas-in-sync), so a failover keeps its marker. That adds up to two round

@@ -132,7 +132,8 @@ key_table! {
     DedupeMarker: "once:{T*}:ID", "string", Expires, TopicOrPartition,
         "A dedupe marker with the ID of the published or scheduled message. The \
          publisher sets the TTL. Other calls that schedule or cancel leave a marker for twice \
-         `publish_timeout` or a handle's longer timeout, and for at least 2 s.";
+         `publish_timeout` or a handle's longer timeout, and for at least 2 s. With an empty `ID`, it is a short-lived key \
+         that is written before a wait for replicas.";
     Delays: "dl:{T*}", "zset", Persistent, TopicOrPartition,
         "IDs of delayed messages, scored by due time (server clock, milliseconds, possibly with a fraction). \
          Written by publishers and transactions.";

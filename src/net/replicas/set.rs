@@ -58,8 +58,12 @@ impl RefusalLog {
         }
 
         let (subject, command, remedy) = match refusal {
-            Refusal::Info => ("publishes do", "INFO", "+info, and restart this process"),
-            Refusal::Wait => ("publishes do", "WAIT", "+wait"),
+            Refusal::Info => (
+                "publishes and consumers do",
+                "INFO",
+                "+info, and restart this process",
+            ),
+            Refusal::Wait => ("publishes and consumers do", "WAIT", "+wait"),
             Refusal::Barrier => ("a retry that finds its earlier attempt does", "SET", "+set"),
             Refusal::Nodes => (
                 "during a network partition, publishes do",
