@@ -34,14 +34,23 @@ pub(super) enum Answer {
     },
 }
 
-#[derive(Default)]
 struct Generation {
     answers: HashMap<RequestKey, Answer>,
     /// When all of its requests have expired, on the coarse clock.
     expires_ms: u64,
 }
 
-/// The recent answers. Memory is reused, so it does not allocate in steady state.
+impl Default for Generation {
+    /// Reserves about 5 MB, because growing the table would delay a reply.
+    fn default() -> Self {
+        Self {
+            answers: HashMap::with_capacity(MIN_KEPT),
+            expires_ms: 0,
+        }
+    }
+}
+
+/// The recent answers. Recording one does not allocate.
 #[derive(Default)]
 pub(super) struct Answers {
     current: Generation,
