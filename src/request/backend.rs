@@ -8,8 +8,8 @@ use super::{
 };
 use crate::{
     base::{Deadline, MIN_SILENCE, clock, lock::Mutex},
-    error::{Error, ErrorKind, Outcome, Result},
-    net::{Connection, Repeat, RunId},
+    error::{Outcome, Result},
+    net::{Connection, Repeat, RunId, commands},
     services::{ConsumerEnv, Context},
     state::{HandlerTransaction, PendingReply, PrefixClient},
     wire::{ReplyEntry, ReplyStreamName, StreamId, resp},
@@ -18,8 +18,12 @@ use crate::{
 /// The result of [`ReplyBackend::send`].
 pub(crate) enum Sent {
     Stored,
-    /// No server has the reply, because this one has replaced the expected one.
-    Withheld(RunId),
+    /// Another server has replaced the expected one, and has not been sent the reply.
+    Withheld {
+        successor: RunId,
+        /// Whether an earlier attempt may have reached the expected server, and so the caller.
+        may_be_stored: bool,
+    },
 }
 
 /// Redis, or the test consumer.
@@ -136,20 +140,19 @@ impl ReplyBackend for RedisBackend {
         // The caller ignores a second copy.
         let may_be_stored = Cell::new(false);
         let sent = self.client.request(Repeat::Always, deadline, |c, by| {
-            let successor = c
-                .run_id()
-                .filter(|id| server.is_some_and(|server| server != *id));
-            match successor {
-                // The caller may have received an earlier attempt, so the request must not run again.
-                Some(_) if may_be_stored.get() => Err(server_changed()),
-                Some(successor) => Ok(Sent::Withheld(successor)),
-                None => c
-                    .request(by, encode)
-                    .map(|_| Sent::Stored)
-                    .inspect_err(|e| {
-                        may_be_stored.update(|was| was || e.outcome() != Outcome::NotApplied);
-                    }),
+            if let Some(successor) = c.run_id().filter(|id| server.is_some_and(|own| own != *id)) {
+                // A pooled connection can also lead to an earlier server that has vanished.
+                commands::if_available(commands::ping().run(c, by))?;
+                return Ok(Sent::Withheld {
+                    successor,
+                    may_be_stored: may_be_stored.get(),
+                });
             }
+
+            let stored = c.request(by, encode).map(|_| Sent::Stored);
+            stored.inspect_err(|e| {
+                may_be_stored.update(|was| was || e.outcome() != Outcome::NotApplied);
+            })
         });
 
         let outcome = if may_be_stored.get() {
@@ -169,10 +172,4 @@ impl ReplyBackend for RedisBackend {
         let reply = PendingReply::new(self.client.key(to.as_bytes()), reply);
         transaction.backend().reply(reply)
     }
-}
-
-#[cold]
-fn server_changed() -> Error {
-    let reason = "Redis has failed over or restarted while the reply was sent";
-    Error::new(ErrorKind::Conflict, "reply", reason)
 }

@@ -116,7 +116,10 @@ impl Replier {
         if is_answered.map_err(|e| e.with_outcome(Outcome::Applied))? {
             Ok(())
         } else {
-            Err(server_changed())
+            Err(Failure::new(
+                Action::RetryAfter(Duration::ZERO),
+                server_changed(),
+            ))
         }
     }
 
@@ -285,7 +288,8 @@ impl Replier {
         })
     }
 
-    /// Sends `reply`, and remembers it if the caller may receive it. Returns `false` instead if `server` was replaced.
+    /// Sends `reply`, and remembers it if the caller may receive it. Returns `false` if the request must run again,
+    /// because `server` was replaced first.
     ///
     /// A lost reply is only a timeout for the caller. A failure of the call would execute the request again.
     fn send(
@@ -297,10 +301,17 @@ impl Replier {
         server: Option<RunId>,
         time_left: Duration,
     ) -> bool {
-        let sent = self.backend.send(request.stream, reply, server, time_left);
-        if let Ok(Sent::Withheld(current)) = sent {
-            *self.server.lock() = Some(current); // The lane may not notice before the end of its batch.
-            return false;
+        let mut sent = self.backend.send(request.stream, reply, server, time_left);
+        if let Ok(Sent::Withheld {
+            successor,
+            may_be_stored,
+        }) = sent
+        {
+            *self.server.lock() = Some(successor); // The lane may not notice before the end of its batch.
+            if !may_be_stored {
+                return false;
+            }
+            sent = Err(server_changed().with_outcome(Outcome::Unknown));
         }
 
         if !sent
@@ -366,10 +377,9 @@ fn reason_record(mut reason: String) -> Record<'static> {
 }
 
 #[cold]
-fn server_changed() -> Failure {
+fn server_changed() -> Error {
     let reason = "Redis has failed over or restarted during the call, and may lack its writes";
-    let e = Error::new(ErrorKind::Handler, "reply", reason);
-    Failure::new(Action::RetryAfter(Duration::ZERO), e)
+    Error::new(ErrorKind::Handler, "reply", reason)
 }
 
 #[cold]
