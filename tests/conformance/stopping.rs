@@ -140,8 +140,15 @@ pub fn stop_commits_and_releases_when_an_outage_ends(mode: Mode) {
         });
         assert_eq!(ownership_fields(&case), 0);
 
-        // A transaction that has failed needs another call, and a demotion invalidates its position.
-        if !mode.is_transactional {
+        // A transaction that has failed needs another call.
+        if mode.is_transactional {
+            return;
+        }
+
+        // A demotion may have undone the handler's writes, so the stop must report the message that it leaves.
+        if way == Way::Handle {
+            assert_eq!(result.is_ok(), case.restart().is_empty(), "{result:?}");
+        } else {
             result.unwrap();
             assert_eq!(bodies(&case.restart()), [""; 0]);
         }
