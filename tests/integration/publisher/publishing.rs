@@ -196,7 +196,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
 
     let read = "HMGET re:m:{t1} partitions v partitioner coLocated".to_owned();
     let info = "INFO server stats replication".to_owned(); // In the handshake of each connection.
-    let mut want = vec![info.clone(), read.clone()];
+    let mut want = vec![info.clone(), info.clone(), read.clone()];
 
     // Probe for streams under other keys.
     want.extend(["EXISTS re:s:{t1}:0", "EXISTS re:s:t1:0"].map(String::from));
