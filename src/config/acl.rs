@@ -30,7 +30,7 @@ macro_rules! roles {
 
 roles! {
     Publisher, "Publisher":
-        "client|setname eval evalsha exec exists hget hgetall hmget hset hsetnx info memory|usage multi ping \
+        "acl|dryrun client|setname eval evalsha exec exists hget hgetall hmget hset hsetnx info memory|usage multi ping \
          scan script|load set time wait xadd xgroup|create xgroup|destroy xinfo|groups xinfo|stream xlen xpending \
          xrange xrevrange xtrim zadd";
     KillConnections, "Optional for publishers, to kill their own failed connections before a resend. Also allows \
@@ -50,7 +50,7 @@ roles! {
         "client|setname eval exists getrange hmget info ping pttl strlen time xinfo|stream xlen xrange xread \
          xrevrange";
     Admin, "Admin API and command-line tool":
-        "client|setname del eval evalsha exists get getrange hdel hget hgetall hkeys hlen hmget \
+        "acl|dryrun client|setname del eval evalsha exists get getrange hdel hget hgetall hkeys hlen hmget \
          hrandfield hset hsetnx info memory|usage pexpiretime ping pttl scan set strlen time unlink wait xack xadd \
          xdel xgroup|create xgroup|destroy xgroup|setid xinfo|consumers xinfo|groups xinfo|stream xlen \
          xpending xrange xread xrevrange xtrim zadd zcard zrange zrem zscan zscore";
@@ -58,7 +58,7 @@ roles! {
         "hpexpire hpttl";
     Cluster, "Redis Cluster": "asking cluster|info cluster|nodes cluster|slots";
     Database, "A database other than 0": "select";
-    Markers, "Dedupe IDs and `Idempotency`": "del eval evalsha exists get info script|load set wait";
+    Markers, "Dedupe IDs and `Idempotency`": "acl|dryrun del eval evalsha exists get info script|load set wait";
     ClaimCheck, "Every publisher of a topic with `claim_check_above`": "del set zrange zrem zscore";
     Delay, "Every client of a topic with delayed messages, and transactions with timers":
         "del get hdel pexpire set time zrange zrank zrem zrevrangebyscore";
@@ -80,8 +80,8 @@ roles! {
     WaitForFsync, "`wait_for_fsync`, on Redis 7.2 or later and Valkey. Only Valkey and Redis 7.4.0 to 7.4.2 need \
         `CONFIG GET`, which also reveals passwords in the server's configuration": "config|get set waitaof";
     ExistingStreams, "Existing streams": "type xinfo|groups";
-    ServerCheck, "Optional checks of persistence and replicas. `CONFIG GET` also reveals passwords in the server's configuration":
-        "acl|dryrun config|get";
+    ServerCheck, "Optional, to refuse a primary that has replicas but no AOF. Also reveals passwords in the server's configuration":
+        "config|get";
     Sentinel, "The user on the sentinels": "sentinel|get-master-addr-by-name sentinel|master";
 }
 

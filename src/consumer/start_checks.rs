@@ -3,6 +3,7 @@
 use crate::{
     base::{Deadline, clock, log},
     config::{Durability, StartFrom},
+    error::ServerErrorKind,
     error::{Error, Result},
     net::{
         Connection,
@@ -59,7 +60,7 @@ pub(super) fn check_existing_streams(
     Ok(())
 }
 
-/// Fails if the ACL rules deny a command that makes reads wait for replicas. Only warns if the server has none.
+/// Fails if the server refuses a command that makes reads wait for replicas. Only warns if the server has none.
 pub(super) fn check_replica_wait(
     env: &ConsumerEnv,
     c: &mut Connection,
@@ -72,12 +73,22 @@ pub(super) fn check_replica_wait(
     c.forget_writes();
 
     let mut errors = ["SET", "WAIT"].into_iter().zip(replies);
+    let is_refusal =
+        |e: &Error| e.is_denied() || e.server_error_kind() == Some(ServerErrorKind::UnknownCommand);
     let denial =
-        |(command, reply): (_, Result<()>)| Some((command, reply.err().filter(Error::is_denied)?));
+        |(command, reply): (_, Result<()>)| Some((command, reply.err().filter(is_refusal)?));
     let Some((command, e)) = errors.find_map(denial) else {
         return Ok(());
     };
-    if needs_wait(durability, c) {
+    let is_waived =
+        command == "WAIT" && env.target.options().allows_data_loss && !durability.always_waits();
+    if needs_wait(durability, c) && !is_waived {
+        let advice = "where the server lacks the command, set wait_for_replicas = 0 on the topic";
+        let e = if e.is_denied() {
+            e
+        } else {
+            e.with_advice(advice.into())
+        };
         return Err(e.with_operation("wait for replicas"));
     }
 

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     background::ServiceHandle,
     base::{Deadline, random},
-    config::{AclRole, AclRules, WhenFull},
+    config::{AclRole, AclRules, Trim},
     error::{Error, ErrorKind, Result},
     metrics::PublishCounts,
     net::{Connection, Dialer, Interrupt, Pool, Target},
@@ -48,8 +48,7 @@ pub(crate) struct PublishContext {
     pub(crate) topics: Arc<ActiveTopics>,
     pub(super) setups: Arc<SetupQueue>,
     pub(super) durability: Arc<DurabilityCheck>,
-    /// Whether the handle also writes the user's state, whose loss `drop_oldest` does not accept.
-    pub(super) writes_state: bool,
+    pub(super) role: AclRole,
     pub(crate) trace: Tracing,
     /// Keeps the delay scheduler running for a publisher that outlives its `Streams`.
     pub(crate) scheduler: Arc<ServiceHandle>,
@@ -115,7 +114,7 @@ impl PublishContext {
             counts,
             setups: Arc::clone(&context.setups),
             durability: Arc::clone(&context.durability),
-            writes_state: acl_role == AclRole::Outbox,
+            role: acl_role,
             trace: context.trace.clone(),
             scheduler: Arc::clone(&context.delays),
             scheduler_token: Arc::clone(&context.token),
@@ -280,11 +279,23 @@ impl PublishContext {
 
     /// Returns the kinds of writes for which the topic's servers must pass. The topic's limits must be loaded.
     pub(super) fn write_kinds(&self) -> impl Iterator<Item = WriteKind> + Clone + use<> {
-        let is_lossy = self.topic.limits.current().when_full == WhenFull::DropOldest;
-        let waits_for_fsync = self.topic.settings.wait_for_fsync;
+        let (limits, settings) = (&self.topic.limits, &self.topic.settings);
+        // An outbox also writes the user's state, whose loss the topic cannot accept.
+        let accepts_loss = limits.current().append_trim() != Trim::None
+            && !limits.keeps_latest()
+            && self.role != AclRole::Outbox;
+        let has_expiring_bodies =
+            settings.claim_check_above.is_some() && settings.claim_check_ttl.is_some();
+
         let kinds = [
-            (!is_lossy || self.writes_state).then_some(WriteKind::Messages),
-            waits_for_fsync.then_some(WriteKind::Synced),
+            (!accepts_loss).then_some(WriteKind::Messages),
+            (!accepts_loss && has_expiring_bodies).then_some(WriteKind::ExpiringKeys),
+            (self.role == AclRole::Requester).then_some(WriteKind::Replies),
+            settings
+                .durability()
+                .follows_in_sync()
+                .then_some(WriteKind::Replicated),
+            settings.wait_for_fsync.then_some(WriteKind::Synced),
         ];
         kinds.into_iter().flatten()
     }

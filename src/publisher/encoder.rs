@@ -207,6 +207,13 @@ impl Encoder {
         let indexed = (0..streams.len() as u32).filter(|_| kind == AppendKind::Latest);
         let tails = context.topic.tails.for_streams(&streams, &context.target);
 
+        let slots = streams.iter().map(|key| slot_of(key));
+        context
+            .durability
+            .watch(slots.chain([context.target.slot()]));
+
+        // The generation has changed after a server lost its pass.
+        std::sync::atomic::fence(std::sync::atomic::Ordering::Acquire);
         let has_passed = |kind, key: &[u8]| context.durability.has_passed(kind, slot_of(key));
         let is_unchecked = |kind: &WriteKind| streams.iter().any(|key| !has_passed(*kind, key));
 
@@ -363,7 +370,7 @@ impl Encoder {
         !self.limits.rejects() || self.credits[partition as usize].is_available()
     }
 
-    /// Fails if the partition's server would lose the write. Blocks only until that server has passed once.
+    /// Fails if the partition's server would lose the write. Blocks only while that server has not passed.
     pub(crate) fn check_server(&self, partition: u32, deadline: Deadline) -> Result<()> {
         for &kind in &self.unchecked {
             let slot = slot_of(self.stream(partition));

@@ -1,29 +1,34 @@
-//! Reads the settings of servers, and refuses the writes that they would lose.
+//! Refuses the writes that a server would lose.
 //!
-//! A server that has passed is not checked again, so no later change stops a running service. The result is stored for
-//! the server's hash slots, because those remain after a failover. A refusal is not stored, so the next attempt notices
-//! a correction.
+//! A pass is stored for the server's hash slots, so that a write only loads an atomic. The topic watcher repeats the
+//! check, because settings can change and a promoted replica has its own. A refusal is not stored, so the next attempt
+//! notices a correction.
 
 use std::{
     array,
-    collections::{HashMap, HashSet},
+    collections::{BTreeSet, HashSet},
     fmt,
     net::IpAddr,
+    slice,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{
+            AtomicBool, AtomicU64,
+            Ordering::{Acquire, Relaxed, Release},
+        },
     },
     time::Duration,
 };
 
-use super::loss_risk::{AofReplay, LossFacts, LossRisk, WriteKind};
+use super::{
+    loss_risk::{AofReplay, LossFacts, LossRisk, WriteKind},
+    server_settings::{ServerSettings, read_aof_replay, refuses_wait},
+};
 use crate::{
+    background::Round,
     base::{Deadline, lock::Mutex, log},
-    error::{Error, ErrorKind, Outcome, Result},
-    net::{
-        Connection, KnownServerBug, Target, commands, confirms_without_fsync,
-        replays_aof_as_default_user,
-    },
+    error::{Error, Outcome, Result},
+    net::{Connection, KnownServerBug, Target},
 };
 
 /// The timeout of the check at startup. It is short, because the first writer repeats a check that has failed.
@@ -34,6 +39,14 @@ const SLOTS: u16 = 16_384;
 /// Returns whether an address belongs to this machine.
 pub(crate) type AddressTest = fn(&IpAddr) -> bool;
 
+/// Marks the error of a write that the server would lose.
+struct Refused;
+
+/// Returns whether `e` refuses a server, which an operator can correct, and not a message.
+pub(crate) fn is_server_refusal(e: &Error) -> bool {
+    e.details::<Refused>().is_some()
+}
+
 /// Remembers which servers of one client are safe for each kind of write.
 #[derive(Debug)]
 pub(crate) struct DurabilityCheck {
@@ -41,19 +54,29 @@ pub(crate) struct DurabilityCheck {
     prefix: String,
     is_loopback: AddressTest,
     /// By [`WriteKind`].
-    passed: [SlotSet; 3],
-    /// Each risk of an endpoint is logged once.
+    passed: [SlotSet; WriteKind::ALL.len()],
+    /// The slots that this client writes to.
+    watched: Mutex<BTreeSet<u16>>,
+    /// Whether a pass was withdrawn or restored since the last [`Self::refresh`].
+    has_changed: AtomicBool,
+    has_withdrawn: AtomicBool,
+    /// Connections to refused servers. Without them, each refused call would open one.
+    idle: Mutex<Vec<Connection>>,
+    /// Each risk of an endpoint is logged once, until it ends.
     logged: Mutex<HashSet<(String, LossRisk)>>,
 }
 
 impl DurabilityCheck {
     pub(crate) fn new(target: &Arc<Target>, prefix: &str, is_loopback: AddressTest) -> Self {
-        let allows_loss = target.options().allows_data_loss;
         Self {
             target: Arc::clone(target),
             prefix: prefix.into(),
             is_loopback,
-            passed: [allows_loss, allows_loss, false].map(SlotSet::new),
+            passed: WriteKind::ALL.map(|kind| SlotSet::new(is_waived(target, kind))),
+            watched: Mutex::default(),
+            has_changed: AtomicBool::new(false),
+            has_withdrawn: AtomicBool::new(false),
+            idle: Mutex::default(),
             logged: Mutex::default(),
         }
     }
@@ -74,20 +97,36 @@ impl DurabilityCheck {
             );
         }
 
-        let _ = self.inspect(connection, false, Deadline::after(STARTUP_TIMEOUT));
+        let _ = self.inspect(connection, &[], Deadline::after(STARTUP_TIMEOUT));
     }
 
-    /// Lets the server of a new handle pass now, so that a change before the handle's first write cannot stop it.
-    pub(crate) fn check_early(
-        &self,
-        slot: u16,
-        connection: &mut Connection,
-        deadline: Deadline,
-    ) -> Result<()> {
-        if !self.has_passed(WriteKind::Messages, slot) {
-            self.inspect(connection, false, deadline)?;
-        }
-        Ok(())
+    /// Includes the servers of `slots` in each [`Self::refresh`].
+    pub(crate) fn watch(&self, slots: impl IntoIterator<Item = u16>) {
+        self.watched.lock().extend(slots);
+    }
+
+    /// Checks the watched servers again. Returns `true` if results of [`Self::has_passed`] are out of date.
+    pub(super) fn refresh(&self, round: &mut Round) -> bool {
+        let watched = self.watched.lock().clone();
+        let mut servers: Vec<_> = watched.iter().map(|s| self.target.for_slot(*s)).collect();
+        servers.retain(|server| !self.revocable_kinds(slice::from_ref(server)).is_empty());
+
+        let timeout = round.timeout();
+        round.for_each_server(
+            &mut servers,
+            |server| server,
+            |c, servers, _| {
+                let kinds = self.revocable_kinds(servers);
+                self.inspect(c, &kinds, Deadline::after(timeout)).map(drop)
+            },
+        );
+        self.has_changed.swap(false, Acquire)
+    }
+
+    fn revocable_kinds(&self, servers: &[Arc<Target>]) -> Vec<WriteKind> {
+        let has_passed = |kind| servers.iter().any(|s| self.has_passed(kind, s.slot()));
+        let is_revocable = |kind: &WriteKind| !is_waived(&self.target, *kind) && has_passed(*kind);
+        WriteKind::ALL.into_iter().filter(is_revocable).collect()
     }
 
     /// Returns whether [`Self::require`] would succeed without a request.
@@ -96,7 +135,7 @@ impl DurabilityCheck {
         self.passed[kind as usize].contains(slot)
     }
 
-    /// Fails with [`ErrorKind::Config`] if the server of `slot` would lose writes of `kind`. Opens another connection
+    /// Fails with a `Config` error if the server of `slot` would lose writes of `kind`. Opens another connection
     /// if `connection` leads to another cluster node.
     #[inline]
     pub(crate) fn require(
@@ -115,7 +154,7 @@ impl DurabilityCheck {
         self.connect_and_require(kind, slot, deadline)
     }
 
-    /// Like [`Self::require`], for a caller without a connection. Makes one attempt to connect.
+    /// Like [`Self::require`], for a caller without a connection. Makes at most one attempt to connect.
     #[cold]
     pub(crate) fn connect_and_require(
         &self,
@@ -124,11 +163,31 @@ impl DurabilityCheck {
         deadline: Deadline,
     ) -> Result<()> {
         let server = self.target.for_slot(slot);
-        let timeout = server.options().effective_connect_timeout();
-        let mut connection = server
-            .connect("streams-check", None, timeout.min(deadline.remaining()))
-            .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
-        self.check_server(kind, &mut connection, deadline)
+        let mut connection = match self.take_idle(&server) {
+            Some(connection) => connection,
+            None => {
+                let timeout = server.options().effective_connect_timeout();
+                server
+                    .connect("streams-check", None, timeout.min(deadline.remaining()))
+                    .map_err(|e| e.with_outcome(Outcome::NotApplied))?
+            }
+        };
+
+        let checked = self.check_server(kind, &mut connection, deadline);
+        if self.has_passed(kind, slot) {
+            self.idle.lock().clear();
+        } else if checked.as_ref().err().is_none_or(is_server_refusal) {
+            self.idle.lock().push(connection);
+        }
+        checked
+    }
+
+    fn take_idle(&self, server: &Target) -> Option<Connection> {
+        let mut idle = self.idle.lock();
+        let index = idle.iter().position(|c| server.can_reuse(c))?;
+        let mut connection = idle.swap_remove(index);
+        drop(idle);
+        connection.check_idle().is_ok().then_some(connection)
     }
 
     #[cold]
@@ -139,7 +198,7 @@ impl DurabilityCheck {
         deadline: Deadline,
     ) -> Result<()> {
         let mut risks = self
-            .inspect(connection, kind == WriteKind::Synced, deadline)
+            .inspect(connection, &[kind], deadline)
             .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
         risks.retain(|risk| risk.refuses(kind));
         if risks.is_empty() {
@@ -149,15 +208,17 @@ impl DurabilityCheck {
         Err(refused.with_outcome(Outcome::NotApplied))
     }
 
-    /// Returns the risks of a server, logs them, and records the kinds of writes that have passed.
+    /// Returns the risks of a server, logs them, and records which kinds of writes pass. Sends the commands that
+    /// only one kind needs if that is among the `needed` ones.
     fn inspect(
         &self,
         connection: &mut Connection,
-        waits_for_fsync: bool,
+        needed: &[WriteKind],
         deadline: Deadline,
     ) -> Result<Vec<LossRisk>> {
-        let fields = read_fields(connection, waits_for_fsync, deadline)?;
-        let field = |name: &str| fields.get(name).map(String::as_str);
+        let waits_for_fsync = needed.contains(&WriteKind::Synced);
+        let settings = ServerSettings::read(connection, waits_for_fsync, deadline)?;
+        let field = |name: &str| settings.field(name);
 
         // The default user can replay its own writes. A provider can return any user.
         let options = self.target.options();
@@ -170,38 +231,79 @@ impl DurabilityCheck {
             AofReplay::Safe
         };
 
-        let risks = LossRisk::find(&LossFacts {
+        let tries_wait = settings.has_replica() && needed.contains(&WriteKind::Replicated);
+        let is_reached = |slot: &u16| self.target.reaches(connection, *slot);
+        let slots: Vec<_> = (0..SLOTS).filter(is_reached).collect();
+        let had_passed = |slot: &u16| self.has_passed(WriteKind::Messages, *slot);
+        let mut risks = LossRisk::find(&LossFacts {
             field,
             aof_replay,
-            is_local: connection.is_local(self.is_loopback),
+            is_development: (cfg!(debug_assertions) || settings.is_private())
+                && connection.is_local(self.is_loopback),
+            trusts_backlog: settings.lacks_config || slots.iter().any(had_passed),
             waits_for_fsync,
+            refuses_wait: tries_wait && refuses_wait(connection, deadline)?,
         });
 
-        let kinds = [WriteKind::Messages, WriteKind::ExpiringKeys];
-        let synced = waits_for_fsync.then_some(WriteKind::Synced);
-        for kind in kinds.into_iter().chain(synced) {
-            if !risks.iter().any(|risk| risk.refuses(kind)) {
-                let slots = (0..SLOTS).filter(|slot| self.target.reaches(connection, *slot));
-                slots.for_each(|slot| self.passed[kind as usize].insert(slot));
+        // Only a writer logs this, so the first one must inspect the server itself.
+        let is_postponed = needed.is_empty() && risks.contains(&LossRisk::UncheckedReplay);
+        risks.retain(|risk| !is_postponed || *risk != LossRisk::UncheckedReplay);
+
+        let is_judged = |kind: &WriteKind| match kind {
+            _ if is_waived(&self.target, *kind) => false,
+            WriteKind::Messages | WriteKind::ExpiringKeys => !is_postponed,
+            WriteKind::Replies => true,
+            WriteKind::Replicated => tries_wait || !settings.has_replica(),
+            WriteKind::Synced => waits_for_fsync,
+        };
+
+        // The settings of a demoted server say nothing about its successor.
+        if field("role") != Some("slave") {
+            for kind in WriteKind::ALL.into_iter().filter(is_judged) {
+                self.record(kind, &slots, !risks.iter().any(|risk| risk.refuses(kind)));
             }
         }
 
-        for risk in &risks {
-            self.log_once(connection.endpoint(), *risk);
-        }
+        self.log_changes(connection.endpoint(), &risks, needed);
         Ok(risks)
     }
 
-    fn log_once(&self, endpoint: &str, risk: LossRisk) {
-        let is_new = self.logged.lock().insert((endpoint.into(), risk));
-        if is_new {
-            log::warn!(
-                "{}; {} (event=server_not_durable server={endpoint})",
-                risk.problem(),
-                risk.remedy()
-            );
+    fn record(&self, kind: WriteKind, slots: &[u16], passes: bool) {
+        let passed = &self.passed[kind as usize];
+        if slots.iter().all(|slot| passed.contains(*slot) == passes) {
+            return;
+        }
+
+        slots.iter().for_each(|slot| passed.set(*slot, passes));
+        if self.has_withdrawn.fetch_or(!passes, Relaxed) || !passes {
+            self.has_changed.store(true, Release);
         }
     }
+
+    fn log_changes(&self, endpoint: &str, risks: &[LossRisk], needed: &[WriteKind]) {
+        let has_ended = |risk: &LossRisk| {
+            !risks.contains(risk) && needed.iter().any(|kind| risk.refuses(*kind))
+        };
+        self.logged
+            .lock()
+            .retain(|(server, risk)| server != endpoint || !has_ended(risk));
+
+        for risk in risks {
+            let is_new = self.logged.lock().insert((endpoint.into(), *risk));
+            if is_new {
+                log::warn!(
+                    "{}; {} (event=server_not_durable server={endpoint})",
+                    risk.problem(),
+                    risk.remedy()
+                );
+            }
+        }
+    }
+}
+
+/// Returns whether `allowDataLoss` accepts any server for `kind`. A false confirmation is never acceptable.
+fn is_waived(target: &Target, kind: WriteKind) -> bool {
+    target.options().allows_data_loss && kind != WriteKind::Synced
 }
 
 fn refusal(kind: WriteKind, risks: &[LossRisk]) -> Error {
@@ -211,78 +313,7 @@ fn refusal(kind: WriteKind, risks: &[LossRisk]) -> Error {
         WriteKind::Synced => "",
         _ => "; to accept the loss instead, add allowDataLoss=true to the URL",
     };
-    Error::config(format!("{}{waiver}", risks.join("; also, ")))
-}
-
-/// Returns the fields of `INFO`, and the settings that [`LossRisk::find`] needs for this server.
-fn read_fields(
-    connection: &mut Connection,
-    waits_for_fsync: bool,
-    deadline: Deadline,
-) -> Result<HashMap<String, String>> {
-    let mut fields = if_readable(commands::info().run(connection, deadline))?;
-    if let (Some(product), Some(version)) =
-        (connection.server_product(), connection.server_version())
-    {
-        // `INFO` may be denied.
-        let name = format!("{product}_version");
-        fields.entry(name).or_insert_with(|| version.into());
-    }
-
-    // Managed servers often disable `CONFIG`, so it provides only the settings that `INFO` lacks.
-    let field = |name: &str| fields.get(name).map(String::as_str);
-    let setting = match (field("aof_enabled"), LossRisk::is_replicated(field)) {
-        _ if waits_for_fsync && confirms_without_fsync(field) => "appendfsync",
-        (Some("0"), true) => "save",
-        _ => return Ok(fields),
-    };
-    let config = commands::config_get(&[setting]).run(connection, deadline);
-    fields.extend(if_readable(config)?);
-    Ok(fields)
-}
-
-/// Checks whether the default user can write the keys with `prefix`. `info` returns a field of `INFO`. Blocks for one
-/// round trip if the AOF is on and the version is affected.
-pub(crate) fn read_aof_replay<'a>(
-    connection: &mut Connection,
-    info: impl Fn(&str) -> Option<&'a str>,
-    prefix: &str,
-    deadline: Deadline,
-) -> Result<AofReplay> {
-    match (info("aof_enabled"), replays_aof_as_default_user(&info)) {
-        (Some("0"), _) | (_, Some(false)) => return Ok(AofReplay::Safe),
-        (None, _) | (_, None) => return Ok(AofReplay::Unknown),
-        _ => {}
-    }
-
-    // The keys are of different kinds, because an ACL pattern can cover only some.
-    let key = |kind| format!("{prefix}{kind}:{{streamlane}}");
-    let writes: [&[&str]; 5] = [
-        &["XADD", &key("s"), "*", "field", ""],
-        &["HSET", &key("p"), "field", ""],
-        &["ZADD", &key("dl"), "0", ""],
-        &["SET", &key("kv"), ""],
-        &["DEL", &key("kv")],
-    ];
-
-    let requests = writes.map(|command| commands::acl_dryrun("default", command));
-    let allowed = commands::run_all(connection, requests, deadline);
-    if_readable(allowed.map(|allowed| {
-        if allowed.contains(&false) {
-            AofReplay::LosesData
-        } else {
-            AofReplay::Safe
-        }
-    }))
-}
-
-/// Returns the default if the server denies or lacks the command. An outage remains an error, so that it cannot make a
-/// server pass.
-fn if_readable<T: Default>(reply: Result<T>) -> Result<T> {
-    match reply {
-        Err(e) if e.is_permanent_rejection() || e.kind() == ErrorKind::Protocol => Ok(T::default()),
-        reply => reply,
-    }
+    Error::config(format!("{}{waiver}", risks.join("; also, "))).with_details(Refused)
 }
 
 /// A set of hash slots that is read without a lock.
@@ -299,8 +330,13 @@ impl SlotSet {
         self.0[usize::from(slot / 64)].load(Relaxed) & (1 << (slot % 64)) != 0
     }
 
-    fn insert(&self, slot: u16) {
-        self.0[usize::from(slot / 64)].fetch_or(1 << (slot % 64), Relaxed);
+    fn set(&self, slot: u16, is_member: bool) {
+        let (word, bit) = (&self.0[usize::from(slot / 64)], 1 << (slot % 64));
+        if is_member {
+            word.fetch_or(bit, Relaxed);
+        } else {
+            word.fetch_and(!bit, Relaxed);
+        }
     }
 }
 

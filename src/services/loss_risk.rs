@@ -24,37 +24,62 @@ pub struct LossFacts<F> {
     pub field: F,
     /// The result of the check of the default user.
     pub aof_replay: AofReplay,
-    /// Whether the server is on loopback or a Unix socket.
-    pub is_local: bool,
+    /// Whether a missing AOF is only a warning, so that development needs no set-up.
+    pub is_development: bool,
+    /// Whether a replication backlog shows that a replica is only absent for a while. A backup also creates one.
+    pub trusts_backlog: bool,
     /// Whether a topic on this server has `wait_for_fsync`.
     pub waits_for_fsync: bool,
+    /// Whether the server has a replica, and refuses `WAIT`.
+    pub refuses_wait: bool,
 }
 
 /// A kind of write. Each depends on other settings of the server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum WriteKind {
     Messages,
-    /// Dedupe markers, idempotency claims and state with a TTL.
+    /// Dedupe markers, idempotency claims, and state and external bodies with a TTL. The eviction of locks, barriers
+    /// and other short-lived keys loses nothing.
     ExpiringKeys,
+    /// The stream of a requester. It has a TTL, but is in constant use.
+    Replies,
+    /// Writes that wait for the replicas in sync.
+    Replicated,
     /// Messages that `WAITAOF` confirms.
     Synced,
+}
+
+impl WriteKind {
+    pub(super) const ALL: [Self; 5] = [
+        Self::Messages,
+        Self::ExpiringKeys,
+        Self::Replies,
+        Self::Replicated,
+        Self::Synced,
+    ];
 }
 
 /// A way in which a server loses data.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum LossRisk {
-    /// The server has neither an AOF nor a replica.
+    /// The AOF is off. A replica does not help, because it copies a primary that restarts.
+    NoAof,
+    /// The server has neither an AOF nor a replica, and denies `CONFIG`. With a replica, it would count as managed.
     NoCopy,
-    /// Like `NoCopy`, for a server on this machine. It is only a warning, so that development needs no set-up.
-    NoLocalCopy,
-    /// The server has a replica, but neither an AOF nor snapshots. It is only a warning.
-    NoPersistence,
+    /// One of the above during development. It is only a warning.
+    NoAofInDevelopment,
     /// The eviction policy can delete any key.
     EvictsAnyKey,
     /// The eviction policy can delete keys with a TTL.
     EvictsExpiringKeys,
+    /// The eviction policy can delete keys with a TTL however much they are used.
+    EvictsBusyKeys,
     /// See [`AofReplay::LosesData`].
     DeniedReplay,
+    /// See [`AofReplay::Unknown`]. It is only a warning, because managed servers deny the check.
+    UncheckedReplay,
+    /// See [`LossFacts::refuses_wait`].
+    DeniedWait,
     /// `WAITAOF` can reply before the fsync.
     EarlyConfirmation,
 }
@@ -63,66 +88,81 @@ impl LossRisk {
     /// Returns the risks of a server. A fact that is unknown counts as safe, except the policy for `wait_for_fsync`.
     pub fn find<'a>(facts: &LossFacts<impl Fn(&str) -> Option<&'a str>>) -> Vec<Self> {
         let field = &facts.field;
+        let is_set = |name| field(name).is_some_and(|value| value != "0");
 
-        let is_alone = field("repl_backlog_active").is_some() && !Self::is_replicated(field);
-        let persistence = match (field("aof_enabled"), is_alone) {
-            (Some("0"), true) if facts.is_local => Some(Self::NoLocalCopy),
-            (Some("0"), true) => Some(Self::NoCopy),
-            (Some("0"), _) if field("save") == Some("") => Some(Self::NoPersistence),
+        // The proxy of a managed service may report only replicas, and a promoted replica has none at first.
+        let is_replicated = is_set("connected_slaves")
+            || is_set("repl_backlog_active")
+                && (facts.trusts_backlog || is_set("total_net_repl_input_bytes"));
+        let is_alone = field("repl_backlog_active").is_some() && !is_replicated;
+        let persistence = match (field("aof_enabled"), field("save")) {
+            (Some("0"), None) if !is_alone => None,
+            (Some("0"), _) if facts.is_development => Some(Self::NoAofInDevelopment),
+            (Some("0"), Some(_)) => Some(Self::NoAof),
+            (Some("0"), None) => Some(Self::NoCopy),
             _ => None,
         };
 
-        let limit = field("maxmemory").and_then(|bytes| bytes.parse::<u64>().ok());
-        let policy = field("maxmemory_policy").filter(|_| limit > Some(0));
+        let policy = field("maxmemory_policy").filter(|_| is_set("maxmemory"));
         let eviction = policy.and_then(Self::of_eviction_policy);
 
-        let replay = (facts.aof_replay == AofReplay::LosesData).then_some(Self::DeniedReplay);
+        let replay = match facts.aof_replay {
+            AofReplay::LosesData => Some(Self::DeniedReplay),
+            AofReplay::Unknown if is_set("aof_enabled") => Some(Self::UncheckedReplay),
+            _ => None,
+        };
+
+        let wait = facts.refuses_wait.then_some(Self::DeniedWait);
         let confirms_early = facts.waits_for_fsync
             && confirms_without_fsync(field)
             && field("appendfsync") != Some("always");
         let fsync = confirms_early.then_some(Self::EarlyConfirmation);
 
-        let risks = [persistence, eviction, replay, fsync];
+        let risks = [persistence, eviction, replay, wait, fsync];
         risks.into_iter().flatten().collect()
-    }
-
-    /// Returns whether the fields of `INFO` show a replica, or that the server was one.
-    pub fn is_replicated<'a>(field: impl Fn(&str) -> Option<&'a str>) -> bool {
-        // Only the backlog remains on a promoted replica, and the proxy of a managed service may report only replicas.
-        ["repl_backlog_active", "connected_slaves"]
-            .into_iter()
-            .any(|name| field(name).is_some_and(|value| value != "0"))
     }
 
     /// Returns the risk that a `maxmemory-policy` has once `maxmemory` is set, or `None` if it is safe or unknown.
     pub fn of_eviction_policy(policy: &str) -> Option<Self> {
-        // Despite its name, Upstash's policy also evicts keys without a TTL.
-        if policy.starts_with("allkeys-") || policy == "optimistic-volatile" {
-            return Some(Self::EvictsAnyKey);
+        match policy {
+            // Despite its name, Upstash's policy also evicts keys without a TTL.
+            "optimistic-volatile" => Some(Self::EvictsAnyKey),
+            "volatile-ttl" | "volatile-random" => Some(Self::EvictsBusyKeys),
+            _ if policy.starts_with("allkeys-") => Some(Self::EvictsAnyKey),
+            _ if policy.starts_with("volatile-") => Some(Self::EvictsExpiringKeys),
+            _ => None,
         }
-        policy
-            .starts_with("volatile-")
-            .then_some(Self::EvictsExpiringKeys)
     }
 
     pub(crate) fn refuses(self, kind: WriteKind) -> bool {
+        use WriteKind::{ExpiringKeys, Messages, Replicated, Replies, Synced};
+
         match self {
-            Self::NoCopy | Self::EvictsAnyKey | Self::DeniedReplay => kind != WriteKind::Synced,
-            Self::EvictsExpiringKeys => kind == WriteKind::ExpiringKeys,
-            Self::EarlyConfirmation => kind == WriteKind::Synced,
-            Self::NoLocalCopy | Self::NoPersistence => false,
+            Self::NoAof | Self::NoCopy | Self::EvictsAnyKey | Self::DeniedReplay => {
+                matches!(kind, Messages | ExpiringKeys)
+            }
+            Self::EvictsExpiringKeys => kind == ExpiringKeys,
+            Self::EvictsBusyKeys => matches!(kind, ExpiringKeys | Replies),
+            Self::DeniedWait => kind == Replicated,
+            Self::EarlyConfirmation => kind == Synced,
+            Self::NoAofInDevelopment | Self::UncheckedReplay => false,
         }
     }
 
     /// Describes the loss and its cause.
     pub fn problem(self) -> &'static str {
         match self {
-            Self::NoCopy | Self::NoLocalCopy => {
+            Self::NoAof => {
+                "the AOF is disabled: a restart after a crash loses all writes since the last snapshot, if any, on \
+                 the server and its replicas"
+            }
+            Self::NoCopy => {
                 "the AOF is disabled and the server has no replica: a crash loses all writes since the last \
                  snapshot, if any"
             }
-            Self::NoPersistence => {
-                "persistence is disabled: a restart loses all messages, positions and leases"
+            Self::NoAofInDevelopment => {
+                "the AOF is disabled: a crash loses all writes since the last snapshot, if any; a release build \
+                 refuses such a server, except a PrivateServer"
             }
             Self::EvictsAnyKey => {
                 "maxmemory-policy allows the eviction of any key: when memory is low, the server evicts whole \
@@ -132,6 +172,18 @@ impl LossRisk {
                 "maxmemory-policy is a volatile policy: when memory is low, the server evicts keys with a TTL \
                  (dedupe markers, idempotency claims, keyed state with a ttl, and claim_check_above bodies with a \
                  claim_check_ttl)"
+            }
+            Self::EvictsBusyKeys => {
+                "maxmemory-policy is volatile-ttl or volatile-random: when memory is low, the server evicts keys \
+                 with a TTL, even those in use (replies to requests, dedupe markers, idempotency claims, keyed \
+                 state with a ttl, and claim_check_above bodies with a claim_check_ttl)"
+            }
+            Self::UncheckedReplay => {
+                "cannot check whether a restart loses data: this server version may replay its AOF with the ACL \
+                 permissions of the default user, and `ACL DRYRUN` is denied"
+            }
+            Self::DeniedWait => {
+                "the server has a replica, but refuses WAIT: a failover loses acknowledged messages"
             }
             Self::DeniedReplay => {
                 "even a clean restart loses messages and commits: this server version replays its AOF with the ACL \
@@ -147,12 +199,18 @@ impl LossRisk {
     /// Returns a remedy that is safe to follow without the guide.
     pub fn remedy(self) -> String {
         match self {
-            Self::NoCopy | Self::NoLocalCopy => format!(
+            Self::NoCopy => format!(
                 "{ENABLE_AOF}; where CONFIG is disabled, add a replica, or turn on the AOF in the provider's settings"
             ),
-            Self::NoPersistence => ENABLE_AOF.into(),
-            Self::EvictsAnyKey | Self::EvictsExpiringKeys => {
+            Self::NoAof | Self::NoAofInDevelopment => ENABLE_AOF.into(),
+            Self::EvictsAnyKey | Self::EvictsExpiringKeys | Self::EvictsBusyKeys => {
                 set_and_store("maxmemory-policy noeviction")
+            }
+            Self::UncheckedReplay => "grant +acl|dryrun to this user".into(),
+            Self::DeniedWait => {
+                "grant +wait to this user; where the server lacks the command, set wait_for_replicas = 0 on the \
+                 topics that can accept that loss"
+                    .into()
             }
             // `ACL SETUSER` would give open anonymous connections all permissions, and the next start would still read
             // the old rules. Sentinel can rewrite the file of a running server.
@@ -179,7 +237,7 @@ mod tests {
 
     use super::{LossRisk::*, *};
 
-    /// `text` has fields such as `save=`, and the words `local`, `fsync` and `denied` for the other facts.
+    /// `text` has fields such as `save=`, and single words for the other facts.
     fn find(text: &str) -> Vec<LossRisk> {
         let words = text.split(' ');
         let fields: HashMap<_, _> = words.clone().filter_map(|w| w.split_once('=')).collect();
@@ -188,10 +246,14 @@ mod tests {
             field: |name: &str| fields.get(name).copied(),
             aof_replay: if has("denied") {
                 AofReplay::LosesData
-            } else {
+            } else if has("unchecked") {
                 AofReplay::Unknown
+            } else {
+                AofReplay::Safe
             },
-            is_local: has("local"),
+            is_development: has("development"),
+            trusts_backlog: has("trusted"),
+            refuses_wait: has("no-wait"),
             waits_for_fsync: has("fsync"),
         })
     }
@@ -201,18 +263,26 @@ mod tests {
         #[rustfmt::skip]
         let cases: &[(&str, &[LossRisk])] = &[
             ("", &[]),
-            ("aof_enabled=0 repl_backlog_active=0 save=60", &[NoCopy]),
-            ("aof_enabled=0 repl_backlog_active=0 local", &[NoLocalCopy]),
-            ("aof_enabled=0 repl_backlog_active=1 connected_slaves=0", &[]),
+            ("aof_enabled=0 repl_backlog_active=0 save=60", &[NoAof]),
+            ("aof_enabled=0 repl_backlog_active=1 connected_slaves=1 save=60", &[NoAof]),
+            ("aof_enabled=0 repl_backlog_active=1 save= trusted", &[NoAof]),
+            ("aof_enabled=0 repl_backlog_active=0 save= development", &[NoAofInDevelopment]),
+            ("aof_enabled=0 repl_backlog_active=0 development", &[NoAofInDevelopment]),
             ("aof_enabled=0 repl_backlog_active=0 connected_slaves=1", &[]),
-            ("aof_enabled=0 repl_backlog_active=0 connected_slaves=0", &[NoCopy]),
-            ("aof_enabled=0 repl_backlog_active=1 save=", &[NoPersistence]),
+            ("aof_enabled=0 repl_backlog_active=0 connected_slaves=0 trusted", &[NoCopy]),
+            ("aof_enabled=0 repl_backlog_active=1 connected_slaves=0 total_net_repl_input_bytes=0", &[NoCopy]),
+            ("aof_enabled=0 repl_backlog_active=1 connected_slaves=0 total_net_repl_input_bytes=9", &[]),
+            ("aof_enabled=0 repl_backlog_active=1 connected_slaves=0 trusted", &[]),
             ("aof_enabled=1 repl_backlog_active=0 save=", &[]),
             ("aof_enabled=0", &[]),
             ("repl_backlog_active=0", &[]),
-            ("maxmemory=1 maxmemory_policy=allkeys-lru local", &[EvictsAnyKey]),
+            ("maxmemory=1 maxmemory_policy=allkeys-lru development", &[EvictsAnyKey]),
             ("maxmemory=1 maxmemory_policy=optimistic-volatile", &[EvictsAnyKey]),
-            ("maxmemory=1 maxmemory_policy=volatile-ttl", &[EvictsExpiringKeys]),
+            ("maxmemory=1 maxmemory_policy=volatile-lru", &[EvictsExpiringKeys]),
+            ("maxmemory=1 maxmemory_policy=volatile-ttl", &[EvictsBusyKeys]),
+            ("unchecked aof_enabled=1", &[UncheckedReplay]),
+            ("unchecked", &[]),
+            ("no-wait development", &[DeniedWait]),
             ("maxmemory=1 maxmemory_policy=noeviction", &[]),
             ("maxmemory=1 maxmemory_policy=novel", &[]),
             ("maxmemory=0 maxmemory_policy=allkeys-lru", &[]),
@@ -236,17 +306,23 @@ mod tests {
     fn risk_refuses_only_the_writes_that_it_affects() {
         use WriteKind::*;
 
-        for (risk, expected) in [
-            (NoCopy, [true, true, false]),
-            (EvictsAnyKey, [true, true, false]),
-            (DeniedReplay, [true, true, false]),
-            (EvictsExpiringKeys, [false, true, false]),
-            (EarlyConfirmation, [false, false, true]),
-            (NoLocalCopy, [false; 3]),
-            (NoPersistence, [false; 3]),
-        ] {
-            let refused = [Messages, ExpiringKeys, Synced].map(|kind| risk.refuses(kind));
-            assert_eq!(refused, expected, "{risk:?}");
+        let cases: [(_, &[_]); _] = [
+            (NoAof, &[Messages, ExpiringKeys]),
+            (NoCopy, &[Messages, ExpiringKeys]),
+            (EvictsAnyKey, &[Messages, ExpiringKeys]),
+            (DeniedReplay, &[Messages, ExpiringKeys]),
+            (EvictsExpiringKeys, &[ExpiringKeys]),
+            (EvictsBusyKeys, &[ExpiringKeys, Replies]),
+            (DeniedWait, &[Replicated]),
+            (EarlyConfirmation, &[Synced]),
+            (NoAofInDevelopment, &[]),
+            (UncheckedReplay, &[]),
+        ];
+        for (risk, expected) in cases {
+            let refused = WriteKind::ALL
+                .into_iter()
+                .filter(|kind| risk.refuses(*kind));
+            assert_eq!(refused.collect::<Vec<_>>(), expected, "{risk:?}");
         }
     }
 }

@@ -13,7 +13,8 @@
 //! - `wakeups`: wakes the assignment tasks when members or leases change.
 //! - `setup_queue`: sets up new handles, in the background after an outage.
 //! - `counters`: per-topic metrics.
-//! - `durability_check`: refuses the writes that a server would lose, by the rules in `loss_risk`.
+//! - `durability_check`: refuses the writes that a server would lose, by the rules in `loss_risk` and
+//!   the facts from `server_settings`.
 
 mod barrier_connection;
 mod consumer_env;
@@ -27,6 +28,7 @@ mod memory_reading;
 mod registrations;
 mod replica_watch;
 mod reservations;
+mod server_settings;
 mod setup_queue;
 mod state_exchange;
 mod topic_watcher;
@@ -38,13 +40,15 @@ use std::{
     time::Duration,
 };
 
-#[cfg(feature = "admin")]
-pub(crate) use self::durability_check::read_aof_replay;
 pub use self::loss_risk::{AofReplay, LossFacts, LossRisk};
+#[cfg(feature = "testing")]
+pub(crate) use self::server_settings::PRIVATE_DIR_PREFIX;
+#[cfg(feature = "admin")]
+pub(crate) use self::server_settings::read_aof_replay;
 pub(crate) use self::{
     consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK, STOP_RETRY_DELAY},
     consumers::{ConsumerSet, ConsumerStatus, RunningConsumer},
-    durability_check::{AddressTest, DurabilityCheck},
+    durability_check::{AddressTest, DurabilityCheck, is_server_refusal},
     isolation::{Isolation, IsolationGuard, IsolationLock},
     loss_risk::WriteKind,
     reservations::{Reservation, Reservations},
@@ -299,6 +303,7 @@ impl Context {
             consumers: Arc::clone(&self.consumers),
             counters: counters.clone(),
             handle_pools: Arc::clone(&self.handle_pools),
+            durability: Arc::clone(&self.durability),
         });
     }
 

@@ -13,6 +13,7 @@ use std::{
 use super::{
     consumers::ConsumerSet,
     counters::TopicCounters,
+    durability_check::DurabilityCheck,
     registrations::restore_registrations,
     replica_watch::{check_name, find_replicas},
 };
@@ -49,7 +50,7 @@ const SURPLUS_REFRESHES: u32 = 120;
 /// How long one round works on a topic's latest messages. The next follows after the same time.
 const UPKEEP_TIME: Duration = Duration::from_millis(100);
 
-/// Detects new partitions, changed limits, lost messages, replayed dead letters and deleted topics, and runs the janitor.
+/// Detects new partitions, changed limits, unsafe servers, lost messages, replayed dead letters and deleted topics, and runs the janitor.
 pub(super) struct TopicWatcher {
     pub(super) topics: TopicStates<WatchState>,
     /// The server that health reports on while no topic is in use.
@@ -64,6 +65,7 @@ pub(super) struct TopicWatcher {
     pub(super) counters: TopicCounters,
     /// The connection pools of all handles. Each refresh closes their dead and surplus connections.
     pub(super) handle_pools: Arc<Mutex<Vec<Weak<Pool>>>>,
+    pub(super) durability: Arc<DurabilityCheck>,
 }
 
 #[derive(Default)]
@@ -121,6 +123,11 @@ impl Service for TopicWatcher {
         if has_topics || self.target.replica_sets().has_connections() {
             find_replicas(round, &self.target);
             check_name(round, &self.target);
+        }
+        if self.durability.refresh(round) {
+            for topic in self.topics.active().all() {
+                topic.limits.invalidate_encoders();
+            }
         }
         restore_registrations(round, &self.consumers);
         self.refresh_topics(round, checks_idle);

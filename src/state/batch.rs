@@ -230,8 +230,7 @@ impl BatchTransaction {
         let dial_timeout = target.options().add_turn_wait(timeout);
         let mut connection = target.with_history().connect(&name, None, dial_timeout)?;
         connection.time_only_silence();
-        let check = &context.durability;
-        check.check_early(target.slot(), &mut connection, Deadline::after(timeout))?;
+        context.durability.watch([target.slot()]);
 
         Ok(Self {
             connection,

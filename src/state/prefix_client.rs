@@ -49,8 +49,6 @@ impl SetUp for PrefixClient {
 
     fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
         let mut connection = self.connect(&mut Dialer::default(), deadline)?;
-        self.durability
-            .check_early(self.target.slot(), &mut connection, deadline)?;
         if !self.scripts.is_empty() {
             scripts::preload(&mut connection, &self.scripts, deadline)?;
         }
@@ -84,6 +82,7 @@ impl PrefixClient {
         let target = target.for_key(prefix.as_bytes());
         if target.tracks_replicas() {
             target.replica_sets().add_barrier_key(&prefix);
+            context.durability.watch([target.slot()]);
         }
 
         let client_name = client_name(&[kind, name, &context.pod]);
@@ -168,15 +167,17 @@ impl PrefixClient {
         })
     }
 
-    /// Fails if the server would lose keys with a TTL. Sends nothing once the server has passed.
+    /// Fails if the server or its failover would lose keys with a TTL. Sends nothing while the server has passed.
     pub(crate) fn check_expiring_keys(&self, deadline: Deadline) -> Result<()> {
-        let (kind, slot) = (WriteKind::ExpiringKeys, self.target.slot());
-        if self.durability.has_passed(kind, slot) {
-            return Ok(());
+        let slot = self.target.slot();
+        for kind in [WriteKind::ExpiringKeys, WriteKind::Replicated] {
+            if !self.durability.has_passed(kind, slot) {
+                self.request(Repeat::Always, deadline, |connection, by| {
+                    self.durability.require(kind, slot, connection, by)
+                })?;
+            }
         }
-        self.request(Repeat::Always, deadline, |connection, by| {
-            self.durability.require(kind, slot, connection, by)
-        })
+        Ok(())
     }
 
     pub(crate) fn request<T>(

@@ -104,18 +104,12 @@ impl Streams {
     ///
     /// # Servers that lose data
     ///
-    /// This call only warns about such a server, and consumers, readers and admin calls work on it. These writes fail
-    /// with [`ErrorKind::Config`](crate::ErrorKind::Config):
+    /// This call only warns about a server that has no AOF, evicts keys or refuses `WAIT`. Consumers, readers and admin
+    /// calls work on it, but [the writes that it would lose](crate::guide::production#refused-servers) fail with
+    /// [`ErrorKind::Config`](crate::ErrorKind::Config). A debug build only warns about a missing AOF on this machine.
     ///
-    /// | The server has | Refused |
-    /// |---|---|
-    /// | Neither an AOF nor a replica, unless it is on loopback or a Unix socket | Outboxes, event stores, other writes to topics without `drop_oldest`, and the next row |
-    /// | `maxmemory` and a `volatile-*` policy | Dedupe IDs, idempotency claims, and state with a `ttl` |
-    /// | `maxmemory` and a policy that evicts any key | As in the first row |
-    /// | An AOF that its default user cannot replay | As in the first row |
-    ///
-    /// To accept the loss, add `allowDataLoss=true` to the URL or connection string. Settings that cannot be read count
-    /// as safe. A refused call succeeds once the server is corrected. A server that has passed is not checked again.
+    /// To accept the loss, add `allowDataLoss=true` to the URL or connection string. The check is repeated every 5 s,
+    /// and a refused call succeeds once the server is corrected.
     ///
     /// # Errors
     ///

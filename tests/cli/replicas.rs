@@ -80,7 +80,15 @@ fn doctor_names_a_refused_command_of_the_wait() {
             &["publish", "orders", "--create", "--type", "T", "body"],
         );
         let warnings = output.err.matches("event=replicas_not_awaited").count();
-        let is_refused = matches!(expected, Some("WAIT" | "INFO"));
-        assert_eq!(warnings, usize::from(is_refused), "{rule}: {output:?}");
+        assert_eq!(
+            warnings,
+            usize::from(expected == Some("INFO")),
+            "{rule}: {output:?}"
+        );
+        assert_eq!(
+            output.status == 0,
+            expected != Some("WAIT"),
+            "{rule}: {output:?}"
+        );
     }
 }

@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     report::ReplicationReport,
-    set::{Refusal, RefusalLog, ReplicaSet, is_forbidden},
+    set::{Refusal, RefusalPolicy, ReplicaSet, is_forbidden},
 };
 use crate::{
     base::lock::Mutex,
@@ -29,12 +29,19 @@ type StartPolls = dyn Fn(&Arc<ReplicaSet>) + Send + Sync;
 pub(crate) struct ReplicaSets {
     /// The set of the latest connection is last. A set can have several addresses.
     known: Mutex<Vec<(Address, Arc<ReplicaSet>)>>,
-    refusal_log: Arc<RefusalLog>,
+    refusals: Arc<RefusalPolicy>,
     barrier_keys: Mutex<BTreeSet<String>>,
     start_polls: OnceLock<Box<StartPolls>>,
 }
 
 impl ReplicaSets {
+    pub(crate) fn new(allows_data_loss: bool) -> Self {
+        Self {
+            refusals: Arc::new(RefusalPolicy::new(allows_data_loss)),
+            ..Self::default()
+        }
+    }
+
     /// Sets the function that polls a set until it calls [`ReplicaSet::end_polls`]. Only the first call has an effect.
     pub(crate) fn poll_with(&self, start: impl Fn(&Arc<ReplicaSet>) + Send + Sync + 'static) {
         let _ = self.start_polls.set(Box::new(start));
@@ -89,8 +96,7 @@ impl ReplicaSets {
             if e.is_retryable() {
                 return Err(e.clone());
             }
-            self.refusal_log
-                .warn(Refusal::Info, &address.to_string(), e);
+            self.refusals.warn(Refusal::Info, &address.to_string(), e);
         }
         Ok(known)
     }
@@ -131,7 +137,7 @@ impl ReplicaSets {
             Some((_, set)) => Arc::clone(set),
             None => {
                 let server = address.to_string();
-                Arc::new(ReplicaSet::new(report, server, &self.refusal_log))
+                Arc::new(ReplicaSet::new(report, server, &self.refusals))
             }
         };
 

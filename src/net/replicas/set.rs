@@ -47,13 +47,25 @@ pub(crate) enum Refusal {
     Nodes,
 }
 
-/// Logs each [`Refusal`] once for a client.
+/// How a client treats each [`Refusal`].
 #[derive(Debug, Default)]
-pub(super) struct RefusalLog([AtomicBool; 4]);
+pub(super) struct RefusalPolicy {
+    /// Whether writes continue without `WAIT`.
+    allows_data_loss: bool,
+    is_logged: [AtomicBool; 4],
+}
 
-impl RefusalLog {
+impl RefusalPolicy {
+    pub(super) fn new(allows_data_loss: bool) -> Self {
+        Self {
+            allows_data_loss,
+            ..Self::default()
+        }
+    }
+
+    /// Logs each refusal once.
     pub(super) fn warn(&self, refusal: Refusal, server: &str, e: &Error) {
-        if self.0[refusal as usize].swap(true, Relaxed) {
+        if self.is_logged[refusal as usize].swap(true, Relaxed) {
             return;
         }
 
@@ -88,7 +100,7 @@ pub(crate) struct ReplicaSet {
     is_stalled: AtomicBool,
     has_accepted_wait: AtomicBool,
     has_unlogged_refusal: AtomicBool,
-    refusal_log: Arc<RefusalLog>,
+    refusals: Arc<RefusalPolicy>,
     state: Mutex<SetState>,
     pub(in crate::net) late_waits: LateWaits,
 }
@@ -107,7 +119,11 @@ struct SetState {
 }
 
 impl ReplicaSet {
-    pub(super) fn new(report: &ReplicationReport, server: String, log: &Arc<RefusalLog>) -> Self {
+    pub(super) fn new(
+        report: &ReplicationReport,
+        server: String,
+        refusals: &Arc<RefusalPolicy>,
+    ) -> Self {
         Self {
             run_id: report.run_id.clone(),
             server,
@@ -115,7 +131,7 @@ impl ReplicaSet {
             is_stalled: AtomicBool::new(false),
             has_accepted_wait: AtomicBool::new(false),
             has_unlogged_refusal: AtomicBool::new(false),
-            refusal_log: Arc::clone(log),
+            refusals: Arc::clone(refusals),
             state: Mutex::default(),
             late_waits: LateWaits::default(),
         }
@@ -256,8 +272,8 @@ impl ReplicaSet {
         }
     }
 
-    /// Returns the number of acknowledgements in the reply to a `WAIT`. If the server refuses the command, no replica is
-    /// required from then on. Call [`Self::log_refusal`] once no lock is held.
+    /// Returns the number of acknowledgements in the reply to a `WAIT`. If the server refuses the command and the
+    /// client allows data loss, no replica is required from then on. Call [`Self::log_refusal`] once no lock is held.
     #[inline]
     pub(crate) fn count_acknowledgements(&self, reply: Result<u64, Error>) -> Result<u64, Error> {
         match reply {
@@ -265,6 +281,7 @@ impl ReplicaSet {
                 self.has_accepted_wait.store(true, Relaxed);
                 self.on_wait_reply(count >= self.required().into());
             }
+            Err(_) if !self.refusals.allows_data_loss => {}
             // A proxy has its own words for a refusal, but also for the failure of its server.
             Err(e)
                 if is_forbidden(&e)
@@ -305,7 +322,7 @@ impl ReplicaSet {
     /// Logs a refusal, unless this client already has.
     #[cold]
     pub(crate) fn warn(&self, refusal: Refusal, e: &Error) {
-        self.refusal_log.warn(refusal, &self.server, e);
+        self.refusals.warn(refusal, &self.server, e);
     }
 
     /// Returns the command whose refusal has stopped the waits.

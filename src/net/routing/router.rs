@@ -63,6 +63,7 @@ impl Router {
     pub(super) fn new(options: ConnectOptions) -> Self {
         Self {
             credentials: options.provider.clone().map(CredentialsCache::new),
+            replicas: ReplicaSets::new(options.allows_data_loss),
             options,
             has_one_server: AtomicBool::new(false),
             detection_error: Mutex::default(),
@@ -70,7 +71,6 @@ impl Router {
             cluster: Arc::default(),
             cluster_monitor: OnceLock::new(),
             lane_queues: Mutex::default(),
-            replicas: ReplicaSets::default(),
             name: NamedServer::default(),
         }
     }

@@ -434,7 +434,7 @@ mod tests {
         let topics = Arc::new(ActiveTopics::unreachable());
         let context = PublishContext {
             durability: Arc::new(crate::services::DurabilityCheck::new(&target, "", |_| true)),
-            writes_state: false,
+            role: crate::config::AclRole::Publisher,
             scheduler: Arc::clone(&service),
             scheduler_token: "token".into(),
             target,

@@ -23,6 +23,7 @@ use crate::{
         recovery::{RoutedResult, SendResult, resolve},
         topic_connection::{Timeouts, TopicConnection},
     },
+    services::is_server_refusal,
 };
 
 /// Limits how long buffered messages wait after the server has recovered.
@@ -468,7 +469,8 @@ impl BatchSender {
             if e.kind() == ErrorKind::TopicFull || e.is_wrong_type() {
                 failed.insert(*partition);
             } else if e.is_node_failure()
-                || encoder.is_spread() && e.kind() == ErrorKind::NotDurable
+                || encoder.is_spread()
+                    && (e.kind() == ErrorKind::NotDurable || is_server_refusal(e))
             {
                 let node = encoder.target(*partition);
                 failed.extend(
@@ -618,6 +620,7 @@ fn is_permanent(e: &Error) -> bool {
     // These errors are not specific to a message and can be fixed while it waits. Interrupted
     // messages are kept so that `close` can return them.
     let is_external = matches!(e.kind(), ErrorKind::Connect | ErrorKind::Stopped)
+        || is_server_refusal(e)
         || matches!(
             e.server_error_kind(),
             Some(Auth | NoPermission | UnknownCommand | WrongType)

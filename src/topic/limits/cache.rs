@@ -110,6 +110,12 @@ impl LimitsCache {
         self.generation.load(Relaxed)
     }
 
+    /// Makes the topic's publishers rebuild their encoders. They see all earlier stores after an acquire fence.
+    pub(crate) fn invalidate_encoders(&self) {
+        self.generation
+            .fetch_add(1, std::sync::atomic::Ordering::Release);
+    }
+
     /// Returns the limits as of the last refresh. While trimming by length is suspended, `max_len` is the
     /// largest value Redis accepts. A `drop_oldest` topic has its [effective trim](RetentionLimits::effective_trim).
     pub(crate) fn current(&self) -> RetentionLimits {

@@ -1,8 +1,10 @@
 //! Writes that a server would lose are refused, and everything else keeps working.
 
+use std::time::Duration;
+
 use streamlane::{
     __private::open_as_remote,
-    config::TopicSettings,
+    config::{TopicSettings, Trim},
     publisher::DeliveryTime,
     state::{Command, KeyedState},
     testing::{Aof, PrivateServer},
@@ -15,6 +17,20 @@ const WAIVER: &str = "to accept the loss instead, add allowDataLoss=true to the 
 const ANY_KEY: &str = "allkeys-lru";
 const EXPIRING: &str = "volatile-lru";
 const SAFE: &str = "noeviction";
+const ENABLE_AOF: &str = "CONFIG SET appendonly yes";
+const REFRESH: Duration = ms(100);
+
+/// Opens a client that treats a server on TCP like one on another machine.
+fn remote(url: &str) -> Streams {
+    open_as_remote(settings(url, "t", 1).topic_refresh(REFRESH)).unwrap()
+}
+
+fn rejected_calls(server: &PrivateServer, command: &str) -> u64 {
+    let stats = command_text(server, &["INFO", "commandstats"]);
+    let (_, line) = stats.split_once(&format!("cmdstat_{command}:")).unwrap();
+    let (_, count) = line.split_once("rejected_calls=").unwrap();
+    count.split(',').next().unwrap().parse().unwrap()
+}
 
 fn set_policy(server: &PrivateServer, policy: &str) {
     let command = [
@@ -46,7 +62,7 @@ fn stopped_evicting_server() -> PrivateServer {
 }
 
 fn publish_one(streams: &Streams, topic: &str) -> Result<StreamId> {
-    streams.publisher(topic)?.publish("", "T", "")
+    streams.publisher(topic)?.publish("k", "T", "")
 }
 
 fn deduped(id: &str) -> Record<'_> {
@@ -140,15 +156,9 @@ fn backlog_can_be_rescued_from_a_refused_server() {
 
 #[test]
 fn safe_and_unreadable_servers_pass() {
-    let [primary, replica] = replicated_pair(PrivateServer::builder());
-    let remote = |url: String| open_as_remote(settings(&url, "t", 1)).unwrap();
-    publish_one(&remote(primary.tcp_url()), "t").unwrap();
-    promote(&replica);
-    publish_one(&remote(replica.tcp_url()), "t").unwrap();
-
     let server = server();
     run_command(&server, &["CONFIG", "SET", "maxmemory-policy", ANY_KEY]);
-    publish_one(&remote(server.url()), "t").unwrap();
+    publish_one(&remote(&server.url()), "t").unwrap();
     for host in ["127.0.0.1", "localhost"] {
         let url = format!("redis://{host}:{}", server.port());
         publish_one(&open(&url, "t", 1), "t").unwrap();
@@ -156,28 +166,198 @@ fn safe_and_unreadable_servers_pass() {
 
     set_policy(&server, ANY_KEY);
     run_command(&server, &["ACL", "SETUSER", "default", "-info"]);
-    publish_one(&remote(server.tcp_url()), "t").unwrap();
+    publish_one(&remote(&server.tcp_url()), "t").unwrap();
 }
 
 #[test]
-fn server_that_has_passed_is_never_refused() {
+fn replica_replaces_the_aof_only_where_config_is_denied() {
+    let [primary, replica] = replicated_pair(PrivateServer::builder().config("save 60 1"));
+    let publish = |server: &PrivateServer| publish_one(&remote(&server.tcp_url()), "t");
+    assert_refused(publish(&primary), ENABLE_AOF);
+
+    for server in [&primary, &replica] {
+        run_command(server, &["ACL", "SETUSER", "default", "-config"]);
+    }
+    let running = remote(&primary.tcp_url());
+    publish_one(&running, "t").unwrap();
+
+    promote(&replica);
+    publish(&replica).unwrap();
+
+    // A running client continues while the replica is replaced.
+    let checks = || rejected_calls(&primary, "config|get");
+    let before = checks();
+    wait_until("later checks", || checks() > before + 2);
+    wait_until("a publish", || publish_one(&running, "t").is_ok());
+}
+
+#[test]
+fn backup_is_no_replica() {
+    for (rule, is_refused) in [
+        ("", true),
+        ("user default on nopass ~* &* +@all -config", true),
+        // Managed services remove the command, and forbid such backups.
+        ("rename-command CONFIG \"\"", false),
+    ] {
+        let builder = PrivateServer::builder().tcp().config(rule);
+        let server = builder
+            .config("repl-diskless-sync-delay 0")
+            .start()
+            .unwrap();
+
+        // This is what `redis-cli --rdb` sends.
+        let mut backup = server.client().unwrap();
+        backup.command(&["REPLCONF", "rdb-only", "1"]).unwrap();
+        backup.send(&["SYNC"]).unwrap();
+        wait_until("the end of the backup", || {
+            let info = command_text(&server, &["INFO", "replication"]);
+            info.contains("repl_backlog_active:1") && info.contains("connected_slaves:0")
+        });
+
+        let result = publish_one(&remote(&server.tcp_url()), "t");
+        if is_refused {
+            assert_refused(result, ENABLE_AOF);
+        } else {
+            result.unwrap();
+        }
+    }
+}
+
+#[test]
+fn only_a_topic_that_accepts_losses_is_exempt() {
+    let claim_check = |topic: TopicSettings| topic.claim_check_above(1024);
+    let expiring = |topic| claim_check(topic).claim_check_ttl(HOUR);
+    let default = TopicSettings::default;
     let server = server();
-    let streams = open(&server.url(), "t", 1);
-    publish_one(&streams, "t").unwrap();
+
+    #[rustfmt::skip]
+    let rows = [
+        ("trimmed", ANY_KEY, dropping(), false),
+        ("table", ANY_KEY, dropping().keep_latest(true), true),
+        ("untrimmed", ANY_KEY, dropping().trim(Trim::None), true),
+        ("table", EXPIRING, dropping().keep_latest(true), false),
+        ("bodies", EXPIRING, claim_check(default()), false),
+        ("expiring", EXPIRING, expiring(default()), true),
+        ("trimmed-expiring", EXPIRING, expiring(dropping()), false),
+    ];
+    for (name, policy, topic, is_refused) in rows {
+        set_policy(&server, policy);
+        let result = publish_one(&open_with_topic(&server.url(), name, topic), name);
+        assert_eq!(result.is_err(), is_refused, "{name}, {policy}: {result:?}");
+        if is_refused {
+            assert_refused(result, SAFE);
+        }
+    }
+
+    // Only the stored metadata has `keep_latest`.
+    set_policy(&server, ANY_KEY);
+    let streams = Streams::connect(server.url()).unwrap();
+    assert_refused(publish_one(&streams, "table"), SAFE);
+}
+
+#[test]
+fn requester_is_refused_if_the_policy_evicts_replies_in_use() {
+    for (policy, is_refused) in [
+        (EXPIRING, false),
+        ("volatile-ttl", true),
+        ("volatile-random", true),
+    ] {
+        let server = server_with_policy(policy);
+        let streams = open(&server.url(), "t", 1);
+        publish_one(&streams, "t").unwrap();
+
+        let requester = streams.requester("t").map(drop);
+        assert_eq!(requester.is_err(), is_refused, "{policy}");
+        if is_refused {
+            assert_refused(requester, SAFE);
+        }
+    }
+}
+
+#[test]
+fn running_writers_are_refused_until_a_later_change_is_corrected() {
+    let aof = || PrivateServer::builder().tcp().aof(Aof::EverySecond);
+    for [setting, lossy, safe] in [
+        ["maxmemory-policy", ANY_KEY, SAFE],
+        ["appendonly", "no", "yes"],
+    ] {
+        let server = aof().config("maxmemory 1gb").start().unwrap();
+        let streams = remote(&server.tcp_url());
+        let mut apis = publish_apis(&streams, "t");
+        apis.retain(|(name, _)| *name != "buffered");
+        let mut buffered = streams.buffered("t").unwrap();
+        let claims = streams.idempotency("s").unwrap();
+        let attempts = || {
+            let results = apis
+                .iter()
+                .map(|(_, publish)| publish(TestMessage::default()).map(drop));
+            let claim = claims.try_begin("a", HOUR).map(drop);
+            results.chain([claim]).collect::<Vec<_>>()
+        };
+        attempts().into_iter().for_each(Result::unwrap);
+
+        run_command(&server, &["CONFIG", "SET", setting, lossy]);
+        wait_until("the refusal", || apis[0].1(TestMessage::default()).is_err());
+        let stored = stream_len(&server, "t", 0);
+        buffered.enqueue(&Record::new("T", "")).unwrap();
+
+        // Refused calls share a connection.
+        let connection_count = || {
+            server
+                .client()
+                .unwrap()
+                .command(&["CLIENT", "ID"])
+                .unwrap()
+                .int()
+                .unwrap()
+        };
+        let before = connection_count();
+        for result in (0..20).flat_map(|_| attempts()) {
+            assert_refused(result, &format!("CONFIG SET {setting} {safe}"));
+        }
+        assert!(connection_count() - before < 20);
+        assert_eq!(stream_len(&server, "t", 0), stored);
+        wait_until("health to show it", || {
+            streams.health().status != health::Status::Healthy
+        });
+
+        run_command(&server, &["CONFIG", "SET", setting, safe]);
+        buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
+        assert_eq!(stream_len(&server, "t", 0), stored + 1);
+        attempts().into_iter().for_each(Result::unwrap);
+    }
+}
+
+#[test]
+fn later_change_is_noticed_without_a_topic_and_ignored_with_the_waiver() {
+    let server = server();
+    let waiver = format!("{}?allowDataLoss=true", server.tcp_url());
+    let accepting = remote(&waiver).publisher("t").unwrap();
+    let claims = remote(&server.url()).idempotency("s").unwrap();
+    claims.try_begin("a", HOUR).unwrap();
 
     set_policy(&server, ANY_KEY);
-    run_command(&server, &["CLIENT", "KILL", "TYPE", "normal"]);
-    for (name, publish) in publish_apis(&streams, "another") {
-        publish(TestMessage::default()).expect(name);
-    }
-    assert!(
-        streams
-            .idempotency("s")
-            .unwrap()
-            .try_begin("a", HOUR)
-            .unwrap()
-    );
-    assert_refused(publish_one(&open(&server.url(), "t", 1), "t"), SAFE);
+    wait_until("the refusal", || claims.try_begin("a", HOUR).is_err());
+    assert_refused(claims.try_begin("a", HOUR), SAFE);
+    accepting.publish("", "T", "").unwrap();
+}
+
+#[test]
+fn promoted_replica_is_checked() {
+    let [primary, replica] = replicated_pair(PrivateServer::builder());
+    set_policy(&replica, ANY_KEY);
+    let settings = settings(&host_list([&primary, &replica]), "t", 1);
+    let streams = Streams::open(settings.topic_refresh(REFRESH)).unwrap();
+    let publisher = streams.publisher("t").unwrap();
+    publisher.publish("", "T", "").unwrap();
+
+    primary.kill();
+    promote(&replica);
+    wait_until("the refusal", || {
+        let result = publisher.publish("", "T", "");
+        result.is_err_and(|e| e.kind() == ErrorKind::Config)
+    });
+    assert_refused(publisher.publish("", "T", ""), SAFE);
 }
 
 #[test]
@@ -357,7 +537,14 @@ fn cluster_node_that_was_down_is_checked_before_its_first_write() {
     });
     assert_eq!(command_int(away, &["XLEN", &key(partition)]), stored);
 
+    // The other node's partitions continue.
+    let other = (0..8).find(|p| !is_away(p)).unwrap();
+    let receipt = buffered.enqueue_tracked(&Record::new("T", "").partition(other));
+    receipt.unwrap().wait(WAIT_TIMEOUT).unwrap();
+
     set_policy(away, SAFE);
+    buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
+    assert_eq!(command_int(away, &["XLEN", &key(partition)]), stored + 1);
     publisher.send(&record).unwrap();
 }
 
@@ -376,21 +563,6 @@ fn outbox_is_refused_although_a_publisher_has_set_up_its_topic() {
         .key(outbox.state_key("a").unwrap())
         .arg("1");
     assert_refused(outbox.transaction().command(set).commit(), SAFE);
-}
-
-#[test]
-fn handles_on_every_cluster_node_outlast_a_later_change() {
-    let cluster = PrivateCluster::start(2, 0).unwrap();
-    let names = ["a", "b", "c", "d"];
-    let for_claims = open(&cluster.url(), "t", 1);
-    let claims = names.map(|name| for_claims.idempotency(name).unwrap());
-
-    for node in cluster.nodes() {
-        set_policy(node, EXPIRING);
-    }
-    for claims in claims {
-        assert!(claims.try_begin("id", HOUR).unwrap());
-    }
 }
 
 #[test]

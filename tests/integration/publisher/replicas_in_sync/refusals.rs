@@ -1,6 +1,6 @@
-//! Publishing continues if the server refuses a command of the wait.
+//! What publishers do if the server refuses a command of the wait.
 
-use streamlane::{testing::PrivateServer, *};
+use streamlane::{config::BufferedPublisherSettings, testing::PrivateServer, *};
 
 use super::{TOPIC, fixtures::*, writes::*};
 use crate::support::{replication::Replicated, *};
@@ -21,6 +21,11 @@ fn restricted_settings(servers: [&PrivateServer; 2], rule: &str) -> Settings {
     settings.username(USER).url_option("password", USER)
 }
 
+/// Like [`restricted_settings`], for a client that continues without `WAIT`.
+fn accepting_settings(servers: [&PrivateServer; 2], rule: &str) -> Settings {
+    restricted_settings(servers, rule).url_option("allowDataLoss", "true")
+}
+
 fn refusal_warnings(primary: &PrivateServer) -> Vec<String> {
     let port = primary.port();
     wait_for_log(&[&format!(
@@ -32,7 +37,11 @@ fn refusal_warnings(primary: &PrivateServer) -> Vec<String> {
 fn assert_refusal_is_tolerated(servers: [&PrivateServer; 2], rule: &str, command: &str) {
     let [primary, replica] = servers;
     let prepared = Prepared::store(&primary.tcp_url());
-    let streams = Streams::open(restricted_settings(servers, rule)).unwrap();
+    let settings = match command {
+        "WAIT" => accepting_settings(servers, rule),
+        _ => restricted_settings(servers, rule),
+    };
+    let streams = Streams::open(settings).unwrap();
     let _publisher = streams.publisher(TOPIC).unwrap();
     if command != "INFO" {
         wait_for_in_sync(&streams, &[1]);
@@ -77,7 +86,7 @@ fn deny_on_cluster(command: &str) {
 }
 
 #[test]
-fn denied_wait_is_tolerated() {
+fn denied_wait_is_tolerated_with_the_waiver() {
     deny_on_standalone("WAIT");
 }
 
@@ -92,7 +101,7 @@ fn denied_set_is_tolerated() {
 }
 
 #[test]
-fn denied_wait_is_tolerated_in_a_cluster() {
+fn denied_wait_is_tolerated_with_the_waiver_in_a_cluster() {
     deny_on_cluster("WAIT");
 }
 
@@ -102,9 +111,80 @@ fn denied_set_is_tolerated_in_a_cluster() {
 }
 
 #[test]
-fn unknown_wait_is_tolerated() {
+fn unknown_wait_is_tolerated_with_the_waiver() {
     let pair = Replicated::start_with(|server| server.config("rename-command WAIT \"\""));
     assert_refusal_is_tolerated([&pair.primary, &pair.replica], "+@all", "WAIT");
+}
+
+#[test]
+fn writers_are_refused_without_wait_unless_their_topic_opts_out() {
+    let denied = Replicated::start();
+    let unknown = Replicated::start_with(|server| server.config("rename-command WAIT \"\""));
+    let cluster = replicated_cluster(PrivateServer::builder(), 1);
+    for (servers, rule) in [
+        ([&denied.primary, &denied.replica], "-wait"),
+        ([&unknown.primary, &unknown.replica], "+@all"),
+        ([&cluster.nodes()[0], &cluster.nodes()[1]], "-wait"),
+    ] {
+        let settings = restricted_settings(servers, rule);
+        let streams = Streams::open(settings.clone()).unwrap();
+        for result in [
+            streams.publisher(TOPIC).map(drop),
+            streams.buffered(TOPIC).map(drop),
+            streams.outbox(TOPIC).map(drop),
+            streams.forwarder(TOPIC).map(drop),
+            streams.requester(TOPIC).map(drop),
+            streams
+                .idempotency("s")
+                .unwrap()
+                .try_begin("a", HOUR)
+                .map(drop),
+        ] {
+            let e = assert_publish_fails(result, ErrorKind::Config, Outcome::NotApplied);
+            assert!(e.to_string().contains("wait_for_replicas = 0"), "{e}");
+        }
+
+        let topic = settings.topic(TOPIC).wait_for_replicas(0);
+        let streams = Streams::open(settings.with_topic(TOPIC, topic)).unwrap();
+        for (name, publish) in publish_apis(&streams, TOPIC) {
+            publish(TestMessage::default()).expect(name);
+        }
+    }
+}
+
+#[test]
+fn lone_server_needs_no_wait() {
+    let server = server();
+    let streams = Streams::open(restricted_settings([&server; 2], "-wait")).unwrap();
+    for (name, publish) in publish_apis(&streams, TOPIC) {
+        publish(TestMessage::default()).expect(name);
+    }
+}
+
+#[test]
+fn no_write_is_acknowledged_after_wait_is_revoked() {
+    let pair = Replicated::start();
+    let cluster = replicated_cluster(PrivateServer::builder(), 1);
+    let nodes = cluster.nodes();
+    for servers in [[&pair.primary, &pair.replica], [&nodes[0], &nodes[1]]] {
+        let prepared = Prepared::store(&servers[0].tcp_url());
+        let buffered = BufferedPublisherSettings::default().delivery_timeout(FAILING_TIMEOUT);
+        let settings = restricted_settings(servers, "+@all").topic_refresh(HOUR);
+        let settings = settings.with_buffered_publisher(TOPIC, buffered);
+        let (streams, publisher) =
+            open_in_sync(servers[0], settings.publish_timeout(FAILING_TIMEOUT));
+        let writes = all_writes(&streams, &prepared);
+
+        run_command(servers[0], &["ACL", "SETUSER", USER, "-wait"]);
+        for (name, call) in &writes {
+            assert!(call().is_err(), "{name}");
+        }
+        let e = publisher.publish("", "T", "").unwrap_err();
+        assert_eq!(e.kind(), ErrorKind::NotDurable, "{e}");
+
+        run_command(servers[0], &["ACL", "SETUSER", USER, "+wait"]);
+        wait_until("a publish", || publisher.publish("", "T", "").is_ok());
+    }
 }
 
 /// Each API has its own client, because only the first `WAIT` of a client meets the refusal.
@@ -117,7 +197,7 @@ fn every_write_can_be_the_first_to_meet_a_denied_wait() {
         let url = servers[0].tcp_url();
         let prepared = Prepared::store(&url);
         let count = all_writes(&open_without_waits(&url), &prepared).len();
-        let settings = restricted_settings(servers, "-wait");
+        let settings = accepting_settings(servers, "-wait");
         wait_for_acknowledgement(servers[0]);
 
         for index in 0..count {
@@ -133,7 +213,7 @@ fn every_write_can_be_the_first_to_meet_a_denied_wait() {
 #[test]
 fn waiting_resumes_after_wait_is_granted() {
     let pair = Replicated::start();
-    let settings = restricted_settings([&pair.primary, &pair.replica], "-wait");
+    let settings = accepting_settings([&pair.primary, &pair.replica], "-wait");
     let (_streams, publisher) = open_in_sync(&pair.primary, settings);
     publisher.publish("", "T", "").unwrap();
     refusal_warnings(&pair.primary);

@@ -93,17 +93,18 @@ fn checks_persistence_settings() {
 
 #[test]
 fn refusals_are_errors_with_a_remedy_that_needs_no_config() {
-    for (aof, backlog, is_local, waits_for_fsync, expected) in [
+    for (aof, replicas, is_local, waits_for_fsync, expected) in [
         ("0", "0", false, false, Error),
-        ("0", "0", true, false, Warn),
-        ("0", "1", false, false, Fine),
+        ("0", "0", true, false, Error),
+        ("0", "1", false, false, Unknown),
         ("1", "0", false, false, Fine),
         ("1", "0", true, true, Error),
     ] {
         let info = [
             ("valkey_version", "9.1.2"),
             ("aof_enabled", aof),
-            ("repl_backlog_active", backlog),
+            ("repl_backlog_active", "1"),
+            ("connected_slaves", replicas),
         ];
         let facts = ServerFacts {
             is_local,
@@ -116,7 +117,7 @@ fn refusals_are_errors_with_a_remedy_that_needs_no_config() {
         assert!(
             found
                 .fix
-                .is_none_or(|fix| fix.contains("where CONFIG is disabled"))
+                .is_none_or(|fix| fix.contains("where CONFIG is disabled") || expected != Error)
         );
     }
 }
