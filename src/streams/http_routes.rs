@@ -1,10 +1,9 @@
 //! Routes of the HTTP endpoint.
+//!
+//! A response has only names, numbers and enums. Free text can contain the application's data, and the peer's address
+//! does not identify the reader, because a proxy on the same host can forward any request.
 
-use std::{
-    net::{IpAddr, ToSocketAddrs},
-    sync::Arc,
-    time::Duration,
-};
+use std::{net::ToSocketAddrs, sync::Arc, time::Duration};
 
 use serde_json::{Value, json};
 
@@ -44,9 +43,8 @@ impl Streams {
     ///   values of [`PartitionStatus`]. In particular, `oldest_age_ms` is the estimate in
     ///   [`PartitionStatus::lag`].
     ///
-    /// Only a peer on loopback gets descriptions, because they can quote a handler's error, a panic or a message. Any
-    /// other peer gets the same status code with only the status and the cause, and `null` for `description` and `reason`
-    /// in `/status`. A proxy on the same host or in the same pod counts as a peer on loopback.
+    /// No response has the description of a problem, because that can quote a handler's error, a panic or a message.
+    /// The probes return the status and the cause. Read the description in the log, or from [`health`](Self::health).
     ///
     /// There is no authentication, and every peer can read the names of topics, consumers, instances, servers and error
     /// types, so bind to a loopback or pod address. Up to 32 clients are served concurrently, for at most 5 s each; a
@@ -71,71 +69,41 @@ impl Streams {
     /// Fails if the address cannot be bound or the thread cannot be spawned.
     pub fn serve_http(&self, addr: impl ToSocketAddrs) -> Result<HttpServer> {
         let weak = self.downgrade();
-        HttpServer::start(addr, Arc::new(move |path, peer| route(&weak, path, peer)))
+        HttpServer::start(addr, Arc::new(move |path| route(&weak, path)))
     }
 }
 
-/// What a peer may read.
-#[derive(Clone, Copy, PartialEq)]
-enum Detail {
-    /// Names, numbers and enums.
-    Causes,
-    /// Also free text, which can contain the application's data.
-    Descriptions,
-}
-
-impl Detail {
-    fn for_peer(peer: IpAddr) -> Self {
-        // A listener on `[::]` reports an IPv4 peer as a mapped address.
-        if peer.to_canonical().is_loopback() {
-            Self::Descriptions
-        } else {
-            Self::Causes
-        }
-    }
-
-    /// Returns `text` if the peer may read it. All free text in a response must pass through here.
-    fn reveal<T>(self, text: T) -> Option<T> {
-        (self == Self::Descriptions).then_some(text)
-    }
-}
-
-fn route(weak: &WeakStreams, path: &str, peer: IpAddr) -> HttpResponse {
-    let render: fn(&Streams, Detail) -> HttpResponse = match path {
-        "/" => |_, _| HttpResponse::text(HttpResponse::OK, INDEX),
-        "/metrics" => |s, _| HttpResponse::ok(METRICS, s.metrics().to_prometheus()),
-        "/healthz" => |s, detail| liveness(&s.health(), detail),
-        "/readyz" => |s, detail| readiness(&s.health(), detail),
-        "/status" => {
-            |s, detail| HttpResponse::ok(JSON, escape_json(&format!("{:#}\n", status(s, detail))))
-        }
+fn route(weak: &WeakStreams, path: &str) -> HttpResponse {
+    let render: fn(&Streams) -> HttpResponse = match path {
+        "/" => |_| HttpResponse::text(HttpResponse::OK, INDEX),
+        "/metrics" => |s| HttpResponse::ok(METRICS, s.metrics().to_prometheus()),
+        "/healthz" => |s| liveness(&s.health()),
+        "/readyz" => |s| readiness(&s.health()),
+        "/status" => |s| HttpResponse::ok(JSON, escape_json(&format!("{:#}\n", status(s)))),
         _ => return HttpResponse::text(HttpResponse::NOT_FOUND, "not found\n"),
     };
 
     match weak.upgrade() {
-        Some(streams) => render(&streams, Detail::for_peer(peer)),
+        Some(streams) => render(&streams),
         None => HttpResponse::text(HttpResponse::UNAVAILABLE, "stopped\n"),
     }
 }
 
-fn liveness(health: &Health, detail: Detail) -> HttpResponse {
+fn liveness(health: &Health) -> HttpResponse {
     if health.is_live() {
         return HttpResponse::text(HttpResponse::OK, "alive\n");
     }
-    let failures = detail.reveal(health.liveness_failures.join("\n"));
-    let text = failures.unwrap_or_else(|| format!("needs a restart: {}", summary(health)));
-    HttpResponse::text(HttpResponse::UNAVAILABLE, text + "\n")
+    let text = format!("needs a restart: {}\n", summary(health));
+    HttpResponse::text(HttpResponse::UNAVAILABLE, text)
 }
 
-fn readiness(health: &Health, detail: Detail) -> HttpResponse {
+fn readiness(health: &Health) -> HttpResponse {
     let status = if health.is_ready() {
         HttpResponse::OK
     } else {
         HttpResponse::UNAVAILABLE
     };
-    let description = detail.reveal(health.to_string());
-    let text = description.unwrap_or_else(|| summary(health));
-    HttpResponse::text(status, text + "\n")
+    HttpResponse::text(status, summary(health) + "\n")
 }
 
 /// Formats `health` without its description.
@@ -146,16 +114,12 @@ fn summary(health: &Health) -> String {
     }
 }
 
-fn status(streams: &Streams, detail: Detail) -> Value {
+fn status(streams: &Streams) -> Value {
     let health = streams.health();
     let partitions = streams.partitions();
     let mut status = json!({
-        "health": {
-            "status": health.status,
-            "cause": health.cause,
-            "description": detail.reveal(&health.description),
-        },
-        "partitions": partitions.iter().map(|p| partition(p, detail)).collect::<Vec<_>>(),
+        "health": { "status": health.status, "cause": health.cause },
+        "partitions": partitions.iter().map(partition).collect::<Vec<_>>(),
         "ownership": streams.ownership().iter().map(ownership).collect::<Vec<_>>(),
         "replicas": health.replicas,
         "published": streams.publish_stats(),
@@ -171,14 +135,13 @@ fn ms(time: Option<Duration>) -> Value {
 }
 
 /// Unknown values are `null`.
-fn partition(p: &PartitionStatus, detail: Detail) -> Value {
+fn partition(p: &PartitionStatus) -> Value {
     json!({
         "topic": &*p.topic,
         "consumer": &*p.consumer,
         "partition": p.partition.partition().map_or(json!("retry"), Value::from),
         "lane_state": format!("{:?}", p.state),
         "cause": diagnose(p).first().map_or(Cause::Healthy, |problem| problem.cause),
-        "reason": detail.reveal(&p.reason),
         "in_state_ms": ms(Some(p.in_state)),
         "position": (p.position.id != StreamId::MIN).then(|| p.position.id.to_string()),
         "tail": p.tail.filter(|id| *id != StreamId::MIN).map(|id| id.to_string()),
@@ -214,86 +177,4 @@ fn ownership(o: &Ownership) -> Value {
         "members": o.members,
         "unowned_for_ms": ms(o.unowned_for),
     })
-}
-
-#[cfg(test)]
-#[cfg(feature = "testing")]
-mod tests {
-    use super::*;
-    use crate::{
-        HandlerResult, Message, Settings,
-        config::{OnError, TopicSettings},
-        health::{HealthContext, evaluate},
-        testing::{PrivateServer, eventually},
-    };
-
-    const SECRET: &str = "ann@example.com";
-
-    #[test]
-    fn only_a_peer_on_loopback_reads_the_text_of_a_failure() {
-        let handlers: [fn(&Message<'_>) -> HandlerResult; 3] = [
-            |_| Err(SECRET.into()),
-            |_| panic!("{SECRET}"),
-            |message| Err(String::from_utf8_lossy(message.body()).into_owned().into()),
-        ];
-        let server = PrivateServer::start().unwrap();
-        for (n, handler) in handlers.into_iter().enumerate() {
-            let topic = format!("t{n}");
-            let settings = Settings::default().url(server.url());
-            let settings = settings.with_topic(&topic, TopicSettings::default().partitions(1));
-            let streams = Streams::open(settings).unwrap();
-            let publisher = streams.publisher(&topic).unwrap();
-            publisher.publish(SECRET, SECRET, SECRET).unwrap();
-            let consumer = streams
-                .consumer(&topic)
-                .name("c")
-                .on_error(OnError::StopPartition);
-            let _consumer = consumer.handler(handler).start().unwrap();
-            let has_stopped = || streams.health().cause == Cause::Stopped;
-            assert!(eventually(Duration::from_mins(1), has_stopped));
-
-            for (peer, is_local) in [
-                ("127.0.0.1", true),
-                ("::1", true),
-                ("::ffff:127.0.0.1", true),
-                ("192.0.2.1", false),
-                ("::ffff:192.0.2.1", false),
-                ("2001:db8::1", false),
-            ] {
-                let get = |path| text(&route(&streams.downgrade(), path, peer.parse().unwrap()));
-                for path in ["/readyz", "/status"] {
-                    let response = get(path);
-                    assert_eq!(response.contains(SECRET), is_local, "{peer}: {response}");
-                    assert!(response.contains("Unhealthy") && response.contains("stopped"));
-                }
-                for path in ["/healthz", "/metrics"] {
-                    assert!(!get(path).contains(SECRET), "{peer} {path}");
-                }
-            }
-        }
-    }
-
-    #[test]
-    fn failed_probes_keep_their_status_code_without_descriptions() {
-        let context = HealthContext {
-            connection_error: Some(SECRET.into()),
-            liveness_failures: vec![SECRET.into()],
-            ..HealthContext::default()
-        };
-        let health = evaluate(&[], &context);
-        for probe in [liveness, readiness] {
-            assert!(text(&probe(&health, Detail::Descriptions)).contains(SECRET));
-            let response = text(&probe(&health, Detail::Causes));
-            assert!(response.starts_with("HTTP/1.1 503"), "{response}");
-            assert!(
-                response.ends_with("Unhealthy (unreachable)\n"),
-                "{response}"
-            );
-            assert!(!response.contains(SECRET), "{response}");
-        }
-    }
-
-    fn text(response: &HttpResponse) -> String {
-        String::from_utf8(response.encode(true)).unwrap()
-    }
 }

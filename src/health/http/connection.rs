@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, Read, Write},
-    net::{IpAddr, Shutdown, TcpStream},
+    net::{Shutdown, TcpStream},
     time::Instant,
 };
 
@@ -19,7 +19,6 @@ const MAX_DRAIN_BYTES: usize = 64 * 1024;
 /// A non-blocking client connection.
 pub(super) struct HttpConnection {
     stream: TcpStream,
-    peer: IpAddr,
     deadline: Instant,
     state: HttpState,
 }
@@ -35,17 +34,12 @@ enum HttpState {
 }
 
 impl HttpConnection {
-    pub(super) fn new(stream: TcpStream, peer: IpAddr, deadline: Instant) -> Self {
+    pub(super) fn new(stream: TcpStream, deadline: Instant) -> Self {
         Self {
             stream,
-            peer,
             deadline,
             state: HttpState::Reading(Vec::new()),
         }
-    }
-
-    pub(super) fn peer(&self) -> IpAddr {
-        self.peer
     }
 
     pub(super) fn deadline(&self) -> Instant {

@@ -8,7 +8,7 @@ mod response;
 
 use std::{
     io,
-    net::{IpAddr, Shutdown, SocketAddr, TcpListener, ToSocketAddrs},
+    net::{Shutdown, SocketAddr, TcpListener, ToSocketAddrs},
     os::unix::net::UnixStream,
     sync::Arc,
     thread::JoinHandle,
@@ -41,7 +41,7 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Returns the response for a path. Must not contact Redis.
-type Routes = dyn Fn(&str, IpAddr) -> HttpResponse + Send + Sync;
+type Routes = dyn Fn(&str) -> HttpResponse + Send + Sync;
 
 /// An HTTP server for metrics and health, created by
 /// [`Streams::serve_http`](crate::Streams::serve_http).
@@ -157,8 +157,7 @@ impl HttpLoop {
                 if !is_ready {
                     return true;
                 }
-                let peer = client.peer();
-                client.step(|path| route(routes, path, peer))
+                client.step(|path| route(routes, path))
             });
 
             backoff_until = match self.accept(now) {
@@ -198,8 +197,8 @@ impl HttpLoop {
 
     fn accept(&mut self, now: Instant) -> io::Result<()> {
         for _ in 0..MAX_CLIENTS {
-            let (stream, peer) = match self.listener.accept() {
-                Ok(accepted) => accepted,
+            let stream = match self.listener.accept() {
+                Ok((stream, _)) => stream,
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 // The client disconnected before it was accepted.
                 Err(e) if e.kind() == io::ErrorKind::ConnectionAborted => continue,
@@ -213,7 +212,7 @@ impl HttpLoop {
             }
 
             self.clients
-                .push(HttpConnection::new(stream, peer.ip(), now + CLIENT_TIMEOUT));
+                .push(HttpConnection::new(stream, now + CLIENT_TIMEOUT));
         }
 
         Ok(())
@@ -228,8 +227,8 @@ impl Drop for HttpLoop {
 }
 
 /// Renders a response, turning a panic into a 503.
-fn route(routes: &Routes, path: &str, peer: IpAddr) -> HttpResponse {
-    unwind::catch(|| routes(path, peer)).unwrap_or_else(|_| {
+fn route(routes: &Routes, path: &str) -> HttpResponse {
+    unwind::catch(|| routes(path)).unwrap_or_else(|_| {
         let body = "internal error: panic while rendering the response\n";
         HttpResponse::text(HttpResponse::UNAVAILABLE, body)
     })

@@ -6,9 +6,7 @@ use std::{
 
 use super::{connection::respond, *};
 
-const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
-
-fn test_routes(path: &str, _: IpAddr) -> HttpResponse {
+fn test_routes(path: &str) -> HttpResponse {
     match path {
         "/fine" => HttpResponse::text(HttpResponse::OK, "fine\n"),
         "/unavailable" => HttpResponse::text(HttpResponse::UNAVAILABLE, ""),
@@ -19,7 +17,7 @@ fn test_routes(path: &str, _: IpAddr) -> HttpResponse {
 }
 
 fn status(request: &str) -> Option<String> {
-    let response = respond(request.as_bytes(), &|path| route(&test_routes, path, PEER))?;
+    let response = respond(request.as_bytes(), &|path| route(&test_routes, path))?;
     let text = String::from_utf8(response).unwrap();
     let (head, body) = text.split_once("\r\n\r\n").unwrap();
     let length = head.split("Content-Length: ").nth(1).unwrap();
@@ -57,7 +55,7 @@ fn requests_get_expected_status_codes() {
         assert_eq!(status(request).as_deref(), expected, "{request:.60}");
     }
 
-    let junk = respond(b"\xff\xfe\n\n", &|path| route(&test_routes, path, PEER)).unwrap();
+    let junk = respond(b"\xff\xfe\n\n", &|path| route(&test_routes, path)).unwrap();
     assert!(junk.starts_with(b"HTTP/1.1 400"));
 }
 

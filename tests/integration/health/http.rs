@@ -10,7 +10,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use streamlane::{config::ConsumerSettings, consumer::LaneState, health::HttpServer, *};
+use streamlane::{
+    config::{ConsumerSettings, OnError},
+    consumer::LaneState,
+    health::HttpServer,
+    *,
+};
 
 use crate::support::*;
 
@@ -88,6 +93,44 @@ fn endpoints_are_served_until_dropped() {
 }
 
 #[test]
+fn no_route_serves_the_text_of_a_failure() {
+    type Handler = fn(&Message<'_>) -> HandlerResult;
+    const SECRET: &str = "ann@example.com";
+    let fails: Handler = |_| Err(SECRET.into());
+    let panics: Handler = |_| panic!("{SECRET}");
+    let quotes: Handler = |m| Err(String::from_utf8_lossy(m.body()).into_owned().into());
+    let blocks: Handler = |_| Err(SECRET).or_block();
+
+    let server = server();
+    for (topic, handler, on_error, liveness, cause) in [
+        ("h-fails", fails, OnError::StopPartition, 200, "stopped"),
+        ("h-panics", panics, OnError::StopPartition, 200, "stopped"),
+        ("h-quotes", quotes, OnError::StopPartition, 200, "stopped"),
+        ("h-blocks", blocks, OnError::StopPartition, 200, "blocked"),
+        ("h-ends", fails, OnError::Fail, 503, "stopped"),
+    ] {
+        let streams = open(&server.url(), topic, 1);
+        let http = streams.serve_http("127.0.0.1:0").unwrap();
+        let publisher = streams.publisher(topic).unwrap();
+        publisher.publish(SECRET, SECRET, SECRET).unwrap();
+        let consumer = streams.consumer(topic).name("c").on_error(on_error);
+        let _consumer = consumer.handler(handler).start().unwrap();
+
+        let addr = http.addr();
+        wait_until(topic, || {
+            streams.health().description.contains(SECRET)
+                && get(addr, "/healthz").0 == liveness
+                && get(addr, "/readyz").1.contains(cause)
+                && json(addr)["health"]["cause"] == cause
+        });
+        for path in ["/", "/healthz", "/readyz", "/metrics", "/status"] {
+            let (_, body) = get(addr, path);
+            assert!(!body.contains(SECRET), "{topic} {path}: {body}");
+        }
+    }
+}
+
+#[test]
 fn probes_report_panicking_lanes_and_stalled_handlers() {
     let server = server();
     let topic = "h-wedged";
@@ -124,9 +167,9 @@ fn probes_report_panicking_lanes_and_stalled_handlers() {
     }
 
     wait_until("/readyz to report the panic", || {
-        let (status, response) = get(addr, "/readyz");
+        let health = streams.health().to_string();
         let reason = ["h-wedged[0]/c", "the lane panicked: no such core"];
-        status == 503 && reason.iter().all(|part| response.contains(part))
+        get(addr, "/readyz").0 == 503 && reason.iter().all(|part| health.contains(part))
     });
     let handled = |p: usize| consumer.partitions()[p].handled == 1;
     wait_until("the other partition to continue", || handled(1));
@@ -144,7 +187,11 @@ fn probes_report_panicking_lanes_and_stalled_handlers() {
 
     publish_to(&streams, topic, 1, &["wait"]);
     wait_until("liveness to fail", || get(addr, "/healthz").0 == 503);
-    let reason = get(addr, "/healthz").1;
+    assert_eq!(
+        get(addr, "/healthz").1,
+        "needs a restart: Degraded (stalled)\n"
+    );
+    let reason = streams.health().liveness_failures.join("\n");
     assert!(
         reason.contains("h-wedged[1]/c: the handler has not returned"),
         "{reason}"
@@ -231,7 +278,7 @@ fn probes_pass_when_idle_paused_or_without_partitions() {
         response = latest;
         status == (503, 200)
     });
-    assert_eq!(response.matches("behind the tail").count(), 2, "{response}");
+    assert_eq!(response.matches("(stalled)").count(), 2, "{response}");
 
     drop(stop_guard);
     wait_until("the probes to recover", || probes(&idle).0 == (200, 200));
