@@ -52,6 +52,16 @@ impl<T> PerProcess<T> {
         Self(OnceLock::new())
     }
 
+    /// Returns the value if this process has initialized it. Never blocks.
+    pub(crate) fn get(&self) -> Option<&T> {
+        let current = self.0.get()?;
+        if current.process.is_forked() {
+            current.child.get()
+        } else {
+            Some(&current.value)
+        }
+    }
+
     pub(crate) fn get_or_init(&self, init: fn() -> T) -> &T {
         let current = self.0.get_or_init(|| {
             Box::new(ProcessValue {

@@ -78,6 +78,11 @@ pub(crate) fn is_enabled(level: Level, module: &str) -> bool {
     level <= STATIC_MAX_LEVEL && level <= max_level() && logger_enabled()
 }
 
+/// Makes the logger write the records that it has buffered.
+pub(crate) fn flush() {
+    let _ = unwind::catch(|| logger().flush());
+}
+
 #[cold]
 #[track_caller]
 pub(crate) fn write(level: Level, module: &'static str, text: std::fmt::Arguments<'_>) {

@@ -27,7 +27,7 @@ section! {
             set(time: Duration) Some(time);
     }
     internal {
-        /// How long `Streams::stop` and dropping the last handle wait for queued messages.
+        /// How long `Streams::stop`, dropping the last handle and the exit of the process wait for queued messages.
         shutdown_timeout: Duration = 5 * SECOND, duration(Duration::ZERO, DAY);
     }
     plus {}

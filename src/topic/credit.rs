@@ -8,6 +8,7 @@
 //! times as much as `XADD`.
 
 use std::{
+    cell::Cell,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -315,7 +316,17 @@ pub(crate) struct TopicId(u64);
 type HandledTopics = Arc<Mutex<SmallVec<TopicId, 4>>>;
 
 thread_local! {
-    static HANDLED: HandledTopics = Arc::default();
+    static HANDLED: ThreadTopics = ThreadTopics(Arc::default());
+    /// Outlives `HANDLED`, which `process::exit` in a handler destroys before the buffered publishers are flushed.
+    static HANDLED_AT_EXIT: Cell<Option<TopicId>> = const { Cell::new(None) };
+}
+
+struct ThreadTopics(HandledTopics);
+
+impl Drop for ThreadTopics {
+    fn drop(&mut self) {
+        HANDLED_AT_EXIT.set(self.0.lock().last().copied());
+    }
 }
 
 impl TopicId {
@@ -330,7 +341,9 @@ impl TopicId {
     /// Exempts this thread from the topic's backlog limits until the result is dropped. A handler that waited for
     /// room in its own topic would wait for itself.
     pub(crate) fn enter_handler(self) -> HandlerScope {
-        let handled = HANDLED.try_with(Arc::clone).unwrap_or_default();
+        let handled = HANDLED
+            .try_with(|all| Arc::clone(&all.0))
+            .unwrap_or_default();
         handled.lock().push(self);
         HandlerScope {
             topic: self,
@@ -340,11 +353,12 @@ impl TopicId {
 
     /// Returns whether this thread handles messages of any topic.
     pub(crate) fn is_handler_thread() -> bool {
-        HANDLED.try_with(|all| !all.lock().is_empty()) == Ok(true)
+        HANDLED.try_with(|all| !all.0.lock().is_empty()) == Ok(true)
     }
 
     pub(crate) fn is_handled_by_this_thread(self) -> bool {
-        HANDLED.try_with(|all| all.lock().contains(&self)) == Ok(true)
+        let is_handled = HANDLED.try_with(|all| all.0.lock().contains(&self));
+        is_handled.unwrap_or_else(|_| HANDLED_AT_EXIT.get() == Some(self))
     }
 }
 

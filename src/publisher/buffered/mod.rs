@@ -3,10 +3,11 @@
 //! Callers encode a `queued_message` and push it to the `queue`. The `notifier` wakes the `sender`,
 //! which records each outcome in `accounting` and in the message's `receipt`. `deferred` holds the
 //! messages whose partitions are unavailable. A flush returns a `report`, and `shutdown` flushes all queues of a client.
-//! The `registry` finds the queue of a topic.
+//! `exit` flushes all queues of the process. The `registry` finds the queue of a topic.
 
 mod accounting;
 mod deferred;
+mod exit;
 mod notifier;
 mod queue;
 mod queued_message;
@@ -93,11 +94,18 @@ use crate::{
 /// message if `drop_oldest` is set. [`try_enqueue`](Self::try_enqueue) fails immediately.
 /// [`enqueue_timeout`](Self::enqueue_timeout) blocks for up to the given timeout.
 ///
+/// # Shutdown
+///
 /// [`Streams::stop`](crate::Streams::stop) flushes the publisher. Dropping the last handle closes the publisher, blocking for up to `shutdown_timeout`
 /// (default 5 s) plus 0.5 s. It skips that timeout while the messages of a failed `stop` are still queued.
 ///
-/// **A publisher in a `static`, or one that is alive at [`process::exit`](std::process::exit), is never dropped, so its
-/// queued messages are lost without a report.** Call [`flush`](Self::flush), [`close`](Self::close) or `Streams::stop` first.
+/// A publisher that is never dropped, such as one in a `static`, is flushed when the process exits: when `main` returns or
+/// unwinds, and at [`process::exit`](std::process::exit). All publishers share the same time limit as a drop. Messages that are
+/// not stored by then are logged as `buffered_abandoned`, and the exit status does not change.
+///
+/// That flush covers the messages that are queued when it begins, so stop the threads that enqueue first. It cannot send the
+/// queue of a publisher whose own thread calls `process::exit`, from a logger or a trace hook. An abort or an unhandled
+/// signal is a crash.
 pub struct BufferedPublisher {
     handle: Arc<SenderHandle>,
     /// The totals at which this handle's next report starts.
@@ -140,8 +148,13 @@ impl BufferedPublisher {
         client.setups.set_up_with(&shared.context, set_up)?;
 
         let topic = String::from(&*shared.context.topic.name);
-        let thread = spawn(ThreadRole::Sender { topic }, move || sender.run())?;
+        let queue = Arc::clone(&shared);
+        let thread = spawn(ThreadRole::Sender { topic }, move || {
+            exit::mark_sender(&queue);
+            sender.run();
+        })?;
 
+        exit::register(&shared);
         shutdown.add(&shared);
         Ok(Self::from_handle(Arc::new(SenderHandle {
             shared,

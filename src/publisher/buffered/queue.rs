@@ -31,8 +31,9 @@ use crate::{
     wire::StreamId,
 };
 
-/// Extra time `close` waits for the sender after interrupting it. It is short because it extends the caller's timeout.
-const GRACE: Duration = Duration::from_millis(400);
+/// Extra time `close` waits for the sender after interrupting it, and an exit waits for the logger. It is short because it
+/// extends the caller's timeout.
+pub(super) const GRACE: Duration = Duration::from_millis(400);
 
 /// Extra pool capacity for buffers held by concurrent `enqueue` calls.
 const SPARE_BUFFERS: usize = 64;
@@ -351,9 +352,19 @@ impl SharedQueue {
 
     /// Waits until the messages queued so far have completed.
     pub(super) fn flush(&self, timeout: Duration) -> FlushResult {
+        self.finish_flush(self.begin_flush(), timeout)
+    }
+
+    /// Makes the sender send the messages queued so far. Returns the number to pass to [`Self::finish_flush`].
+    pub(super) fn begin_flush(&self) -> u64 {
         self.note_wait();
         let number = self.accounting.lock().flush();
         self.notifier.wake();
+        number
+    }
+
+    /// Waits until the messages of a flush have completed.
+    pub(super) fn finish_flush(&self, number: u64, timeout: Duration) -> FlushResult {
         self.wait_until(timeout, |a| a.is_flush_complete(number) || a.sender_exited)
             .finish_flush(number)
     }
