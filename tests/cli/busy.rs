@@ -30,7 +30,7 @@ impl DistantServer {
     }
 
     fn start_with(relay: fn(&PrivateServer) -> io::Result<Relay>) -> Self {
-        let builder = PrivateServer::builder().tcp().config("save 3600 1");
+        let builder = PrivateServer::builder().tcp();
         let server = builder.start().unwrap();
         let relay = relay(&server).unwrap();
         relay.fault(Direction::Replies, Fault::Delay(ms(10)));
@@ -249,6 +249,7 @@ fn delayed_messages_are_listed_while_they_fall_due() {
 #[test]
 fn every_reading_command_ends_with_a_result() {
     let distant = DistantServer::start_with(publishing_relay);
+    query(&distant.server, "CONFIG SET appendonly yes"); // For `doctor`.
     let streams = seed_topic(&distant.server, "t", 2, 20);
     let consumer = |name: &str| streams.consumer("t").name(name);
     let queue = |name| consumer(name).delivery(Delivery::WorkQueue);

@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::Value;
 use streamlane::{
     Record, Settings, Streams,
-    config::Credentials,
+    config::{AclRole, Credentials},
     publisher::DeliveryTime,
     state::KeyedState,
     testing::{Aof, PrivateServer, Reply},
@@ -31,7 +31,12 @@ impl Site {
     fn start(line: &str) -> Self {
         capture_logs();
         let builder = PrivateServer::builder().tcp().aof(Aof::Always);
+        let commands: Vec<_> = AclRole::Publisher.commands().collect();
         let builder = builder
+            .config(format!(
+                "user documented on >pw ~* +{}",
+                commands.join(" +")
+            ))
             .config("aof-load-truncated no")
             .config("user app on >pw ~* &* +@all")
             .config("user limited on >pw ~* &* +@all -acl|dryrun")
@@ -136,6 +141,12 @@ impl Site {
         let published = CliOutput::of(&published.unwrap());
         let is_refused = published.status != 0 && published.err.contains("allowDataLoss=true");
 
+        let documented = Streams::connect(self.url("documented")).unwrap();
+        let is_role_refused = documented
+            .publisher("other")
+            .is_err_and(|e| e.to_string().contains("default user"));
+        drop(documented);
+
         self.run_service();
         let before = self.data();
         self.restart();
@@ -143,7 +154,9 @@ impl Site {
 
         assert_eq!(is_refused, is_lost, "{case}: {}", published.err);
         assert_eq!(warning.is_some(), is_lost, "{case}: {warning:?}");
-        assert_eq!(finding["status"] == "error", is_lost, "{case}: {finding}");
+        assert_eq!(is_role_refused, is_lost, "{case}");
+        let is_error = is_lost || case.contains("appendonly no");
+        assert_eq!(finding["status"] == "error", is_error, "{case}: {finding}");
         assert_ne!(finding["status"], "unknown", "{case}");
         if let Some(warning) = warning {
             for text in [warning, finding.to_string()] {
@@ -197,6 +210,22 @@ fn check_needs_its_permission_and_accepts_any_login() {
     assert_eq!(site.warning_as("limited"), None);
     let expected = if is_affected { "unknown" } else { "ok" };
     assert_eq!(site.finding_as("limited")["status"], expected);
+
+    // Only a writer needs the permission.
+    let streams = Streams::connect(site.url("limited")).unwrap();
+    streams.publisher("t").unwrap();
+    let warnings = logged(&[
+        "WARN",
+        "grant +acl|dryrun",
+        &format!(":{})", site.server.port()),
+    ]);
+    assert_eq!(warnings.len(), usize::from(is_affected));
+    let doctor = program(&["doctor", "--user", "limited", "--url", &site.url("app")]).output();
+    let doctor = CliOutput::of(&doctor.unwrap());
+    assert!(
+        doctor.out.contains("ACL SETUSER limited +acl|dryrun"),
+        "{doctor:?}"
+    );
 
     let settings = Settings::default().url(site.server.tcp_url());
     let settings = settings.credentials_provider(|| Ok(Credentials::new("app", "pw")));

@@ -6,6 +6,14 @@ use streamlane::testing::{Aof, PrivateServer};
 
 use crate::{changes::servers::start_pair, proxy::RefusingProxy, support::*, time::wait_until};
 
+/// Starts a server in which `doctor` finds no error.
+fn server() -> PrivateServer {
+    PrivateServer::builder()
+        .aof(Aof::EverySecond)
+        .start()
+        .unwrap()
+}
+
 /// Returns the findings of one check, errors first.
 fn findings_for<'a>(findings: &'a [Value], check: &str) -> Vec<&'a Value> {
     let mut found: Vec<_> = findings.iter().filter(|f| f["check"] == check).collect();
@@ -16,10 +24,7 @@ fn findings_for<'a>(findings: &'a [Value], check: &str) -> Vec<&'a Value> {
 
 #[test]
 fn doctor_passes_a_well_configured_server() {
-    let server = PrivateServer::builder()
-        .aof(Aof::EverySecond)
-        .start()
-        .unwrap();
+    let server = server();
     query(&server, "CONFIG SET maxmemory 500mb");
     let text = run(&server, &["doctor"]).stdout(0);
     assert!(text.contains("aof-load-truncated no"), "{text}");

@@ -92,18 +92,15 @@ fn tear_aof(server: &PrivateServer, sequence: u32) {
 #[test]
 fn remedies_for_a_missing_aof_keep_all_messages() {
     capture_logs();
-    for (setting, problem) in [
-        ("save 3600 1", "only RDB snapshots"),
-        ("save \"\"", "persistence is disabled"),
-        (
-            "user default on nopass ~* +@all -config|get",
-            "AOF is disabled",
-        ),
+    for setting in [
+        "save 3600 1",
+        "save \"\"",
+        "user default on nopass ~* +@all -config|get",
     ] {
         let server = without_aof().config(setting).start().unwrap();
         publish(&server.tcp_url(), BEFORE);
 
-        let remedy = remedy(&server, problem);
+        let remedy = remedy(&server, "AOF is disabled");
         apply(&server, &remedy);
         assert_survives_restarts(&server, &[]);
 
@@ -111,7 +108,7 @@ fn remedies_for_a_missing_aof_keep_all_messages() {
 
         // A remedy of `doctor` can restart the server.
         assert!(remedy.find(" store ") < remedy.find("doctor"), "{remedy}");
-        if problem == "persistence is disabled" {
+        if setting.starts_with("save") {
             wait_for_log(&["AOF is disabled", &remedy, &format!(":{})", server.port())]);
         }
     }
