@@ -61,7 +61,7 @@ fn main() -> anyhow::Result<()> {
 
     let server = PrivateServer::builder().aof(Aof::EverySecond).start()?;
     let config = include_str!("tutorial/meter.toml").replace("0.0.0.0:9464", "127.0.0.1:0");
-    let config = config.replace("redis://127.0.0.1:6379", &server.url());
+    let config = config.replace("redis://127.0.0.1:6390", &server.url());
     fs::write(server.dir().join("meter.toml"), config)?;
     let path = server.dir().join("output");
     let output = || fs::read_to_string(&path).unwrap_or_default();

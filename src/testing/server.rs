@@ -207,6 +207,8 @@ impl ServerBuilder {
 /// addresses survive a [`restart`](Self::restart). The process and directory are removed on drop,
 /// or by a guard process if the test is killed.
 ///
+/// Its data is temporary, so writers accept it without the AOF, also in a release build.
+///
 /// All methods may be called from any thread.
 ///
 /// # Examples
