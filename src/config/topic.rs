@@ -46,8 +46,8 @@ section! {
         /// Number of messages that each partition keeps. With `reject`, older messages are deleted once every
         /// consumer has processed them. With `drop_oldest`, publishing deletes them even if they are unread.
         /// Unset: the topic's recorded limit, or for a new topic 10000, within about 64MiB under `reject`.
-        /// A topic that is created with a value has no such size limit. An existing topic keeps its recorded limit,
-        /// and a different value is ignored with a warning. `topics alter` changes it.
+        /// A topic that is created with a value has no such size limit. A value can also raise the default of an
+        /// existing topic. Otherwise a different value is ignored with a warning, and `topics alter` changes the limit.
         max_len: Option<u64> = None, Opt(integer(1, i64::MAX as u64)),
             set(messages: u64) Some(messages);
         /// How partitions are trimmed to `max_len`. `approx` is cheap and may keep slightly more. `exact`

@@ -7,7 +7,7 @@ use super::{
     existing::{check_streams, record_streams},
     extra_partitions::{count_streams, probe_streams},
     latest,
-    limits::RetentionRecord,
+    limits::{LIFTED, RetentionRecord},
     metadata::{ClientRole, StreamKeys, TopicRef, read_metadata},
 };
 use crate::{
@@ -228,12 +228,16 @@ fn plan_metadata(
     let mut limits = topic.known.limits.unwrap_or(configured);
     limits.when_full.get_or_insert(WhenFull::Reject);
     if topic.known.has_events {
-        // Once recorded, the length of rebuilt metadata would count as a chosen limit.
+        // Otherwise another process could trim to the default length before this one raises it.
         limits = limits.for_events();
     }
-    if limits.max_len.is_none() && !has_partitions {
+    if limits.max_len.is_none() {
         // Nobody has said how large the messages are. A topic that has lost its metadata may have had a `max_len`.
-        limits.max_history_bytes = Some(TopicSettings::DEFAULT_MAX_HISTORY_BYTES);
+        limits.max_history_bytes = Some(if has_partitions {
+            LIFTED
+        } else {
+            TopicSettings::DEFAULT_MAX_HISTORY_BYTES
+        });
     }
 
     let open = match role {

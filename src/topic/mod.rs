@@ -60,7 +60,7 @@ pub(crate) use self::{
 pub(crate) use self::{
     create::infer_partition_count,
     existing::{require_time_ids, verify_existing},
-    limits::{RetentionRecord, UNLIMITED},
+    limits::{LIFTED, RetentionRecord, UNLIMITED},
     stream_users::leave_streams,
 };
 #[cfg_attr(not(feature = "admin"), allow(unreachable_pub))]

@@ -509,6 +509,13 @@ fn age_limit_needs_a_chosen_length_limit_or_no_trimming() {
         assert_eq!(output.err.contains("(--trim)"), status == 2, "{line}");
     }
 
+    // A change and its reversal do not choose the length.
+    cli("topics create back").stdout(0);
+    cli("topics alter back --trim none --yes").stdout(0);
+    cli("topics alter back --trim approx --yes").stdout(0);
+    let error = cli("topics alter back --retention 24h --yes").stderr(2);
+    assert!(error.contains("--max-len"), "{error}");
+
     // An earlier release has accepted the combination.
     query(&server, "HSET re:m:{t} retentionSeconds 86400");
     cli("topics alter t --retention 24h --yes").stderr(2);

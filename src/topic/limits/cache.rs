@@ -9,7 +9,7 @@ use super::{
     state::LimitsState,
 };
 use crate::{
-    base::{Deadline, lock::Mutex, log},
+    base::{Deadline, clock, lock::Mutex, log},
     config::{EntryFormat, TopicSettings},
     error::{Error, Result},
     net::{
@@ -24,6 +24,9 @@ scripts! {
     CHOOSE_LIMITS = "choose_limits", "allow-oom", [];
     RAISE_LIMITS = "raise_limits", "allow-oom", [];
 }
+
+/// An attempt to record settings is repeated only if another process has changed the record meanwhile.
+const MAX_CHOICE_ATTEMPTS: usize = 5;
 
 /// The limits and the entry format of one topic, shared by everything in a `Streams` that appends to it or trims it.
 #[derive(Debug)]
@@ -304,29 +307,76 @@ impl LimitsCache {
         Ok(())
     }
 
-    /// Records the settings for the limits that are open, if the topic has never held a message. Returns the record.
+    /// Records the settings for the limits that are open. Returns the record.
     fn choose_open_limits(
+        &self,
+        c: &mut Connection,
+        partitions: u32,
+        mut stored: RetentionRecord,
+        by: Deadline,
+    ) -> Result<RetentionRecord> {
+        for _ in 0..MAX_CHOICE_ATTEMPTS {
+            let mut record = self.plan_open_limits(c, partitions, stored, by)?;
+            if record == stored {
+                break;
+            }
+
+            // Without a newer version, running processes would restore the defaults.
+            let version = stored.version.unwrap_or(0);
+            record.version = Some(version + 1);
+            let unchanged = stored.fields();
+            let mut fields = record.fields();
+            fields.retain(|field| !unchanged.contains(field));
+
+            let reply = CHOOSE_LIMITS.invoke(c, &self.meta, (version, fields), by.remaining());
+            // Another process may have chosen first, and left some of these limits open.
+            let is_outdated = match reply {
+                Ok(0_i64) => true,
+                Ok(_) => false,
+                Err(e) => self.warn_if_rejected(e, record).map(|()| false)?,
+            };
+            stored = RetentionRecord::read(c, &self.meta, by)?;
+            if !is_outdated {
+                break;
+            }
+        }
+        Ok(stored)
+    }
+
+    /// Returns `stored` with the settings that may replace its open limits. Reads the streams only if that depends on them.
+    fn plan_open_limits(
         &self,
         c: &mut Connection,
         partitions: u32,
         stored: RetentionRecord,
         by: Deadline,
     ) -> Result<RetentionRecord> {
-        let mut record = stored.choose(self.configured);
-        if record == stored || !self.is_unused(c, partitions, by)? {
-            return Ok(stored);
+        let chosen = stored.choose(self.configured);
+        if chosen == stored || self.is_unused(c, partitions, by)? {
+            return Ok(chosen);
         }
 
-        // Without a newer version, running processes would restore the defaults.
-        let version = stored.version.unwrap_or(0);
-        record.version = Some(version + 1);
-        let args = (version, record.fields());
-        if let Err(e) = CHOOSE_LIMITS.invoke::<()>(c, &self.meta, args, by.remaining()) {
-            self.warn_if_rejected(e, record)?;
+        let mut raised = stored.raise_defaults(self.configured);
+        // Only `Admin::alter` deletes messages by a change, because it has a preview.
+        if let (None, Some(seconds)) = (stored.seconds, raised.seconds)
+            && self.may_have_older(c, partitions, seconds, by)?
+        {
+            raised.seconds = None;
         }
+        Ok(raised)
+    }
 
-        // Another process may have chosen first.
-        RetentionRecord::read(c, &self.meta, by)
+    /// Returns `false` if it is certain that no partition holds a message that is older than `seconds`.
+    fn may_have_older(
+        &self,
+        c: &mut Connection,
+        partitions: u32,
+        seconds: u64,
+        by: Deadline,
+    ) -> Result<bool> {
+        let cutoff_ms = clock::unix_ms(clock::wall()).saturating_sub(seconds.saturating_mul(1000));
+        let is_recent = |info: &StreamInfo| info.first.is_none_or(|id| id.ms() >= cutoff_ms);
+        Ok(!self.all_streams(c, partitions, is_recent, by)?)
     }
 
     /// Returns whether it is certain that no partition has ever held a message.
@@ -335,13 +385,23 @@ impl LimitsCache {
         if self.longest_stream(c, partitions, by)? != Some(0) {
             return Ok(false);
         }
+        self.all_streams(c, partitions, |info| info.added == 0, by)
+    }
 
+    /// Returns whether it is certain that every existing stream satisfies `predicate`.
+    fn all_streams(
+        &self,
+        c: &mut Connection,
+        partitions: u32,
+        predicate: impl Fn(&StreamInfo) -> bool,
+        by: Deadline,
+    ) -> Result<bool> {
         let co_located = self.settings.co_locate_partitions;
         let streams = (0..partitions).map(|p| self.keys.stream(&self.topic, p, co_located));
         let streams: Vec<_> = streams.collect();
-        for streams in streams.chunks(Work::COMMAND.per_round_trip()) {
-            match StreamInfo::fetch_all(c, streams, by.remaining()) {
-                Ok(infos) if infos.iter().flatten().all(|info| info.added == 0) => {}
+        for streams in streams.chunks(Work::SCRIPT.per_round_trip()) {
+            match StreamInfo::all_without_bodies(c, streams, by.remaining()) {
+                Ok(infos) if infos.iter().flatten().all(&predicate) => {}
                 Err(e) if !e.is_permanent_rejection() && !e.is_node_failure() => return Err(e),
                 _ => return Ok(false),
             }

@@ -3,7 +3,8 @@
 //! Settings create a topic, and `Admin::alter` changes it. A setting that differs from the record changes nothing,
 //! because one outdated service could otherwise delete messages or fill the server. Creation lasts until the first
 //! message: services start in any order, so until then settings can choose the limits that are still open.
-//! `when_full` is not one of them, because a running service relies on the default `reject`.
+//! `when_full` is not one of them, because a running service relies on the default `reject`. Afterwards, settings can
+//! still raise an open limit, because its default would delete messages that the service relies on.
 //!
 //! Each change increases the record's version. A record that is lower without a newer version was lost, for example in a
 //! failover, and is restored.
@@ -26,6 +27,6 @@ mod state;
 pub(super) use self::cache::{KnownMetadata, LimitsCache};
 #[cfg_attr(not(feature = "admin"), allow(unreachable_pub))]
 pub use self::effective::RetentionLimits;
-pub(crate) use self::record::RetentionRecord;
 #[cfg(feature = "admin")]
 pub(crate) use self::record::UNLIMITED;
+pub(crate) use self::record::{LIFTED, RetentionRecord};

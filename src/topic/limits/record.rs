@@ -68,6 +68,10 @@ fn max_mode<T: Copy + PartialEq>(modes: &[(T, &str)], pair: [Option<T>; 2]) -> O
 /// The value of a limit that was removed. It is the highest, so it wins when limits are raised. Stored as `None`.
 pub(crate) const UNLIMITED: u64 = u64::MAX;
 
+/// The size limit of a topic that has none, although its `max_len` is still the default. It is stored as a number, so
+/// earlier releases read it as a limit that is never reached.
+pub(crate) const LIFTED: u64 = i64::MAX.cast_unsigned();
+
 fn limit_text(limit: u64) -> String {
     match limit {
         UNLIMITED => "None".to_owned(),
@@ -78,7 +82,7 @@ fn limit_text(limit: u64) -> String {
 /// Limits as recorded or configured. `None` means unset.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub(crate) struct RetentionRecord {
-    /// [`UNLIMITED`] once `max_len` was chosen, or an operator's change would have put this limit into effect.
+    /// [`UNLIMITED`] once `max_len` was chosen. [`LIFTED`] if the limit was removed for another reason.
     pub(crate) max_history_bytes: Option<u64>,
     pub(crate) max_len: Option<u64>,
     pub(crate) trim: Option<Trim>,
@@ -238,10 +242,14 @@ impl RetentionRecord {
         }
     }
 
+    fn has_chosen_len(self) -> bool {
+        self.max_history_bytes == Some(UNLIMITED)
+    }
+
     /// Takes from `configured` the limits that are open: those that are unset, and the default length of a new topic.
     pub(super) fn choose(self, configured: Self) -> Self {
         let mut chosen = self;
-        if self.max_history_bytes != Some(UNLIMITED) {
+        if !self.has_chosen_len() {
             chosen.max_history_bytes = None;
             chosen.max_len = None;
         }
@@ -249,18 +257,42 @@ impl RetentionRecord {
         chosen.or(configured).or(self)
     }
 
+    /// Like [`choose`](Self::choose), for a topic that has had messages: takes only the limits that keep more.
+    ///
+    /// The exception is an age limit that comes with a raised length, because it bounds the topic in place of the default.
+    pub(super) fn raise_defaults(self, configured: Self) -> Self {
+        let current = self.limits();
+        let mut raised = Self {
+            max_backlog: configured.max_backlog.filter(|n| *n > current.max_backlog),
+            max_backlog_bytes: (configured.max_backlog_bytes)
+                .filter(|n| *n > current.max_backlog_bytes),
+            ..Self::default()
+        };
+
+        let has_default_len = !self.has_chosen_len() && current.trim != Trim::None;
+        let is_longer = configured.max_len >= Some(current.max_len);
+        // Without trimming, nothing would bound a `drop_oldest` topic.
+        let is_untrimmed =
+            configured.trim == Some(Trim::None) && self.trim.is_none() && current.rejects();
+        if has_default_len && (is_longer || is_untrimmed) {
+            raised.max_history_bytes = configured.max_history_bytes;
+            raised.max_len = configured.max_len;
+            raised.trim = is_untrimmed.then_some(Trim::None);
+            // With `drop_oldest`, an age limit can delete unread messages.
+            raised.seconds = configured.seconds.filter(|_| current.rejects());
+        }
+        self.choose(raised)
+    }
+
     /// Returns whether the default `max_len` would delete messages before the age limit of `wanted`.
     pub(crate) fn needs_max_len_for(self, wanted: &RetentionLimits) -> bool {
-        let is_chosen = self.max_history_bytes == Some(UNLIMITED);
-        !is_chosen && wanted.retention.is_some() && wanted.trim != Trim::None
+        !self.has_chosen_len() && wanted.retention.is_some() && wanted.trim != Trim::None
     }
 
     /// Returns the record for the topic of an event store, which is not trimmed unless someone has chosen a limit.
     pub(in crate::topic) fn for_events(self) -> Self {
         let limits = self.limits();
-        let is_chosen = self.max_history_bytes == Some(UNLIMITED)
-            || limits.retention.is_some()
-            || !limits.rejects();
+        let is_chosen = self.has_chosen_len() || limits.retention.is_some() || !limits.rejects();
         let trim = self.trim.or((!is_chosen).then_some(Trim::None));
         Self { trim, ..self }
     }
@@ -282,7 +314,7 @@ impl RetentionRecord {
             max_len: self.max_len.unwrap_or(TopicSettings::DEFAULT_MAX_LEN),
             max_history_bytes: self
                 .max_history_bytes
-                .filter(|n| *n != UNLIMITED && seconds.is_none()),
+                .filter(|n| *n < LIFTED && seconds.is_none()),
             trim: self.trim.unwrap_or(Trim::Approx),
             retention: seconds.map(Duration::from_secs),
             clamp_release_threshold: self

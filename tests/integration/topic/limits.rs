@@ -149,20 +149,20 @@ fn a_setting_that_differs_from_the_record_only_logs_its_command() {
     let server = server();
     let aged = |hours| exact(50).retention(HOUR * hours);
     let rejecting = || unset().when_full(WhenFull::Reject);
+    let chosen = || unset().max_len(10_000);
     let patient = aged(1).clamp_release_threshold(0.9);
 
     // Columns: the topic, the service's settings, the options of the command, and whether health is Degraded.
     let rows = [
         (unset(), unset().max_len(100), "--max-len 100", false),
-        (unset(), unset().max_len(10_000), "--max-len 10000", false),
-        (unset(), unset().max_len(20_000), "--max-len 20000", false),
+        (chosen(), unset().max_len(20_000), "--max-len 20000", false),
         (unset(), unset().max_backlog(5), "--max-backlog 5", false),
         (unset(), unset().trim(Trim::Exact), "--trim exact", false),
         (unset(), dropping(), "--when-full drop_oldest", false),
         (
             unset(),
-            dropping().max_len(10_000).retention(HOUR),
-            "--max-len 10000 --when-full drop_oldest --retention 3600s",
+            dropping().max_len(5000).retention(HOUR),
+            "--max-len 5000 --when-full drop_oldest --retention 3600s",
             false,
         ),
         (exact(50), exact(5), "--max-len 5", false),

@@ -4,10 +4,11 @@
 //! `memory_readings` tests how and where the server's memory is read.
 //! `history` tests which processed messages are kept. `new_consumers` tests that reading them is no backlog.
 //! `measuring` tests the requests that those limits cost. `uncounted` tests backlogs that have no entry count.
-//! `event_store`, `recreation` and `redis_events_defaults` test which rules a topic gets.
+//! `defaults`, `event_store`, `recreation` and `redis_events_defaults` test which rules a topic gets.
 
 mod background_trim;
 mod backlog;
+mod defaults;
 mod event_store;
 mod history;
 mod measuring;
