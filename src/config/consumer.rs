@@ -53,7 +53,8 @@ section! {
             set(types: impl IntoIterator<Item = impl Into<String>>)
                 types.into_iter().map(Into::into).collect();
         /// Where to start reading if no progress is stored, like Kafka's `auto.offset.reset`. A restart resumes at the
-        /// stored position. To move that, use a reset. Unset: `beginning`, or `now` for a live reader.
+        /// stored position. To move that, use a reset. Unset: the topic's first message, and starting fails if any
+        /// message was already trimmed. A live reader has `now`, and imported RedisEvents settings have `beginning`.
         ///
         /// Starting fails if the time is more than a minute in the future.
         start_from: Option<StartFrom> = None, Opt(StartFrom::CODEC),
@@ -285,6 +286,7 @@ impl ConsumerSettings {
             StartFrom::Beginning
         };
         let start_from = self.start_from.unwrap_or(default_start);
+        let has_start = self.start_from.is_some() || self.is_live || has_redis_events_defaults;
 
         let default_policy = match (self.delivery, has_redis_events_defaults) {
             (Delivery::Ordered | Delivery::WorkQueue, true) => OnError::Discard,
@@ -329,7 +331,7 @@ impl ConsumerSettings {
             takeover_timeout,
             claim_interval: self.claim_interval.unwrap_or(default_claim_interval),
             all: Self {
-                start_from: Some(start_from),
+                start_from: has_start.then_some(start_from),
                 on_error: Some(on_error),
                 retries: Some(retries),
                 retry_backoff: Some(retry_backoff),
@@ -389,6 +391,13 @@ pub(crate) struct ResolvedSettings {
     pub(crate) takeover_timeout: Option<Duration>,
     pub(crate) claim_interval: Duration,
     all: ConsumerSettings,
+}
+
+impl ResolvedSettings {
+    /// Returns whether a consumer without progress must receive the topic's first message, because no start was chosen.
+    pub(crate) fn needs_every_message(&self) -> bool {
+        self.all.start_from.is_none()
+    }
 }
 
 impl Deref for ResolvedSettings {
@@ -510,6 +519,9 @@ choices! {
 ///
 /// Later starts resume at the stored position, which only a [reset](crate::guide::runbooks#replay-from-a-date) moves. With
 /// [`Commit::Never`], nothing is stored, so the value applies at every start.
+///
+/// Without a value, a consumer starts at the topic's first message. Its start
+/// [fails](crate::guide::retention#adding-a-consumer) if any message was already trimmed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum StartFrom {

@@ -21,6 +21,7 @@ pub(crate) mod fuzzing;
 pub(crate) mod handle;
 pub(crate) mod lane;
 mod lane_set;
+mod late_start;
 mod leases;
 mod name_guard;
 mod ordered;

@@ -10,6 +10,7 @@ use super::{
     handle::Consumer,
     lane::{HandlerFactory, Hooks, LaneResources, ReadHistories},
     lane_set::LaneSet,
+    late_start,
     name_guard::NameGuard,
     progress::Progress,
     queue::{check_shared_group, reject_other_groups},
@@ -174,6 +175,7 @@ fn join(
             recorded,
             streams,
             pauses,
+            ..
         } = prepare(env, c, &partitions)?;
         if hooks.transactions.is_some() {
             start_checks::warn_without_progress(env, c, &streams)?;
@@ -217,6 +219,8 @@ struct JoinedTopic {
     /// The keys of all streams, which may be more.
     streams: Vec<Box<[u8]>>,
     pauses: Pauses,
+    /// Whether an earlier start is known to have stored progress.
+    has_started: bool,
 }
 
 /// Creates the topic if needed, and loads its state.
@@ -237,8 +241,9 @@ fn load_topic(env: &ConsumerEnv, c: &mut Connection, partitions: &Topic) -> Resu
         vec![partitions.limits.request()],
         vec![partitions.request_source_id()],
         vec![Pauses::read(&env.keys.pauses)],
+        vec![late_start::has_started(env)],
     );
-    let (same_name, has_more, mut limits, mut source_id, mut pauses) =
+    let (same_name, has_more, mut limits, mut source_id, mut pauses, has_started) =
         requests.run(c, deadline())?;
 
     if matches!(same_name[..], [Ok(true)]) {
@@ -271,6 +276,7 @@ fn load_topic(env: &ConsumerEnv, c: &mut Connection, partitions: &Topic) -> Resu
         recorded,
         streams,
         pauses: pauses.remove(0)?,
+        has_started: matches!(has_started[..], [Ok(true)]),
     })
 }
 
@@ -299,6 +305,10 @@ fn join_topic(env: &ConsumerEnv, c: &mut Connection, partitions: &Topic) -> Resu
     }
 
     start_checks::check_existing_streams(env, c, streams)?;
+    if !joined.has_started {
+        late_start::check(env, c, streams)?;
+    }
+
     let keeps_history = matches!(commit_mode, CommitMode::Positions | CommitMode::Group);
     if keeps_history && partitions.limits.current().rejects() {
         retention::record_new_history(c, keys, name, &env.name, streams, env.timeout)?;
@@ -331,6 +341,7 @@ fn find_topic(env: &ConsumerEnv, c: &mut Connection, topic: &Topic) -> Result<Jo
         recorded: count,
         streams: streams.collect(),
         pauses: Pauses::default(),
+        has_started: false,
     })
 }
 

@@ -114,8 +114,8 @@ pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: imp
         ),
         Loss::BeforeStart(count) => log::warn!(
             "messages were trimmed or deleted before the consumer first started \
-             (event=trimmed_before_start {context} count={count}); start consumers before \
-             publishing, or keep more messages in the stream"
+             (event=trimmed_before_start {context} count={count}); check that the consumer does not \
+             need them"
         ),
     }
 }

@@ -531,7 +531,8 @@ fn trim_of_a_packed_topic_deletes_only_the_previewed_messages() {
     case.publish(0, &["g", "h"]);
     case.redis(&format!("XTRIM {} MAXLEN 3", stream_key(&case.topic, 0)));
     trim.limit_to(&preview).apply().unwrap();
-    assert_eq!(bodies(&case.restart()), ["e", "f", "g", "h"]);
+    case.start(|b| b.start_from(StartFrom::Beginning)).finish();
+    assert_eq!(bodies(&case.calls.all()), ["e", "f", "g", "h"]);
 }
 
 #[test]
@@ -570,7 +571,10 @@ fn projector_reports_trimmed_history() {
         let reports_after_run = |name: &str| {
             case.publish(0, &["a", "b"]);
             let projector = event_sourcing::Projector::<Event>::new();
-            case.consume(|b| b.name(name), move |m| projector.handle(m));
+            case.consume(
+                |b| b.name(name).start_from(StartFrom::Beginning),
+                move |m| projector.handle(m),
+            );
             case.logged(&["ERROR", "event=projection_incomplete"]).len()
         };
         assert_eq!(reports_after_run("c"), 0);

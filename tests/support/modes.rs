@@ -339,6 +339,9 @@ impl Mode {
         let builder = builder.name("c").delivery(self.delivery);
         let builder = builder.block_timeout(SHORT).commit_interval(SOON);
         let mut builder = self.limit_reads(builder);
+        if self.is_trimmed {
+            builder = builder.start_from(StartFrom::Beginning);
+        }
         if self.has_timeout {
             builder = builder.handler_timeout(HOUR);
         }

@@ -161,11 +161,7 @@ fn entry_with_another_spelling_is_an_error_when_its_topic_is_used() {
 /// The defaults that the reference gives for settings that are unset by default.
 #[test]
 fn writing_a_default_changes_nothing() {
-    let both = [
-        ("start_from", "beginning"),
-        ("max_deliveries", "5"),
-        ("name", "x"),
-    ];
+    let both = [("max_deliveries", "5"), ("name", "x")];
     let in_place = [
         ("on_error", "dead_letter"),
         ("retries", "0"),

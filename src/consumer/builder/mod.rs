@@ -478,6 +478,9 @@ impl ConsumerBuilder {
     /// running in this process, or the server is unreachable. Returns
     /// [`ErrorKind::Stopped`] if [`Streams::stop`](crate::Streams::stop) is called during
     /// this call. If the lanes were already starting, it returns a stopped consumer instead.
+    ///
+    /// A consumer without stored progress also fails if messages of the topic were already trimmed, unless
+    /// [`start_from`](Self::start_from) is set.
     pub fn start(mut self) -> Result<Consumer> {
         let settings = self.take_settings()?;
         let handler = self.take_handler()?;

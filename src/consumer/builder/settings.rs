@@ -113,8 +113,11 @@ impl ConsumerBuilder {
         /// Sets how messages are distributed to the consumer's instances. Default: [`Delivery::Ordered`].
         pub fn delivery(delivery: Delivery);
 
-        /// Sets where to start reading if no progress is stored. Default: [`StartFrom::Beginning`], or
+        /// Sets where to start reading if no progress is stored. Default: the topic's first message, or
         /// [`StartFrom::Now`] for a live reader.
+        ///
+        /// Without this setting, a new consumer fails to start if messages were already trimmed.
+        /// [`StartFrom::Beginning`] accepts that, and reads the retained messages.
         pub fn start_from(from: StartFrom);
 
         /// Sets when positions are committed. Default: [`Commit::Interval`].

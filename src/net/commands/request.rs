@@ -239,6 +239,7 @@ impl_pipeline!(A 0, B 1);
 impl_pipeline!(A 0, B 1, C 2);
 impl_pipeline!(A 0, B 1, C 2, D 3);
 impl_pipeline!(A 0, B 1, C 2, D 3, E 4);
+impl_pipeline!(A 0, B 1, C 2, D 3, E 4, F 5);
 
 /// Returns `true` if an error reply means that the group or its stream does not exist.
 pub(crate) fn is_group_missing(e: &Error) -> bool {

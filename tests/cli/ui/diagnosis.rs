@@ -8,7 +8,10 @@ use std::{
 };
 
 use streamlane::{
-    Message, OrAction, Streams, config::Delivery, state::HandlerTransaction, testing::PrivateServer,
+    Message, OrAction, Streams,
+    config::{Delivery, StartFrom},
+    state::HandlerTransaction,
+    testing::PrivateServer,
 };
 
 use super::{Dashboard, browser::Browser};
@@ -192,6 +195,7 @@ fn browser_shows_a_pause_a_crash_and_a_lag_that_is_not_counted() {
     let blocked = streams
         .consumer("zoo")
         .name("keeper")
+        .start_from(StartFrom::Beginning)
         .handler(|_| Err("down").or_block());
     let _consumers = [billing, blocked].map(|builder| builder.start().unwrap());
     browser.wait_for(&format!(

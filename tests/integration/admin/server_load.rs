@@ -2,7 +2,7 @@
 
 use streamlane::{
     admin::reset::ResetTo,
-    config::{OnError, Trim},
+    config::{OnError, StartFrom, Trim},
     testing::Reply,
     *,
 };
@@ -80,6 +80,7 @@ fn trim_and_delete_use_bounded_reads() {
     }
 
     let consumer = worker(&streams, "bounded-reads")
+        .start_from(StartFrom::Beginning)
         .on_error(OnError::Retry)
         .retries(0);
     let consumer = consumer.handler(|_| Err("never")?).start().unwrap();

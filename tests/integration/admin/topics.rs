@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use streamlane::{
-    config::{Delivery, TopicSettings, Trim},
+    config::{Delivery, StartFrom, TopicSettings, Trim},
     publisher::DeliveryTime,
     testing::PrivateServer,
     *,
@@ -178,9 +178,12 @@ fn describe_matches_server_state() {
     }
 
     let seen = Seen::default();
-    let read = recording(streams.consumer("described").name("reads"), &seen);
+    let read = streams.consumer("described").name("reads");
+    let read = recording(read.start_from(StartFrom::Beginning), &seen);
     drop(read.start().unwrap());
-    let queue = worker(&streams, "described").name("works");
+    let queue = worker(&streams, "described")
+        .name("works")
+        .start_from(StartFrom::Beginning);
     drop(recording(queue, &seen).start().unwrap());
 
     for p in 0..3 {

@@ -6,6 +6,7 @@
 mod basics;
 mod faults;
 mod fleet;
+mod late_start;
 mod latest;
 mod leases;
 mod lifecycle;

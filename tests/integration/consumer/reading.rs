@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use streamlane::{testing::PrivateServer, *};
+use streamlane::{config::StartFrom, testing::PrivateServer, *};
 
 use crate::support::*;
 
@@ -33,6 +33,7 @@ fn drain_finishes_with_empty_or_deleted_tail() {
     let consumer = streams
         .consumer("deleted")
         .name("c")
+        .start_from(StartFrom::Beginning)
         .batch_size(1)
         .block_timeout(Duration::from_millis(50))
         .read_ahead(false);

@@ -1,7 +1,7 @@
 //! Evaluates the Prometheus rules of the production set-up with `promtool`.
 
 use serde_json::{Value, json};
-use streamlane::{OrAction, testing::PrivateServer};
+use streamlane::{OrAction, config::StartFrom, testing::PrivateServer};
 
 use crate::support::{prometheus::promtool, *};
 
@@ -221,6 +221,7 @@ fn first_scrape_of_a_consumer_fires_for_dead_letters_but_not_for_a_trimmed_topic
         run_command(&server, &["XTRIM", &key, "MAXLEN", max_len]);
 
         let builder = streams.consumer("trades").name("billing");
+        let builder = builder.start_from(StartFrom::Beginning);
         let builder = builder.handler(|m| body_text(m).parse::<u8>().map(drop).or_dead_letter());
         let _consumer = builder.start().unwrap();
         let scrape = || streams.metrics().to_prometheus();

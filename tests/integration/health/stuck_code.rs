@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc, thread};
 
 use parking_lot::Mutex;
 use streamlane::{
-    config::OnError,
+    config::{OnError, StartFrom},
     consumer::ConsumerBuilder,
     testing::eventually,
     trace::{Span, SpanEnd, SpanHooks},
@@ -182,6 +182,7 @@ fn stuck_logger_handler_or_hook_blocks_no_probe(Mode { delivery, .. }: Mode) {
 
     // An outage.
     let builder = streams.consumer(topic).name("other").delivery(delivery);
+    let builder = builder.start_from(StartFrom::Beginning);
     let consumer = recording(builder.shutdown_timeout(SHORT), &Seen::default());
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);

@@ -11,7 +11,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Assignment, BufferedPublisherSettings, OnError, TopicSettings, Trim},
+    config::{Assignment, BufferedPublisherSettings, OnError, StartFrom, TopicSettings, Trim},
     consumer::LaneState,
     metrics::{Metrics, Value},
     publisher::DeliveryTime,
@@ -496,7 +496,8 @@ fn trimming(peaks: &mut Peaks) {
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     publish(&streams, topic, 0..200);
     let _publisher = streams.publisher(topic).unwrap();
-    let late = recording(streams.consumer(topic).name("late"), &seen);
+    let late = streams.consumer(topic).name("late");
+    let late = recording(late.start_from(StartFrom::Beginning), &seen);
     late.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     run_command(&server, &["CONFIG", "SET", "maxmemory", "50mb"]);
 

@@ -239,7 +239,8 @@ fn entries_are_deleted_only_on_request() {
         .unwrap();
     assert_eq!(length(), 100);
 
-    drain(worker(&streams, "kept").ack_delete(AckDelete::Immediate)).unwrap();
+    let deleting = worker(&streams, "kept").ack_delete(AckDelete::Immediate);
+    drain(deleting.start_from(StartFrom::Beginning)).unwrap();
     assert_eq!(length(), 0);
     add_many(&server, "kept", 20_000..20_010);
     drain(worker(&streams, "kept")).unwrap();

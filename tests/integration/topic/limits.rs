@@ -8,7 +8,7 @@ use streamlane::{
         Admin,
         topics::{AlterTopic, RetentionLimits},
     },
-    config::{Delivery, TopicSettings, Trim, WhenFull},
+    config::{Delivery, StartFrom, TopicSettings, Trim, WhenFull},
     publisher::DeliveryTime,
     testing::PrivateServer,
     *,
@@ -185,8 +185,8 @@ fn a_setting_that_differs_from_the_record_only_logs_its_command() {
 
         let streams = process(&server.url(), topic, settings);
         publish(&streams, topic, 0..10);
-        let consumer = recording(streams.consumer(topic).name("c"), &Seen::default());
-        let _consumer = consumer.start().unwrap();
+        let consumer = streams.consumer(topic).name("c").start_from(StartFrom::Now);
+        let _consumer = recording(consumer, &Seen::default()).start().unwrap();
         assert_eq!(recorded(&admin, topic), expected, "{options}");
         assert_eq!(stream_len(&server, topic, 0), 10, "{options}");
 
@@ -554,7 +554,7 @@ fn a_first_start_reports_trimmed_messages_in_every_delivery_mode() {
             for is_first in [true, false] {
                 let streams = process(&server.url(), topic, unset());
                 let builder = streams.consumer(topic).name("c").delivery(delivery);
-                recording(builder, &Seen::default())
+                recording(builder.start_from(StartFrom::Beginning), &Seen::default())
                     .start()
                     .unwrap()
                     .drain(WAIT_TIMEOUT)

@@ -8,7 +8,7 @@ use streamlane::{
     config::{
         Commit, Delivery,
         EntryFormat::{self, Packed, Plain},
-        TopicSettings, WhenFull,
+        StartFrom, TopicSettings, WhenFull,
     },
     consumer::{ConsumerBuilder, GapCause},
     health::Cause,
@@ -1233,7 +1233,8 @@ fn failover_is_reported_only_if_it_loses_an_entry() {
             .consumer(&topic)
             .name("c")
             .commit(Commit::Batch)
-            .batch_size(7);
+            .batch_size(7)
+            .start_from(StartFrom::Beginning);
         let consumer = recording(builder, &seen).start().unwrap();
         publish_batch(&writer, &topic, 0..20);
         seen.wait_for(20);

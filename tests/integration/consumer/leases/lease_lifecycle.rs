@@ -7,6 +7,7 @@ use std::{
 
 use streamlane::{
     admin::reset::ResetTo,
+    config::StartFrom,
     consumer::{ConsumerBuilder, LaneState, LeaseState},
     health::Status,
     testing::{Direction, Fault, Relay},
@@ -352,7 +353,9 @@ fn trimmed_messages_and_partial_drain_are_logged() {
     fill(&server, "about", &["0", "1", "2"]);
     let trim = ["XTRIM", "re:s:{about}:3", "MAXLEN", "1"];
     server.command(&trim).unwrap();
-    let a = join(&server.url(), "a", "about");
+    let a = join_as(&server.url(), "a", "about", |b| {
+        b.start_from(StartFrom::Beginning)
+    });
     wait_until("all that is there", || a.seen.len() == 22);
     let begins = ["WARN", "topic=about partition=3 consumer=c count=2"];
     wait_until("the log line", || logged(&begins).len() == 1);

@@ -10,7 +10,7 @@ use std::{
 };
 
 use streamlane::{
-    config::Commit,
+    config::{Commit, StartFrom},
     consumer::{ConsumerBuilder, Gap, GapCause, LaneState},
     health::{Cause, PartitionStatus, Status},
     testing::{PrivateServer, eventually},
@@ -213,6 +213,7 @@ fn trimming_processed_entries_is_not_a_gap() {
     let builder = streams
         .consumer("fine")
         .name("new")
+        .start_from(StartFrom::Beginning)
         .on_gap(move |gap| gap_sink.push(gap.clone()));
     let consumer = recording(builder, &seen).start().unwrap();
     assert_eq!(seen.wait_for(2), ["b", "c"]);
@@ -387,7 +388,8 @@ fn gap_is_detected_before_first_processed_message() {
         .command(&["XTRIM", &stream_key("never", 0), "MAXLEN", "0"])
         .unwrap();
 
-    let consumer = recording(streams.consumer("never").name("c"), &Seen::default());
+    let builder = streams.consumer("never").name("c");
+    let consumer = recording(builder.start_from(StartFrom::Beginning), &Seen::default());
     let _ = consumer.start().unwrap().stop();
     publish_to(&streams, "never", 0, &["lost", "lost", "kept"]);
     server

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
 use streamlane::{
-    config::{OnError, TopicSettings},
+    config::{OnError, StartFrom, TopicSettings},
     consumer::{ConsumerBuilder, LaneState},
     testing::PrivateServer,
     *,
@@ -43,6 +43,7 @@ fn publish(streams: &Streams, partition: u32, count: u64) -> Result<()> {
 
 fn dead_letter_all(mode: Mode, builder: ConsumerBuilder) -> Consumer {
     let builder = mode.configure(builder).batch_size(20);
+    let builder = builder.start_from(StartFrom::Beginning);
     let builder = if mode.is_transactional {
         builder.transactional_handler(|_, _| Err("failed").or_dead_letter())
     } else {

@@ -1,0 +1,94 @@
+//! Refuses the first start of a consumer that would silently miss the oldest messages of its topic.
+//!
+//! The check precedes the registration, because a refused consumer must not hold back retention. A trim between the two
+//! is only logged, as `trimmed_before_start`.
+
+use super::ordered::KNOWN_PARTITIONS_FIELD;
+use crate::{
+    error::{Error, ErrorKind, Result},
+    net::{
+        Connection,
+        commands::{self, Pipeline, Request, StreamInfo, if_available},
+    },
+    services::ConsumerEnv,
+    topic::{CommitMode, Registry, stream_users},
+};
+
+/// Returns the request for whether a start of the consumer has stored its progress.
+pub(super) fn has_started(env: &ConsumerEnv) -> Request<bool> {
+    let known = commands::hget::<Vec<u8>>(&env.keys.meta, KNOWN_PARTITIONS_FIELD);
+    known.map(|count| count.is_some())
+}
+
+/// Fails if the consumer has neither progress nor a `start_from`, and messages were removed from `streams`.
+pub(super) fn check(env: &ConsumerEnv, c: &mut Connection, streams: &[Box<[u8]>]) -> Result<()> {
+    if !env.settings.needs_every_message() {
+        return Ok(());
+    }
+
+    // The progress is read last. Another instance may have started meanwhile, and processed the removed messages.
+    let removed = count_removed(env, c, streams)?;
+    if removed == 0 || has_progress(env, c, streams)? {
+        return Ok(());
+    }
+
+    // The registration reports this conflict, which `start_from` would not cure.
+    if has_deleting_consumer(env, c, streams)? {
+        return Ok(());
+    }
+
+    let message = format!(
+        "the consumer has no stored progress, and would miss the messages that were already trimmed or deleted \
+         ({env} removed={removed}); to accept that and read the retained messages, set start_from = \"beginning\""
+    );
+    Err(Error::new(ErrorKind::Config, "start", message))
+}
+
+/// Skips a stream whose counters are denied or whose key has another type. Its lane reports that.
+fn count_removed(env: &ConsumerEnv, c: &mut Connection, streams: &[Box<[u8]>]) -> Result<u64> {
+    let mut removed: u64 = 0;
+    for info in StreamInfo::each_without_bodies(c, streams, env.timeout)? {
+        removed = removed.saturating_add(if_available(info)?.map_or(0, |info| info.removed));
+    }
+    Ok(removed)
+}
+
+/// Also finds the progress that another client has stored, and that of another delivery mode.
+fn has_progress(env: &ConsumerEnv, c: &mut Connection, streams: &[Box<[u8]>]) -> Result<bool> {
+    let requests = (has_started(env), commands::exists(&env.keys.positions));
+    let (has_started, has_positions) = requests.run(c, env.timeout)?;
+    if has_started || has_positions {
+        return Ok(true);
+    }
+
+    // On an existing stream, a group of this name can belong to another application.
+    if env.group().is_none() && env.topic_settings.has_existing_streams() {
+        return Ok(false);
+    }
+    for groups in commands::run_each(c, streams.iter().map(commands::xinfo_groups), env.timeout)? {
+        let groups = if_available(groups)?.unwrap_or_default();
+        if groups.iter().any(|g| g.name == env.name.as_bytes()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns whether another consumer deletes the messages that it acknowledges.
+fn has_deleting_consumer(
+    env: &ConsumerEnv,
+    c: &mut Connection,
+    streams: &[Box<[u8]>],
+) -> Result<bool> {
+    let keys = &env.key_names;
+    let mut others = Registry::read(c, keys, &env.topic, env.timeout)?.modes;
+    others.remove(&*env.name);
+    let mut modes: Vec<_> = others.into_values().collect();
+
+    for stream in streams.iter().filter(|stream| keys.is_existing(stream)) {
+        let users = stream_users(c, stream, env.timeout)?;
+        let of_other_topics = users.iter().filter(|u| !u.is_of_topic(keys, &env.topic));
+        modes.extend(of_other_topics.map(|user| user.mode));
+    }
+    Ok(modes.contains(&CommitMode::DeletingGroup))
+}
