@@ -283,7 +283,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
             .all(|c| harmless.iter().any(|h| c.starts_with(h))),
         "{repeated:?}"
     );
-    assert!(reads.count() == 19, "{repeated:?}");
+    assert!(reads.count() == 20, "{repeated:?}");
 }
 
 #[test]
