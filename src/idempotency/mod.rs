@@ -32,7 +32,7 @@ use crate::{
         scripts::{EvalMode, scripts, with_eval_fallback},
     },
     publisher::{check_marker, check_ttl},
-    services::Context,
+    services::{Context, ServerWatch},
     state::PrefixClient,
     wire::InstanceId,
 };
@@ -74,6 +74,7 @@ scripts! {
 #[derive(Clone, Debug)]
 pub struct Idempotency {
     shared: Arc<PrefixClient>,
+    _watch: Arc<ServerWatch>,
 }
 
 /// Marker value for completed work, shared with other RedisEvents clients.
@@ -95,7 +96,10 @@ impl Idempotency {
             prefix,
             vec![&COMPLETE_CLAIM, &RELEASE_LOCK],
         );
-        Self { shared: client }
+        Self {
+            _watch: client.watch_expiring_keys(),
+            shared: client,
+        }
     }
 
     /// Marks `id` for `ttl` and returns `true` if it was not already marked.

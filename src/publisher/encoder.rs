@@ -23,7 +23,7 @@ use crate::{
         Connection, Interrupt, Target,
         scripts::{EvalMode, Script, scripts},
     },
-    services::WriteKind,
+    services::{ServerWatch, WriteKind},
     topic::{PartitionCredit, PartitionTail, RetentionLimits, Size, StreamKeys, retention},
     wire::{
         Entry, StreamId, TOKEN, packed,
@@ -89,6 +89,7 @@ pub(crate) struct Encoder {
     credits: Vec<Arc<PartitionCredit>>,
     /// The kinds of writes for which a server had not passed yet, for example because it was down. Usually empty.
     unchecked: Vec<WriteKind>,
+    _watch: Arc<ServerWatch>,
     /// The encoded `XADD` arguments after the key, up to and including `*`.
     trim: Vec<u8>,
     trim_args: usize,
@@ -208,9 +209,8 @@ impl Encoder {
         let tails = context.topic.tails.for_streams(&streams, &context.target);
 
         let slots = streams.iter().map(|key| slot_of(key));
-        context
-            .durability
-            .watch(slots.chain([context.target.slot()]));
+        let slots = slots.chain([context.target.slot()]);
+        let watch = context.durability.watch(slots, context.write_kinds());
 
         // The generation has changed after a server lost its pass.
         std::sync::atomic::fence(std::sync::atomic::Ordering::Acquire);
@@ -219,6 +219,7 @@ impl Encoder {
 
         Self {
             unchecked: context.write_kinds().filter(is_unchecked).collect(),
+            _watch: watch,
             is_spread: streams.iter().any(|key| context.target.is_cross_slot(key)),
             kind,
             indexes: indexed.map(|p| topic.latest_index(p)).collect(),

@@ -181,6 +181,23 @@ impl Pipeline {
             .clone()
     }
 
+    /// Like [`Self::admit`], for a message that needs no room in the partition. Its server must still keep it.
+    pub(super) fn admit_beyond_backlog(
+        &mut self,
+        encoder: &Encoder,
+        partition: u32,
+        deadline: Deadline,
+    ) -> Result<()> {
+        let len = self.admissions.len().max(encoder.partitions() as usize);
+        self.admissions.resize(len, None);
+        match &mut self.admissions[partition as usize] {
+            Some(Err(e)) if e.kind() != ErrorKind::TopicFull => Err(e.clone()),
+            admission => encoder
+                .check_server(partition, deadline)
+                .inspect_err(|e| *admission = Some(Err(e.clone()))),
+        }
+    }
+
     /// Like [`Self::admit`], but returns `false` instead of waiting or failing.
     #[inline]
     pub(super) fn try_admit(&mut self, encoder: &Encoder, partition: u32) -> bool {

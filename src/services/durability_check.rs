@@ -1,38 +1,41 @@
 //! Refuses the writes that a server would lose.
 //!
 //! A pass is stored for the server's hash slots, so that a write only loads an atomic. The topic watcher repeats the
-//! check, because settings can change and a promoted replica has its own. A refusal is not stored, so the next attempt
-//! notices a correction.
+//! check, because settings can change and a promoted replica has its own. A refused call checks the server
+//! again, so that it notices a correction.
 
 use std::{
     array,
-    collections::{BTreeSet, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     fmt,
     net::IpAddr,
-    slice,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{
             AtomicBool, AtomicU64,
             Ordering::{Acquire, Relaxed, Release},
         },
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use super::{
-    loss_risk::{AofReplay, LossFacts, LossRisk, WriteKind},
+    loss_risk::{AofReplay, LossFacts, LossRisk, WriteKind, lists_replica},
     server_settings::{ServerSettings, read_aof_replay, refuses_wait},
 };
 use crate::{
     background::Round,
-    base::{Deadline, lock::Mutex, log},
+    base::{Deadline, clock, lock::Mutex, log},
     error::{Error, Outcome, Result},
     net::{Connection, KnownServerBug, Target},
 };
 
 /// The timeout of the check at startup. It is short, because the first writer repeats a check that has failed.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Refused calls check a server at most this often in each [`CHECK_PERIOD`]. A check costs it as much as ten writes.
+const MAX_CHECKS: u32 = 20;
+const CHECK_PERIOD: Duration = Duration::from_millis(100);
 
 const SLOTS: u16 = 16_384;
 
@@ -47,6 +50,14 @@ pub(crate) fn is_server_refusal(e: &Error) -> bool {
     e.details::<Refused>().is_some()
 }
 
+/// The writes of an open handle. See [`DurabilityCheck::watch`].
+#[derive(Debug)]
+pub(crate) struct ServerWatch {
+    slots: BTreeSet<u16>,
+    /// The kinds that it always needs.
+    kinds: Vec<WriteKind>,
+}
+
 /// Remembers which servers of one client are safe for each kind of write.
 #[derive(Debug)]
 pub(crate) struct DurabilityCheck {
@@ -55,8 +66,9 @@ pub(crate) struct DurabilityCheck {
     is_loopback: AddressTest,
     /// By [`WriteKind`].
     passed: [SlotSet; WriteKind::ALL.len()],
-    /// The slots that this client writes to.
-    watched: Mutex<BTreeSet<u16>>,
+    watches: Mutex<Vec<Weak<ServerWatch>>>,
+    problems: Mutex<Vec<String>>,
+    refusals: Mutex<HashMap<(String, WriteKind), Refusals>>,
     /// Whether a pass was withdrawn or restored since the last [`Self::refresh`].
     has_changed: AtomicBool,
     has_withdrawn: AtomicBool,
@@ -73,7 +85,9 @@ impl DurabilityCheck {
             prefix: prefix.into(),
             is_loopback,
             passed: WriteKind::ALL.map(|kind| SlotSet::new(is_waived(target, kind))),
-            watched: Mutex::default(),
+            watches: Mutex::default(),
+            problems: Mutex::default(),
+            refusals: Mutex::default(),
             has_changed: AtomicBool::new(false),
             has_withdrawn: AtomicBool::new(false),
             idle: Mutex::default(),
@@ -97,36 +111,63 @@ impl DurabilityCheck {
             );
         }
 
-        let _ = self.inspect(connection, &[], Deadline::after(STARTUP_TIMEOUT));
+        let _ = self.inspect(connection, None, Deadline::after(STARTUP_TIMEOUT));
     }
 
-    /// Includes the servers of `slots` in each [`Self::refresh`].
-    pub(crate) fn watch(&self, slots: impl IntoIterator<Item = u16>) {
-        self.watched.lock().extend(slots);
+    /// Includes the servers of `slots` in each [`Self::refresh`], for as long as the result exists.
+    pub(crate) fn watch(
+        &self,
+        slots: impl IntoIterator<Item = u16>,
+        kinds: impl IntoIterator<Item = WriteKind>,
+    ) -> Arc<ServerWatch> {
+        let watch = Arc::new(ServerWatch {
+            slots: slots.into_iter().collect(),
+            kinds: kinds.into_iter().collect(),
+        });
+
+        let mut watches = self.watches.lock();
+        if watches.len() == watches.capacity() {
+            watches.retain(|watch| watch.strong_count() > 0);
+        }
+        watches.push(Arc::downgrade(&watch));
+        watch
     }
 
     /// Checks the watched servers again. Returns `true` if results of [`Self::has_passed`] are out of date.
     pub(super) fn refresh(&self, round: &mut Round) -> bool {
-        let watched = self.watched.lock().clone();
-        let mut servers: Vec<_> = watched.iter().map(|s| self.target.for_slot(*s)).collect();
-        servers.retain(|server| !self.revocable_kinds(slice::from_ref(server)).is_empty());
+        let mut watched: BTreeMap<u16, HashSet<WriteKind>> = BTreeMap::new();
+        for watch in self.watches.lock().iter().filter_map(Weak::upgrade) {
+            let kinds = watch.kinds.iter().filter(|k| !is_waived(&self.target, **k));
+            for slot in &watch.slots {
+                watched.entry(*slot).or_default().extend(kinds.clone());
+            }
+        }
+        watched.retain(|_, kinds| !kinds.is_empty() || !self.target.options().allows_data_loss);
 
+        let server = |(slot, kinds)| (self.target.for_slot(slot), kinds);
+        let mut servers: Vec<_> = watched.into_iter().map(server).collect();
         let timeout = round.timeout();
+        let mut problems = Vec::new();
         round.for_each_server(
             &mut servers,
-            |server| server,
+            |(server, _)| server,
             |c, servers, _| {
-                let kinds = self.revocable_kinds(servers);
-                self.inspect(c, &kinds, Deadline::after(timeout)).map(drop)
+                let mut needed = WriteKind::ALL.to_vec();
+                needed.retain(|kind| servers.iter().any(|(_, kinds)| kinds.contains(kind)));
+                let risks = self.inspect(c, Some(&needed), Deadline::after(timeout))?;
+                let refusal = needed.iter().find_map(|kind| refusal(*kind, &risks));
+                problems.extend(refusal.map(|e| format!("{}: {}", c.endpoint(), e.message())));
+                Ok(())
             },
         );
+
+        *self.problems.lock() = problems;
         self.has_changed.swap(false, Acquire)
     }
 
-    fn revocable_kinds(&self, servers: &[Arc<Target>]) -> Vec<WriteKind> {
-        let has_passed = |kind| servers.iter().any(|s| self.has_passed(kind, s.slot()));
-        let is_revocable = |kind: &WriteKind| !is_waived(&self.target, *kind) && has_passed(*kind);
-        WriteKind::ALL.into_iter().filter(is_revocable).collect()
+    /// Describes the servers on which the last refresh has refused an open handle's writes.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        self.problems.lock().clone()
     }
 
     /// Returns whether [`Self::require`] would succeed without a request.
@@ -197,25 +238,35 @@ impl DurabilityCheck {
         connection: &mut Connection,
         deadline: Deadline,
     ) -> Result<()> {
-        let mut risks = self
-            .inspect(connection, &[kind], deadline)
-            .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
-        risks.retain(|risk| risk.refuses(kind));
-        if risks.is_empty() {
-            return Ok(());
+        let key = (connection.endpoint().to_owned(), kind);
+        if let Some(e) = self.refusals.lock().get(&key).and_then(Refusals::reusable) {
+            return Err(e);
         }
-        let refused = refusal(kind, &risks).with_endpoint(connection.endpoint());
-        Err(refused.with_outcome(Outcome::NotApplied))
+
+        let risks = self
+            .inspect(connection, Some(&[kind]), deadline)
+            .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+        let Some(e) = refusal(kind, &risks) else {
+            self.refusals.lock().remove(&key);
+            return Ok(());
+        };
+
+        let e = e.with_endpoint(&*key.0).with_outcome(Outcome::NotApplied);
+        let mut refusals = self.refusals.lock();
+        let earlier = refusals.remove(&key);
+        refusals.insert(key, Refusals::add(earlier, e.clone()));
+        Err(e)
     }
 
     /// Returns the risks of a server, logs them, and records which kinds of writes pass. Sends the commands that
-    /// only one kind needs if that is among the `needed` ones.
+    /// only one kind needs if that is among the `needed` ones, which are `None` at startup.
     fn inspect(
         &self,
         connection: &mut Connection,
-        needed: &[WriteKind],
+        needed: Option<&[WriteKind]>,
         deadline: Deadline,
     ) -> Result<Vec<LossRisk>> {
+        let (is_startup, needed) = (needed.is_none(), needed.unwrap_or_default());
         let waits_for_fsync = needed.contains(&WriteKind::Synced);
         let settings = ServerSettings::read(connection, waits_for_fsync, deadline)?;
         let field = |name: &str| settings.field(name);
@@ -231,7 +282,7 @@ impl DurabilityCheck {
             AofReplay::Safe
         };
 
-        let tries_wait = settings.has_replica() && needed.contains(&WriteKind::Replicated);
+        let tries_wait = lists_replica(field) && needed.contains(&WriteKind::Replicated);
         let is_reached = |slot: &u16| self.target.reaches(connection, *slot);
         let slots: Vec<_> = (0..SLOTS).filter(is_reached).collect();
         let had_passed = |slot: &u16| self.has_passed(WriteKind::Messages, *slot);
@@ -240,20 +291,20 @@ impl DurabilityCheck {
             aof_replay,
             is_development: (cfg!(debug_assertions) || settings.is_private())
                 && connection.is_local(self.is_loopback),
-            trusts_backlog: settings.lacks_config || slots.iter().any(had_passed),
+            trusts_backlog: slots.iter().any(had_passed),
             waits_for_fsync,
             refuses_wait: tries_wait && refuses_wait(connection, deadline)?,
         });
 
         // Only a writer logs this, so the first one must inspect the server itself.
-        let is_postponed = needed.is_empty() && risks.contains(&LossRisk::UncheckedReplay);
+        let is_postponed = is_startup && risks.contains(&LossRisk::UncheckedReplay);
         risks.retain(|risk| !is_postponed || *risk != LossRisk::UncheckedReplay);
 
         let is_judged = |kind: &WriteKind| match kind {
             _ if is_waived(&self.target, *kind) => false,
             WriteKind::Messages | WriteKind::ExpiringKeys => !is_postponed,
             WriteKind::Replies => true,
-            WriteKind::Replicated => tries_wait || !settings.has_replica(),
+            WriteKind::Replicated => tries_wait || !lists_replica(field),
             WriteKind::Synced => waits_for_fsync,
         };
 
@@ -306,14 +357,46 @@ fn is_waived(target: &Target, kind: WriteKind) -> bool {
     target.options().allows_data_loss && kind != WriteKind::Synced
 }
 
-fn refusal(kind: WriteKind, risks: &[LossRisk]) -> Error {
+/// Returns the error for writes of `kind`, if one of `risks` affects them.
+fn refusal(kind: WriteKind, risks: &[LossRisk]) -> Option<Error> {
     let describe = |risk: &LossRisk| format!("{}; {}", risk.problem(), risk.remedy());
-    let risks: Vec<_> = risks.iter().map(describe).collect();
+    let risks: Vec<_> = risks
+        .iter()
+        .filter(|r| r.refuses(kind))
+        .map(describe)
+        .collect();
     let waiver = match kind {
         WriteKind::Synced => "",
         _ => "; to accept the loss instead, add allowDataLoss=true to the URL",
     };
-    Error::config(format!("{}{waiver}", risks.join("; also, "))).with_details(Refused)
+    let message = format!("{}{waiver}", risks.join("; also, "));
+    (!risks.is_empty()).then(|| Error::config(message).with_details(Refused))
+}
+
+/// The checks that have refused one kind of write on one server, within a [`CHECK_PERIOD`].
+#[derive(Debug)]
+struct Refusals {
+    until: Instant,
+    count: u32,
+    last: Error,
+}
+
+impl Refusals {
+    fn add(earlier: Option<Self>, last: Error) -> Self {
+        let earlier = earlier.filter(|earlier| clock::now() < earlier.until);
+        let (until, count) =
+            earlier.map_or((clock::after(CHECK_PERIOD), 0), |e| (e.until, e.count));
+        Self {
+            until,
+            count: count + 1,
+            last,
+        }
+    }
+
+    /// Returns the last refusal if the period has no check left.
+    fn reusable(&self) -> Option<Error> {
+        (self.count >= MAX_CHECKS && clock::now() < self.until).then(|| self.last.clone())
+    }
 }
 
 /// A set of hash slots that is read without a lock.

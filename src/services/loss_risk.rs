@@ -35,8 +35,9 @@ pub struct LossFacts<F> {
 }
 
 /// A kind of write. Each depends on other settings of the server.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum WriteKind {
+    /// Messages, and state without a TTL.
     Messages,
     /// Dedupe markers, idempotency claims, and state and external bodies with a TTL. The eviction of locks, barriers
     /// and other short-lived keys loses nothing.
@@ -91,7 +92,8 @@ impl LossRisk {
         let is_set = |name| field(name).is_some_and(|value| value != "0");
 
         // The proxy of a managed service may report only replicas, and a promoted replica has none at first.
-        let is_replicated = is_set("connected_slaves")
+        let is_replicated = lists_replica(field)
+            || is_set("connected_slaves") && field("slave0").is_none()
             || is_set("repl_backlog_active")
                 && (facts.trusts_backlog || is_set("total_net_repl_input_bytes"));
         let is_alone = field("repl_backlog_active").is_some() && !is_replicated;
@@ -208,8 +210,8 @@ impl LossRisk {
             }
             Self::UncheckedReplay => "grant +acl|dryrun to this user".into(),
             Self::DeniedWait => {
-                "grant +wait to this user; where the server lacks the command, set wait_for_replicas = 0 on the \
-                 topics that can accept that loss"
+                "grant +wait to this user; where the server lacks the command, a topic can accept that loss with \
+                 wait_for_replicas = 0, but Idempotency cannot"
                     .into()
             }
             // `ACL SETUSER` would give open anonymous connections all permissions, and the next start would still read
@@ -229,6 +231,12 @@ impl LossRisk {
             }
         }
     }
+}
+
+/// Returns whether the fields of `INFO` list a replica that could be promoted. Backups and other tools announce port 0.
+pub(super) fn lists_replica<'a>(field: impl Fn(&str) -> Option<&'a str>) -> bool {
+    let mut replicas = (0..).map_while(|n| field(&format!("slave{n}")));
+    replicas.any(|replica| !replica.contains(",port=0,"))
 }
 
 #[cfg(test)]
@@ -269,6 +277,8 @@ mod tests {
             ("aof_enabled=0 repl_backlog_active=0 save= development", &[NoAofInDevelopment]),
             ("aof_enabled=0 repl_backlog_active=0 development", &[NoAofInDevelopment]),
             ("aof_enabled=0 repl_backlog_active=0 connected_slaves=1", &[]),
+            ("aof_enabled=0 repl_backlog_active=1 connected_slaves=1 slave0=ip,port=1,", &[]),
+            ("aof_enabled=0 repl_backlog_active=1 connected_slaves=1 slave0=ip,port=0,", &[NoCopy]),
             ("aof_enabled=0 repl_backlog_active=0 connected_slaves=0 trusted", &[NoCopy]),
             ("aof_enabled=0 repl_backlog_active=1 connected_slaves=0 total_net_repl_input_bytes=0", &[NoCopy]),
             ("aof_enabled=0 repl_backlog_active=1 connected_slaves=0 total_net_repl_input_bytes=9", &[]),

@@ -48,7 +48,7 @@ pub(crate) use self::server_settings::read_aof_replay;
 pub(crate) use self::{
     consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK, STOP_RETRY_DELAY},
     consumers::{ConsumerSet, ConsumerStatus, RunningConsumer},
-    durability_check::{AddressTest, DurabilityCheck, is_server_refusal},
+    durability_check::{AddressTest, DurabilityCheck, ServerWatch, is_server_refusal},
     isolation::{Isolation, IsolationGuard, IsolationLock},
     loss_risk::WriteKind,
     reservations::{Reservation, Reservations},

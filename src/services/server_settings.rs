@@ -5,7 +5,7 @@ use std::{collections::HashMap, path::Path};
 use super::loss_risk::AofReplay;
 use crate::{
     base::Deadline,
-    error::{ErrorKind, Result, ServerErrorKind},
+    error::{ErrorKind, Result},
     net::{Connection, commands, confirms_without_fsync, replays_aof_as_default_user},
 };
 
@@ -15,8 +15,6 @@ pub(crate) const PRIVATE_DIR_PREFIX: &str = "streamlane-tmp-";
 /// The fields of `INFO`, and the settings that the rules need for this server.
 pub(super) struct ServerSettings {
     fields: HashMap<String, String>,
-    /// Whether the server has no `CONFIG` command for any user, as on managed services.
-    pub(super) lacks_config: bool,
 }
 
 impl ServerSettings {
@@ -28,7 +26,6 @@ impl ServerSettings {
     ) -> Result<Self> {
         let mut this = Self {
             fields: if_readable(commands::info().run(connection, deadline))?,
-            lacks_config: false,
         };
         if let (Some(product), Some(version)) =
             (connection.server_product(), connection.server_version())
@@ -46,20 +43,12 @@ impl ServerSettings {
             _ => return Ok(this),
         };
         let config = commands::config_get(&[setting]).run(connection, deadline);
-        let error = config.as_ref().err().and_then(|e| e.server_error_kind());
-        this.lacks_config = error == Some(ServerErrorKind::UnknownCommand);
         this.fields.extend(if_readable(config)?);
         Ok(this)
     }
 
     pub(super) fn field(&self, name: &str) -> Option<&str> {
         self.fields.get(name).map(String::as_str)
-    }
-
-    /// Returns whether a replica is connected that could be promoted.
-    pub(super) fn has_replica(&self) -> bool {
-        let mut replicas = (0..).map_while(|n| self.field(&format!("slave{n}")));
-        replicas.any(|replica| !replica.contains(",port=0,"))
     }
 
     /// Returns whether this is a `PrivateServer`, of any process.

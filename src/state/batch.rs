@@ -24,7 +24,7 @@ use crate::{
         DelayChange, DeliveryTime, DurableWait, EncodeBuffers, Encoder, MIN_SERVER_LIMIT,
         PublishContext, QueueUpdate, Record, release_if_large, requires_reconnect,
     },
-    services::{Context, WriteKind},
+    services::{Context, ServerWatch, WriteKind},
     wire::{
         StreamId, client_name, hash_of,
         resp::{self, Cursor, Head},
@@ -207,6 +207,7 @@ pub(crate) struct BatchTransaction {
     context: Arc<Context>,
     target: Arc<Target>,
     connection: Connection,
+    _watch: Arc<ServerWatch>,
     topics: Vec<Arc<Encoder>>,
     current: Effects,
     completed: Effects,
@@ -230,10 +231,10 @@ impl BatchTransaction {
         let dial_timeout = target.options().add_turn_wait(timeout);
         let mut connection = target.with_history().connect(&name, None, dial_timeout)?;
         connection.time_only_silence();
-        context.durability.watch([target.slot()]);
 
         Ok(Self {
             connection,
+            _watch: context.durability.watch([target.slot()], []),
             context: Arc::clone(context),
             target,
             topics,
@@ -309,6 +310,7 @@ impl BatchTransaction {
 
     pub(crate) fn command(&mut self, command: &Command) -> Result<()> {
         self.check_keys(command)?;
+        self.check_server(WriteKind::Messages)?;
         let current = &mut self.current;
         command.encode(&mut current.encoded);
         current.origins.push(Origin::default());
@@ -400,16 +402,19 @@ impl BatchTransaction {
 
     pub(crate) fn write_state(&mut self, key: &StateKey, value: StateValue) -> Result<()> {
         self.check_slot(key.prefix())?;
-        if key.ttl.is_some() && value.is_some() {
-            self.check_expiring_keys()?;
+        match (&value, key.ttl) {
+            (Some(_), Some(_)) => self.check_server(WriteKind::ExpiringKeys)?,
+            (Some(_), None) => self.check_server(WriteKind::Messages)?,
+            (None, _) => {}
         }
         let index = self.state.index(&key.bytes);
         self.state.write(index, value, key.ttl);
         Ok(())
     }
 
-    fn check_expiring_keys(&mut self) -> Result<()> {
-        let (kind, slot) = (WriteKind::ExpiringKeys, self.target.slot());
+    /// Fails if the server would lose the handler's state.
+    fn check_server(&mut self, kind: WriteKind) -> Result<()> {
+        let slot = self.target.slot();
         let check = &self.context.durability;
         if check.has_passed(kind, slot) {
             return Ok(());
@@ -417,7 +422,7 @@ impl BatchTransaction {
 
         let deadline = self.deadline();
         let checked = check.require(kind, slot, &mut self.connection, deadline);
-        checked.map_err(|e| e.with_operation("write state with a ttl"))
+        checked.map_err(|e| e.with_operation("write state"))
     }
 
     fn check_keys(&self, command: &Command) -> Result<()> {

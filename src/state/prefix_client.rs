@@ -18,9 +18,11 @@ use crate::{
         CallSlots, DurableWait, MAX_CONCURRENT_CALLS, encode_first_wait, exchange_write,
         needs_wait, not_durable,
     },
-    services::{Context, DurabilityCheck, SetUp, WriteKind},
+    services::{Context, DurabilityCheck, ServerWatch, SetUp, WriteKind},
     wire::client_name,
 };
+
+const EXPIRING_WRITES: [WriteKind; 2] = [WriteKind::ExpiringKeys, WriteKind::Replicated];
 
 /// Borrows a connection for each command.
 pub(crate) struct PrefixClient {
@@ -82,7 +84,6 @@ impl PrefixClient {
         let target = target.for_key(prefix.as_bytes());
         if target.tracks_replicas() {
             target.replica_sets().add_barrier_key(&prefix);
-            context.durability.watch([target.slot()]);
         }
 
         let client_name = client_name(&[kind, name, &context.pod]);
@@ -167,10 +168,15 @@ impl PrefixClient {
         })
     }
 
+    /// Keeps the result of [`Self::check_expiring_keys`] up to date.
+    pub(crate) fn watch_expiring_keys(&self) -> Arc<ServerWatch> {
+        self.durability.watch([self.target.slot()], EXPIRING_WRITES)
+    }
+
     /// Fails if the server or its failover would lose keys with a TTL. Sends nothing while the server has passed.
     pub(crate) fn check_expiring_keys(&self, deadline: Deadline) -> Result<()> {
         let slot = self.target.slot();
-        for kind in [WriteKind::ExpiringKeys, WriteKind::Replicated] {
+        for kind in EXPIRING_WRITES {
             if !self.durability.has_passed(kind, slot) {
                 self.request(Repeat::Always, deadline, |connection, by| {
                     self.durability.require(kind, slot, connection, by)

@@ -76,6 +76,11 @@ impl Streams {
             }
         }
 
+        for refusal in self.context.durability.problems() {
+            let reason = format!("writes are refused on {refusal}");
+            problems.push(Problem::new(Status::Degraded, Cause::Misconfigured, reason));
+        }
+
         let topics = &self.context.topics;
         for topic in topics.all().iter().chain(&topics.read_only()) {
             let mismatch = topic.limits.check_layout().err();

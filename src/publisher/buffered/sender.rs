@@ -304,7 +304,8 @@ impl BatchSender {
                     let admitted = if message.queued_ms > exempt_until_ms {
                         self.pipeline.admit(encoder, partition, deadline, interrupt)
                     } else {
-                        Ok(())
+                        self.pipeline
+                            .admit_beyond_backlog(encoder, partition, deadline)
                     };
                     match admitted {
                         Ok(()) => message.push_to(&mut self.pipeline.next, encoder, partition),

@@ -193,11 +193,10 @@ fn replica_replaces_the_aof_only_where_config_is_denied() {
 
 #[test]
 fn backup_is_no_replica() {
-    for (rule, is_refused) in [
-        ("", true),
-        ("user default on nopass ~* &* +@all -config", true),
-        // Managed services remove the command, and forbid such backups.
-        ("rename-command CONFIG \"\"", false),
+    for rule in [
+        "",
+        "user default on nopass ~* &* +@all -config",
+        "rename-command CONFIG \"\"",
     ] {
         let builder = PrivateServer::builder().tcp().config(rule);
         let server = builder
@@ -214,12 +213,7 @@ fn backup_is_no_replica() {
             info.contains("repl_backlog_active:1") && info.contains("connected_slaves:0")
         });
 
-        let result = publish_one(&remote(&server.tcp_url()), "t");
-        if is_refused {
-            assert_refused(result, ENABLE_AOF);
-        } else {
-            result.unwrap();
-        }
+        assert_refused(publish_one(&remote(&server.tcp_url()), "t"), ENABLE_AOF);
     }
 }
 
@@ -317,15 +311,76 @@ fn running_writers_are_refused_until_a_later_change_is_corrected() {
         }
         assert!(connection_count() - before < 20);
         assert_eq!(stream_len(&server, "t", 0), stored);
-        wait_until("health to show it", || {
-            streams.health().status != health::Status::Healthy
-        });
 
         run_command(&server, &["CONFIG", "SET", setting, safe]);
         buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
         assert_eq!(stream_len(&server, "t", 0), stored + 1);
         attempts().into_iter().for_each(Result::unwrap);
     }
+}
+
+#[test]
+fn health_reports_a_refusal_before_any_call_fails() {
+    let server = server();
+    let (publishing, claiming) = (remote(&server.url()), remote(&server.url()));
+    let _publisher = publishing.publisher("t").unwrap();
+    let _claims = claiming.idempotency("s").unwrap();
+
+    for (policy, expected) in [
+        (ANY_KEY, [true, true]),
+        (EXPIRING, [false, true]),
+        (SAFE, [false, false]),
+    ] {
+        set_policy(&server, policy);
+        wait_until(policy, || {
+            let causes = [&publishing, &claiming].map(|streams| streams.health().cause);
+            causes.map(|cause| cause == health::Cause::Misconfigured) == expected
+        });
+    }
+}
+
+#[test]
+fn refused_calls_do_not_each_query_the_server() {
+    const CALLS: u64 = 5000;
+
+    let server = server();
+    let publisher = remote(&server.url()).publisher("t").unwrap();
+    set_policy(&server, ANY_KEY);
+    wait_until("the refusal", || publisher.publish("", "T", "").is_err());
+
+    let before = call_count(&server, "info");
+    for _ in 0..CALLS {
+        assert_refused(publisher.publish("", "T", ""), SAFE);
+    }
+    assert!(call_count(&server, "info") - before < CALLS / 2);
+}
+
+#[test]
+fn handler_cannot_bypass_a_refusal_with_a_buffered_publisher() {
+    let server = server();
+    let streams = remote(&server.url());
+    let publisher = streams.publisher("t").unwrap();
+    let buffered = streams.buffered("t").unwrap();
+    publisher.publish("", "Input", "").unwrap();
+    set_policy(&server, ANY_KEY);
+    wait_until("the refusal", || publisher.publish("", "T", "").is_err());
+    let stored = stream_len(&server, "t", 0);
+
+    // Such a handler is exempt from the backlog limit of its own topic.
+    let results = Seen::default();
+    let record = results.clone();
+    let consumer = streams.consumer("t").name("c").filter(["Input"]);
+    let consumer = consumer.handler(move |_| {
+        let mut receipt = buffered.enqueue_tracked(&Record::new("T", ""))?;
+        record.push(receipt.wait(ms(500)).is_ok());
+        Ok(())
+    });
+    let _consumer = consumer.start().unwrap();
+    assert_eq!(results.wait_for(1), [false]);
+    assert_eq!(stream_len(&server, "t", 0), stored);
+
+    set_policy(&server, SAFE);
+    wait_until("the message", || stream_len(&server, "t", 0) == stored + 1);
 }
 
 #[test]
@@ -433,7 +488,12 @@ fn volatile_policy_refuses_only_expiring_keys() {
 fn refused_write_of_a_transactional_handler_blocks_its_message() {
     const STATE: KeyedState<u32> = KeyedState::new("state");
 
-    for (policy, has_ttl) in [(EXPIRING, true), (ANY_KEY, false)] {
+    for (policy, write) in [
+        (EXPIRING, "ttl"),
+        (ANY_KEY, "state"),
+        (ANY_KEY, "command"),
+        (ANY_KEY, "message"),
+    ] {
         let server = server();
         publish(&open(&server.url(), "t", 1), "t", 0..1);
         set_policy(&server, policy);
@@ -443,14 +503,18 @@ fn refused_write_of_a_transactional_handler_blocks_its_message() {
         let record = errors.clone();
         let builder = streams.consumer("t").name("c");
         let builder = builder.transactional_handler(move |_, tx| {
-            tx.set(STATE, "permanent", &1).unwrap();
             tx.delete(STATE.ttl(HOUR), "deleted").unwrap();
-            let written = if has_ttl {
-                tx.set(STATE.ttl(HOUR), "expiring", &1)
-            } else {
-                tx.send("out", &Record::new("T", ""))
+            let written = match write {
+                "ttl" => {
+                    tx.set(STATE, "permanent", &1).unwrap();
+                    tx.set(STATE.ttl(HOUR), "expiring", &1)
+                }
+                "state" => tx.set(STATE, "other", &1),
+                "command" => tx.command(Command::new("INCR").key("counter")),
+                _ => tx.send("out", &Record::new("T", "")),
             };
-            Ok(written.inspect_err(|e| record.push(e.clone()))?)
+            written.inspect_err(|e| record.push(e.clone()))?;
+            Ok(tx.set(STATE, "permanent", &1)?)
         });
         let consumer = builder.start().unwrap();
 
