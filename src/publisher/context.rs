@@ -280,10 +280,10 @@ impl PublishContext {
     /// Returns the kinds of writes for which the topic's servers must pass. The topic's limits must be loaded.
     pub(super) fn write_kinds(&self) -> impl Iterator<Item = WriteKind> + Clone + use<> {
         let (limits, settings) = (&self.topic.limits, &self.topic.settings);
-        // An outbox also writes the user's state, whose loss the topic cannot accept.
+        // The topic cannot accept the loss of an outbox's state, or of a requester's replies.
         let accepts_loss = limits.current().append_trim() != Trim::None
             && !limits.keeps_latest()
-            && self.role != AclRole::Outbox;
+            && !matches!(self.role, AclRole::Outbox | AclRole::Requester);
         let has_expiring_bodies =
             settings.claim_check_above.is_some() && settings.claim_check_ttl.is_some();
 

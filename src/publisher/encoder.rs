@@ -89,7 +89,7 @@ pub(crate) struct Encoder {
     credits: Vec<Arc<PartitionCredit>>,
     /// The kinds of writes for which a server had not passed yet, for example because it was down. Usually empty.
     unchecked: Vec<WriteKind>,
-    _watch: Arc<ServerWatch>,
+    _watch: ServerWatch,
     /// The encoded `XADD` arguments after the key, up to and including `*`.
     trim: Vec<u8>,
     trim_args: usize,

@@ -6,11 +6,11 @@
 
 use std::{
     array,
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     fmt,
     net::IpAddr,
     sync::{
-        Arc, Weak,
+        Arc,
         atomic::{
             AtomicBool, AtomicU64,
             Ordering::{Acquire, Relaxed, Release},
@@ -42,6 +42,9 @@ const SLOTS: u16 = 16_384;
 /// Returns whether an address belongs to this machine.
 pub(crate) type AddressTest = fn(&IpAddr) -> bool;
 
+/// A slot that this client has written to, and a kind of write that a handle always needs there.
+type WatchKey = (u16, Option<WriteKind>);
+
 /// Marks the error of a write that the server would lose.
 struct Refused;
 
@@ -50,13 +53,11 @@ pub(crate) fn is_server_refusal(e: &Error) -> bool {
     e.details::<Refused>().is_some()
 }
 
-/// The writes of an open handle. See [`DurabilityCheck::watch`].
+/// Shows that a handle is open. See [`DurabilityCheck::watch`].
 #[derive(Debug)]
-pub(crate) struct ServerWatch {
-    slots: BTreeSet<u16>,
-    /// The kinds that it always needs.
-    kinds: Vec<WriteKind>,
-}
+pub(crate) struct ServerWatch(
+    #[expect(dead_code, reason = "its references are counted")] Vec<Arc<()>>,
+);
 
 /// Remembers which servers of one client are safe for each kind of write.
 #[derive(Debug)]
@@ -66,7 +67,8 @@ pub(crate) struct DurabilityCheck {
     is_loopback: AddressTest,
     /// By [`WriteKind`].
     passed: [SlotSet; WriteKind::ALL.len()],
-    watches: Mutex<Vec<Weak<ServerWatch>>>,
+    /// Each [`ServerWatch`] has a reference to its entries.
+    watched: Mutex<BTreeMap<WatchKey, Arc<()>>>,
     problems: Mutex<Vec<String>>,
     refusals: Mutex<HashMap<(String, WriteKind), Refusals>>,
     /// Whether a pass was withdrawn or restored since the last [`Self::refresh`].
@@ -85,7 +87,7 @@ impl DurabilityCheck {
             prefix: prefix.into(),
             is_loopback,
             passed: WriteKind::ALL.map(|kind| SlotSet::new(is_waived(target, kind))),
-            watches: Mutex::default(),
+            watched: Mutex::default(),
             problems: Mutex::default(),
             refusals: Mutex::default(),
             has_changed: AtomicBool::new(false),
@@ -114,48 +116,45 @@ impl DurabilityCheck {
         let _ = self.inspect(connection, None, Deadline::after(STARTUP_TIMEOUT));
     }
 
-    /// Includes the servers of `slots` in each [`Self::refresh`], for as long as the result exists.
+    /// Includes the servers of `slots` in each later [`Self::refresh`], because another handle may rely on their pass.
+    /// While the result exists, a refusal of `kinds` is also among the [`Self::problems`].
     pub(crate) fn watch(
         &self,
         slots: impl IntoIterator<Item = u16>,
-        kinds: impl IntoIterator<Item = WriteKind>,
-    ) -> Arc<ServerWatch> {
-        let watch = Arc::new(ServerWatch {
-            slots: slots.into_iter().collect(),
-            kinds: kinds.into_iter().collect(),
-        });
-
-        let mut watches = self.watches.lock();
-        if watches.len() == watches.capacity() {
-            watches.retain(|watch| watch.strong_count() > 0);
-        }
-        watches.push(Arc::downgrade(&watch));
-        watch
+        kinds: impl Iterator<Item = WriteKind> + Clone,
+    ) -> ServerWatch {
+        // A handle can also need other kinds, such as for a dedupe ID.
+        let kinds = kinds.map(Some).chain([None]);
+        let mut watched = self.watched.lock();
+        let keys = slots
+            .into_iter()
+            .flat_map(|slot| kinds.clone().map(move |kind| (slot, kind)));
+        ServerWatch(
+            keys.map(|key| Arc::clone(watched.entry(key).or_default()))
+                .collect(),
+        )
     }
 
     /// Checks the watched servers again. Returns `true` if results of [`Self::has_passed`] are out of date.
     pub(super) fn refresh(&self, round: &mut Round) -> bool {
-        let mut watched: BTreeMap<u16, HashSet<WriteKind>> = BTreeMap::new();
-        for watch in self.watches.lock().iter().filter_map(Weak::upgrade) {
-            let kinds = watch.kinds.iter().filter(|k| !is_waived(&self.target, **k));
-            for slot in &watch.slots {
-                watched.entry(*slot).or_default().extend(kinds.clone());
+        let mut servers = Vec::new();
+        for (&(slot, kind), handles) in &*self.watched.lock() {
+            if !is_waived(&self.target, kind.unwrap_or(WriteKind::Messages)) {
+                let is_open = Arc::strong_count(handles) > 1;
+                servers.push((self.target.for_slot(slot), kind, is_open));
             }
         }
-        watched.retain(|_, kinds| !kinds.is_empty() || !self.target.options().allows_data_loss);
 
-        let server = |(slot, kinds)| (self.target.for_slot(slot), kinds);
-        let mut servers: Vec<_> = watched.into_iter().map(server).collect();
         let timeout = round.timeout();
         let mut problems = Vec::new();
         round.for_each_server(
             &mut servers,
-            |(server, _)| server,
+            |(server, ..)| server,
             |c, servers, _| {
-                let mut needed = WriteKind::ALL.to_vec();
-                needed.retain(|kind| servers.iter().any(|(_, kinds)| kinds.contains(kind)));
+                let needed: Vec<_> = servers.iter().filter_map(|(_, kind, _)| *kind).collect();
                 let risks = self.inspect(c, Some(&needed), Deadline::after(timeout))?;
-                let refusal = needed.iter().find_map(|kind| refusal(*kind, &risks));
+                let mut open = servers.iter().filter(|(.., is_open)| *is_open);
+                let refusal = open.find_map(|(_, kind, _)| refusal((*kind)?, &risks));
                 problems.extend(refusal.map(|e| format!("{}: {}", c.endpoint(), e.message())));
                 Ok(())
             },
@@ -204,14 +203,13 @@ impl DurabilityCheck {
         deadline: Deadline,
     ) -> Result<()> {
         let server = self.target.for_slot(slot);
-        let mut connection = match self.take_idle(&server) {
-            Some(connection) => connection,
-            None => {
-                let timeout = server.options().effective_connect_timeout();
-                server
-                    .connect("streams-check", None, timeout.min(deadline.remaining()))
-                    .map_err(|e| e.with_outcome(Outcome::NotApplied))?
-            }
+        let mut connection = if let Some(connection) = self.take_idle(&server) {
+            connection
+        } else {
+            let timeout = server.options().effective_connect_timeout();
+            server
+                .connect("streams-check", None, timeout.min(deadline.remaining()))
+                .map_err(|e| e.with_outcome(Outcome::NotApplied))?
         };
 
         let checked = self.check_server(kind, &mut connection, deadline);
@@ -325,7 +323,9 @@ impl DurabilityCheck {
             return;
         }
 
-        slots.iter().for_each(|slot| passed.set(*slot, passes));
+        for slot in slots {
+            passed.set(*slot, passes);
+        }
         if self.has_withdrawn.fetch_or(!passes, Relaxed) || !passes {
             self.has_changed.store(true, Release);
         }

@@ -19,6 +19,7 @@ pub enum AofReplay {
 
 /// The input of [`LossRisk::find`].
 #[derive(Clone, Copy, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct LossFacts<F> {
     /// Returns a field of `INFO`, or the value of the setting `save` or `appendfsync`.
     pub field: F,
@@ -35,7 +36,7 @@ pub struct LossFacts<F> {
 }
 
 /// A kind of write. Each depends on other settings of the server.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum WriteKind {
     /// Messages, and state without a TTL.
     Messages,
@@ -210,8 +211,8 @@ impl LossRisk {
             }
             Self::UncheckedReplay => "grant +acl|dryrun to this user".into(),
             Self::DeniedWait => {
-                "grant +wait to this user; where the server lacks the command, a topic can accept that loss with \
-                 wait_for_replicas = 0, but Idempotency cannot"
+                "grant +wait to this user; where the server lacks the command, each client of a topic can accept that \
+                 loss with wait_for_replicas = 0 in its settings, but Idempotency cannot"
                     .into()
             }
             // `ACL SETUSER` would give open anonymous connections all permissions, and the next start would still read

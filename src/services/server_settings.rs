@@ -39,7 +39,7 @@ impl ServerSettings {
         let field = |name: &str| this.field(name);
         let setting = match field("aof_enabled") {
             Some("0") => "save",
-            _ if waits_for_fsync && confirms_without_fsync(&field) => "appendfsync",
+            _ if waits_for_fsync && confirms_without_fsync(field) => "appendfsync",
             _ => return Ok(this),
         };
         let config = commands::config_get(&[setting]).run(connection, deadline);

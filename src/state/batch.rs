@@ -207,7 +207,7 @@ pub(crate) struct BatchTransaction {
     context: Arc<Context>,
     target: Arc<Target>,
     connection: Connection,
-    _watch: Arc<ServerWatch>,
+    _watch: ServerWatch,
     topics: Vec<Arc<Encoder>>,
     current: Effects,
     completed: Effects,
@@ -234,7 +234,9 @@ impl BatchTransaction {
 
         Ok(Self {
             connection,
-            _watch: context.durability.watch([target.slot()], []),
+            _watch: context
+                .durability
+                .watch([target.slot()], std::iter::empty()),
             context: Arc::clone(context),
             target,
             topics,

@@ -170,7 +170,10 @@ impl PrefixClient {
 
     /// Keeps the result of [`Self::check_expiring_keys`] up to date.
     pub(crate) fn watch_expiring_keys(&self) -> Arc<ServerWatch> {
-        self.durability.watch([self.target.slot()], EXPIRING_WRITES)
+        Arc::new(
+            self.durability
+                .watch([self.target.slot()], EXPIRING_WRITES.into_iter()),
+        )
     }
 
     /// Fails if the server or its failover would lose keys with a TTL. Sends nothing while the server has passed.

@@ -16,6 +16,7 @@ use crate::{
     metrics::{DURATION_BOUNDS, DeadLetterCounts},
     net::{commands, scripts::scripts},
     publisher::{DurableWait, PUBLISH_DEDUPED, needs_wait, not_durable},
+    services::LossRisk,
     topic::{CommitMode, require_time_ids},
     wire::{
         FIRST_ID, Headers, Keys, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE,
@@ -272,6 +273,16 @@ impl DeadLetters {
 
         operation.run(name, |client| {
             self.check_repeats(client)?;
+            if !self
+                .operation
+                .admin
+                .context
+                .target
+                .options()
+                .allows_data_loss
+            {
+                check_wait(client)?;
+            }
             let done = replay(client, &mut ReplayBudget::default())?;
             if done.replayed + done.already_replayed > 0 {
                 wait_for_replicas(client, &self.stream_key())?;
@@ -451,6 +462,26 @@ impl DeadLetters {
 /// Returns the prefix of the dedupe markers in the slot of `key`.
 fn marker_prefix(keys: &Keys, key: &str) -> String {
     keys.dedupe_marker_prefix(&String::from_utf8_lossy(hash_tag(key.as_bytes())))
+}
+
+/// Fails before the first write if [`wait_for_replicas`] would be refused.
+fn check_wait(client: &mut TopicClient<'_>) -> Result<()> {
+    if !needs_wait(Durability::IN_SYNC, client.connection) {
+        return Ok(());
+    }
+
+    let deadline = client.deadline();
+    match commands::try_wait().run(client.connection, deadline) {
+        Err(e) if e.is_permanent_rejection() => {
+            let risk = LossRisk::DeniedWait;
+            Err(Error::config(format!(
+                "{}; {}",
+                risk.problem(),
+                risk.remedy()
+            )))
+        }
+        tried => tried,
+    }
 }
 
 /// Waits until the replicas in sync have all writes to `key`, including those of an earlier attempt.

@@ -144,6 +144,7 @@ fn backlog_can_be_rescued_from_a_refused_server() {
         SAFE,
     );
     assert_refused(streams.outbox("prices"), SAFE);
+    assert_refused(streams.requester("prices").map(drop), SAFE);
     assert_refused(publish_one(&streams, "t"), SAFE);
 
     let address = format!(":{})", server.port());
@@ -384,14 +385,19 @@ fn handler_cannot_bypass_a_refusal_with_a_buffered_publisher() {
 }
 
 #[test]
-fn later_change_is_noticed_without_a_topic_and_ignored_with_the_waiver() {
+fn later_change_is_noticed_without_an_open_publisher_and_ignored_with_the_waiver() {
     let server = server();
     let waiver = format!("{}?allowDataLoss=true", server.tcp_url());
     let accepting = remote(&waiver).publisher("t").unwrap();
     let claims = remote(&server.url()).idempotency("s").unwrap();
     claims.try_begin("a", HOUR).unwrap();
+    let without_handles = remote(&server.url());
+    publish_one(&without_handles, "t").unwrap();
 
     set_policy(&server, ANY_KEY);
+    wait_until("the refusal of a new handle", || {
+        publish_one(&without_handles, "t").is_err()
+    });
     wait_until("the refusal", || claims.try_begin("a", HOUR).is_err());
     assert_refused(claims.try_begin("a", HOUR), SAFE);
     accepting.publish("", "T", "").unwrap();
