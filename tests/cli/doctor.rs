@@ -381,7 +381,7 @@ fn doctor_checks_the_user_on_every_named_topic() {
             "",
             "b a --user one",
             1,
-            "one has the permissions for publishing on topic \"a\"",
+            "publishing on topic \"a\", so a server that cannot replay its AOF",
         ),
         (
             "",
@@ -401,12 +401,7 @@ fn doctor_checks_the_user_on_every_named_topic() {
             1,
             "cannot check the permissions of both",
         ),
-        (
-            as_one,
-            "a --user one",
-            0,
-            "one has the permissions for publishing",
-        ),
+        (as_one, "a --user one", 0, "ACL SETUSER one +acl|dryrun and"),
         (as_one, "a b", 1, "cannot read topic \"b\""),
     ] {
         let url = server.url() + login;

@@ -50,6 +50,16 @@ fn publish_and_replay_wait_for_the_replica() {
 }
 
 #[test]
+fn doctor_fails_a_user_that_is_refused_on_a_server_with_a_replica() {
+    let (primary, _replica, _link) =
+        start_replicated(PrivateServer::builder().aof(streamlane::testing::Aof::EverySecond));
+    for (rule, status) in [("+wait", 0), ("-wait", 1)] {
+        query(&primary, &format!("ACL SETUSER app on >pw ~* +@all {rule}"));
+        run(&primary, &["doctor", "--user", "app"]).stdout(status);
+    }
+}
+
+#[test]
 fn doctor_names_a_refused_command_of_the_wait() {
     let complete = start_replicated(PrivateServer::builder());
     let renamed = start_replicated(PrivateServer::builder().config("rename-command WAIT \"\""));

@@ -229,6 +229,7 @@ fn missing_permissions_suggest_acl_setuser() {
             permission(AclRole::QueueConsumer, "xack", no()),
             permission(AclRole::Admin, "info", Access::Unknown),
         ],
+        false,
     );
     let verdicts: Vec<_> = found.iter().map(|f| f.status).collect();
     assert_eq!(verdicts, [Fine, Warn, Warn, Unknown]);
