@@ -1,6 +1,10 @@
 //! Consumers while the replica is frozen or dead, or the primary is full.
 
-use streamlane::{config::Delivery, consumer::RevokeCause, health::Status};
+use streamlane::{
+    config::Delivery,
+    consumer::RevokeCause,
+    health::{Cause, Status},
+};
 
 use super::*;
 use crate::support::queue::{RENEW, TTL};
@@ -124,22 +128,20 @@ fn restarts_beside_a_frozen_replica_are_prompt_and_use_no_attempt() {
     check_rows(MODES, |mode| {
         let (servers, calls) = (Deployment::start(Topology::Pair, mode), Calls::default());
         let configure = |b: ConsumerBuilder| b.max_deliveries(MAX_DELIVERIES);
-        let start = || {
-            let consumer = servers.consume(mode, configure, calls.handler());
-            assert!(!calls.receives("waiting"));
-            consumer
-        };
+        let start = || servers.consume(mode, configure, calls.handler());
 
         let mut consumer = start();
         servers.freeze();
         servers.store(&["waiting"]);
-        assert!(!calls.receives("waiting"));
         for _ in 0..=MAX_DELIVERIES {
+            // With or without replicas, a stop that interrupts a read cannot uncount its delivery.
+            consumer.wait_for_cause(Cause::Unreplicated);
             let report = assert_prompt("the stop", || consumer.stop());
             report.into_result().unwrap();
             consumer = start();
         }
 
+        assert!(!calls.receives("waiting"));
         servers.catch_up();
         calls.wait_for("waiting");
         consumer.finish();

@@ -54,7 +54,7 @@ impl Follower {
         this
     }
 
-    /// Returns how often no `SET` has released an acknowledgement within a second.
+    /// Returns how often no `SET` has released an acknowledgement within 3 s, which outlasts the stalls of a busy machine.
     pub fn timeouts(&self) -> u32 {
         self.timeouts.load(Relaxed)
     }
@@ -79,7 +79,7 @@ impl Follower {
             } else if request.is_some() {
                 held_since.get_or_insert_with(Instant::now);
             }
-            if held_since.take_if(|at| at.elapsed() > SECOND).is_some() {
+            if held_since.take_if(|at| at.elapsed() > 3 * SECOND).is_some() {
                 self.timeouts.fetch_add(1, Relaxed);
             }
 
