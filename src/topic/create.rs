@@ -231,13 +231,9 @@ fn plan_metadata(
         // Otherwise another process could trim to the default length before this one raises it.
         limits = limits.for_events();
     }
-    if limits.max_len.is_none() {
+    if limits.max_len.is_none() && !has_partitions {
         // Nobody has said how large the messages are. A topic that has lost its metadata may have had a `max_len`.
-        limits.max_history_bytes = Some(if has_partitions {
-            LIFTED
-        } else {
-            TopicSettings::DEFAULT_MAX_HISTORY_BYTES
-        });
+        limits.max_history_bytes = Some(TopicSettings::DEFAULT_MAX_HISTORY_BYTES);
     }
 
     let open = match role {
@@ -336,7 +332,7 @@ fn create_metadata(
     topic: TopicRef<'_>,
     partitions: u32,
     version: i64,
-    limits: RetentionRecord,
+    mut limits: RetentionRecord,
     open: Option<&str>,
     deadline: Deadline,
 ) -> Result<TopicRecord> {
@@ -355,11 +351,14 @@ fn create_metadata(
         (field::CREATED, IsoTimestamp(clock::wall()).to_string()),
     ];
 
-    let max_len = limits
-        .max_len
-        .or(settings.max_len)
-        .or(Some(TopicSettings::DEFAULT_MAX_LEN));
-    let limits = RetentionRecord { max_len, ..limits };
+    limits.max_len = limits.max_len.or(settings.max_len);
+    if limits.max_len.is_none() && limits.max_history_bytes.is_none() {
+        // A length without a size limit counts as chosen. That must hold for another client's, but not for the default.
+        let stored = RetentionRecord::read(connection, &meta, deadline)?;
+        limits.max_history_bytes = stored.max_history_bytes.is_none().then_some(LIFTED);
+    }
+    limits.max_len.get_or_insert(TopicSettings::DEFAULT_MAX_LEN);
+
     let fields = limits.fields().into_iter().chain(fields);
     let requests = fields.map(|pair| commands::hsetnx(&meta, pair));
     commands::run_all(connection, requests, deadline)?;

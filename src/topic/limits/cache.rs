@@ -254,13 +254,14 @@ impl LimitsCache {
         self.set_layout(&reply);
 
         let is_first = reply.known.is_none();
+        let was_pending = self.state.lock().has_pending_choice;
         let mut minimum = RetentionRecord::default();
         if self.is_imported {
             minimum = self.configured;
         } else if reply.stored.max_len.is_none() {
             // The topic's creator has recorded no limits. The default length could delete what the settings keep.
-            minimum = reply.stored.or(self.configured);
-        } else if is_first {
+            minimum = reply.stored.choose(self.configured);
+        } else if is_first || was_pending {
             reply.stored = self.choose_open_limits(c, partitions, reply.stored, by)?;
         }
 
@@ -291,13 +292,14 @@ impl LimitsCache {
         }
 
         let is_suspended = state.suspended;
+        let is_pending = state.has_pending_choice;
         drop(state);
 
         if let Some(length) = too_long.filter(|_| is_suspended) {
             self.warn_of_suspension(length, limits.max_len);
         }
 
-        if previous.map(RetentionRecord::limits) != Some(limits) {
+        if !is_pending && (was_pending || previous.map(RetentionRecord::limits) != Some(limits)) {
             self.warn_of_ignored_settings(record);
         }
 
@@ -307,7 +309,8 @@ impl LimitsCache {
         Ok(())
     }
 
-    /// Records the settings for the limits that are open. Returns the record.
+    /// Records the settings for the limits that are open. Returns the record. After a transient error reply, the next
+    /// refresh retries.
     fn choose_open_limits(
         &self,
         c: &mut Connection,
@@ -315,6 +318,7 @@ impl LimitsCache {
         mut stored: RetentionRecord,
         by: Deadline,
     ) -> Result<RetentionRecord> {
+        let mut is_pending = false;
         for _ in 0..MAX_CHOICE_ATTEMPTS {
             let mut record = self.plan_open_limits(c, partitions, stored, by)?;
             if record == stored {
@@ -333,13 +337,19 @@ impl LimitsCache {
             let is_outdated = match reply {
                 Ok(0_i64) => true,
                 Ok(_) => false,
-                Err(e) => self.warn_if_rejected(e, record).map(|()| false)?,
+                Err(e) => {
+                    is_pending = !e.is_permanent_rejection();
+                    self.warn_if_rejected(e, record)?;
+                    false
+                }
             };
             stored = RetentionRecord::read(c, &self.meta, by)?;
             if !is_outdated {
                 break;
             }
         }
+
+        self.state.lock().has_pending_choice = is_pending;
         Ok(stored)
     }
 

@@ -246,7 +246,14 @@ impl RetentionRecord {
         self.max_history_bytes == Some(UNLIMITED)
     }
 
+    /// Returns whether `trim = "none"` is configured, and the recorded mode only enforces the default length.
+    fn stops_trimming_for(self, configured: Self) -> bool {
+        configured.trim == Some(Trim::None) && !self.has_chosen_len()
+    }
+
     /// Takes from `configured` the limits that are open: those that are unset, and the default length of a new topic.
+    ///
+    /// Never takes an age limit that the default length would cut short.
     pub(super) fn choose(self, configured: Self) -> Self {
         let mut chosen = self;
         if !self.has_chosen_len() {
@@ -254,7 +261,14 @@ impl RetentionRecord {
             chosen.max_len = None;
         }
 
-        chosen.or(configured).or(self)
+        let mut chosen = chosen.or(configured).or(self);
+        if self.stops_trimming_for(configured) && chosen.limits().rejects() {
+            chosen.trim = Some(Trim::None);
+        }
+        if chosen.needs_max_len_for(&chosen.limits()) {
+            chosen.seconds = self.seconds;
+        }
+        chosen
     }
 
     /// Like [`choose`](Self::choose), for a topic that has had messages: takes only the limits that keep more.
@@ -272,8 +286,7 @@ impl RetentionRecord {
         let has_default_len = !self.has_chosen_len() && current.trim != Trim::None;
         let is_longer = configured.max_len >= Some(current.max_len);
         // Without trimming, nothing would bound a `drop_oldest` topic.
-        let is_untrimmed =
-            configured.trim == Some(Trim::None) && self.trim.is_none() && current.rejects();
+        let is_untrimmed = self.stops_trimming_for(configured) && current.rejects();
         if has_default_len && (is_longer || is_untrimmed) {
             raised.max_history_bytes = configured.max_history_bytes;
             raised.max_len = configured.max_len;

@@ -27,6 +27,8 @@ pub(super) struct LimitsState {
     pub(super) has_payloads: bool,
     /// Whether this process has opened an event store on the topic.
     pub(super) has_events: bool,
+    /// A transient error has prevented recording the settings, so the next refresh retries.
+    pub(super) has_pending_choice: bool,
     /// The highest partition count that a caller has passed.
     pub(super) partitions: u32,
     pub(super) suspended_log: LogThrottle,

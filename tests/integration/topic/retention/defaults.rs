@@ -1,13 +1,18 @@
 //! A default limit gives way to a setting that keeps more, and never counts as chosen.
 
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
 use streamlane::{
     admin::topics::{AlterTopic, RetentionLimits},
     config::{TopicSettings, Trim, WhenFull},
-    testing::PrivateServer,
+    testing::{PrivateServer, Reply},
     *,
 };
 
-use crate::support::{proxy::*, retention::*, *};
+use crate::support::{harness::StubResponse, proxy::*, retention::*, *};
 
 fn unset() -> TopicSettings {
     TopicSettings::default().partitions(1)
@@ -72,6 +77,7 @@ fn setting_raises_a_default_as_if_it_had_created_the_topic() {
     // Columns: the settings of the topic's creator, and those of a later service.
     for (created, later) in [
         (unset(), for_a_day()),
+        (unset().trim(Trim::Approx), for_a_day()),
         (unset(), unset().trim(Trim::None)),
         (unset(), unset().max_len(50_000)),
         (unset(), unset().max_len(10_000)), // This removes the size limit.
@@ -96,7 +102,7 @@ fn setting_neither_lowers_a_default_nor_replaces_a_choice() {
         (unset(), unset().max_backlog_bytes(1 << 20)),
         (unset().max_len(10_000), for_a_day()),
         (unset().max_len(10_000), unset().max_len(50_000)),
-        (unset().trim(Trim::Approx), for_a_day()),
+        (unset().max_len(10_000).trim(Trim::Approx), for_a_day()),
         (unset().trim(Trim::None), for_a_day()),
         (unset().trim(Trim::None), unset().max_len(50_000)),
         (unset().max_backlog(50), unset().max_backlog(5_000_000)),
@@ -155,6 +161,77 @@ fn services_that_start_at_once_both_raise_their_defaults() {
     streams.publisher(topic).unwrap();
     let limits = recorded(&server, topic);
     assert_eq!((limits.trim, limits.max_backlog), (Trim::None, 5_000_000));
+}
+
+#[test]
+fn raise_is_retried_after_a_transient_error() {
+    let server = server();
+
+    // Columns: the error, and whether a publisher starts while it lasts.
+    for (error, starts) in [
+        ("NOREPLICAS Not enough good replicas to write.", true),
+        ("MISCONF Errors writing to the AOF file", true),
+        ("READONLY You can't write against a replica.", false),
+    ] {
+        let topic = &used_topic(&server, unset());
+        let is_failing = Arc::new(AtomicBool::new(true));
+        let fails = Arc::clone(&is_failing);
+        let proxy = intercepting_proxy(&server, move |args, _| {
+            (has_arg(args, "86400") && fails.load(Relaxed))
+                .then(|| StubResponse::Reply(Reply::Error(error.into())))
+        });
+
+        let streams = service(&proxy.url(), topic, for_a_day());
+        let early = starts.then(|| streams.publisher(topic).unwrap());
+        if !starts {
+            drop(streams.publisher(topic));
+        }
+        assert_eq!(recorded(&server, topic).trim, Trim::Approx);
+
+        is_failing.store(false, Relaxed);
+        let _publisher = early.unwrap_or_else(|| streams.publisher(topic).unwrap());
+        wait_until(error, || recorded(&server, topic).trim == Trim::None);
+        assert_eq!(recorded(&server, topic).retention, Some(DAY));
+        assert_eq!(ignored_settings(topic), [""; 0]);
+    }
+}
+
+#[test]
+fn setting_never_records_an_age_limit_with_the_default_length() {
+    let server = server();
+
+    // Columns: the metadata of an unused topic, and the resulting trim mode and age limit.
+    let open = "partitions 1 v 1 trim Approx";
+    let created = "partitions 1 v 1 trim Approx maxLen 10000 maxHistoryBytes 67108864";
+    for (fields, when_full, expected) in [
+        (created, "Reject", (Trim::None, Some(DAY))),
+        (open, "Reject", (Trim::None, Some(DAY))),
+        (created, "DropOldest", (Trim::Approx, None)),
+        (open, "DropOldest", (Trim::Approx, None)),
+    ] {
+        let topic = &unique_topic();
+        write_metadata(&server, topic, &format!("{fields} whenFull {when_full}"));
+        publish(&service(&server.url(), topic, for_a_day()), topic, 0..1);
+        let limits = recorded(&server, topic);
+        let actual = (limits.trim, limits.retention);
+        assert_eq!(actual, expected, "{fields} {when_full}");
+    }
+}
+
+#[test]
+fn length_of_another_clients_topic_is_chosen_only_if_that_client_recorded_it() {
+    let server = server();
+    for (fields, is_chosen) in [("partitions 1", false), ("partitions 1 maxLen 10000", true)] {
+        let topic = &unique_topic();
+        write_metadata(&server, topic, fields);
+        publish(&service(&server.url(), topic, unset()), topic, 0..1);
+        assert_length_is_chosen(&server, topic, is_chosen);
+    }
+}
+
+fn write_metadata(server: &PrivateServer, topic: &str, fields: &str) {
+    let command = format!("HSET re:m:{{{topic}}} {fields}");
+    run_command(server, &Vec::from_iter(command.split(' ')));
 }
 
 #[test]
