@@ -4,6 +4,10 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 #[derive(Debug, Default)]
 pub(crate) struct ReplyCounts {
+    /// Replies, rejections and failures that were stored before their deadline.
+    pub(crate) answered: AtomicU64,
+    /// Those that were stored after it.
+    pub(crate) late: AtomicU64,
     pub(crate) expired: AtomicU64,
     pub(crate) unsent: AtomicU64,
 }

@@ -1,5 +1,7 @@
 //! Wraps the calls of a reply handler: checks the deadline before each, and sends the reply after it.
 
+mod failures;
+
 use std::{
     sync::{Arc, OnceLock, atomic::Ordering::Relaxed},
     time::Duration,
@@ -10,9 +12,9 @@ use super::{
     backend::{ReplyBackend, Sent},
 };
 use crate::{
-    base::{LogThrottle, clock, lock::Mutex, log, unwind},
+    base::{LogThrottle, clock, lock::Mutex, log},
     error::{Error, ErrorKind, Outcome, Result},
-    handler::{Action, Failure, HandlerResult, NextAction},
+    handler::{Action, Failure, HandlerResult},
     message::Message,
     metrics::{LaneId, ReplyCounts},
     net::RunId,
@@ -158,45 +160,15 @@ impl Replier {
             reply.is_transactional = true;
             self.backend.add(request.stream, &reply, transaction)
         });
-        Ok(added?)
+        added?;
+        self.counts().answered.fetch_add(1, Relaxed);
+        Ok(())
     }
 
     /// Returns whether the handler will not be called for `message`.
     pub(crate) fn has_expired(&self, message: &Message<'_>) -> bool {
         let request = find_request(message).ok().flatten();
         request.is_some_and(|request| matches!(self.time_left(message, &request), Ok(None)))
-    }
-
-    /// Sends a failure to the caller, unless the retry after `delay` is in time. `None` means that there is no retry.
-    ///
-    /// Returns the time after which a retry is skipped, or `None` if the message is not a request or the time is unknown.
-    #[cold]
-    pub(crate) fn report_failure(
-        &self,
-        message: &Message<'_>,
-        failure: &Failure,
-        next: NextAction,
-        delay: Option<Duration>,
-    ) -> Option<Duration> {
-        let request = RequestHeader::find(message.headers()).ok()??;
-        // An old reading is enough here, and the failure may be an outage.
-        let now = self.backend.now(message.id(), Duration::MAX).ok()?;
-        let Some(time_left) = now.time_left(&request, first_id(message, &request)) else {
-            return Some(EXPIRY_MARGIN);
-        };
-
-        if delay.is_none_or(|delay| delay >= time_left) {
-            let record = reason_record(unwind::safe_to_string(failure));
-            let answer = Answer::Failure {
-                retry: message.retry_id(),
-                has_dead_letter: matches!(next, NextAction::DeadLetter(_)),
-            };
-            let _ = self.with_entry(message, &request, ReplyStatus::Failed, &record, |reply| {
-                self.send(message, &request, &reply, answer, None, time_left);
-                Ok(())
-            });
-        }
-        Some(time_left.saturating_add(EXPIRY_MARGIN))
     }
 
     /// Returns `None` if the caller has timed out.
@@ -323,7 +295,17 @@ impl Replier {
             let expires_ms = now_ms.saturating_add(clock::ceil_ms(time_left + EXPIRY_MARGIN));
             self.answers.lock().insert(key, answer, now_ms, expires_ms);
         }
-        let Err(e) = sent else { return true };
+        let Err(e) = sent else {
+            let is_in_time = matches!(self.time_left(message, request), Ok(Some(_)));
+            let counts = self.counts();
+            let counter = if is_in_time {
+                &counts.answered
+            } else {
+                &counts.late
+            };
+            counter.fetch_add(1, Relaxed);
+            return true;
+        };
 
         self.counts().unsent.fetch_add(1, Relaxed);
         log::error_throttled!(
