@@ -394,7 +394,11 @@ impl Supervisor {
     fn on_lane_exit(&self, lane: &Arc<LaneHandle>, end: LaneExit, resources: &LaneResources) {
         let spec = &lane.spec;
         match end {
-            LaneExit::Stopped => spec.stats.set_state(LaneState::Stopped, ""),
+            LaneExit::Stopped => {
+                // A sample in flight would count as unread what the next owner has processed and trimmed.
+                spec.stats.set_read_ordinal(None);
+                spec.stats.set_state(LaneState::Stopped, "");
+            }
             LaneExit::ByPolicy(cause) => {
                 spec.stats.stop_after_failure(&cause);
                 log::warn!("partition stopped: {cause} (event=partition_stopped {spec})");
