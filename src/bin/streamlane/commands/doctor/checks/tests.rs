@@ -54,7 +54,7 @@ fn unsupported_and_buggy_versions_are_errors() {
 fn checks_persistence_settings() {
     for (config, expected) in [
         (&[("save", ""), ("appendonly", "no")][..], Error),
-        (&[("save", "3600 1"), ("appendonly", "no")], Warn),
+        (&[("save", "3600 1"), ("appendonly", "no")], Error),
         (
             &[
                 ("save", ""),
