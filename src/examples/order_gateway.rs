@@ -15,7 +15,7 @@ use streamlane::{
     state::{HandlerTransaction, KeyedState},
 };
 
-/// The engine does not start an attempt after this time.
+/// The engine does not commit an attempt after this time.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_ATTEMPTS: u32 = 5;
 const BACKOFF: Duration = Duration::from_millis(100);
@@ -65,13 +65,13 @@ fn execute(message: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerRes
 #[derive(Debug)]
 enum OrderError {
     Rejected(String),
-    /// No attempt was stored.
+    /// No attempt was executed, and none will be.
     NotPlaced(Error),
-    /// The order may have been executed. The client must repeat it with the same ID to get the result.
+    /// Redis was unavailable, and the order may have been executed. The client must repeat it with the same ID to get the result.
     Unknown(Error),
 }
 
-/// The gateway. A retry is safe after any error, because the engine recognizes the order ID.
+/// The gateway. A timeout is usually final. A retry is also safe otherwise, because the engine recognizes the order ID.
 fn place(engine: &impl Request, order: &Order) -> Result<Receipt, OrderError> {
     // The key keeps the attempts of an order in sequence.
     let request = Record::typed(order).map_err(OrderError::NotPlaced)?;
@@ -88,7 +88,7 @@ fn place(engine: &impl Request, order: &Order) -> Result<Receipt, OrderError> {
             return Err(OrderError::Rejected(rejection.reason().into()));
         }
 
-        // A timeout or a handler failure leaves the result unknown, even if the next attempt is not stored.
+        // One attempt with an unknown outcome leaves the order in doubt, even if the next is not executed.
         may_be_executed |= e.outcome() != Outcome::NotApplied;
         attempts += 1;
         if e.is_retryable() && attempts < MAX_ATTEMPTS {
@@ -133,7 +133,7 @@ fn main() -> support::Result {
         .start()?;
 
     // All threads share one requester.
-    let requester = &streams.requester("orders")?;
+    let requester = &streams.transactional_requester("orders")?;
     let accounts = ["ann", "bob", "eve"];
     thread::scope(|scope| {
         for account in accounts {
@@ -153,7 +153,7 @@ fn main() -> support::Result {
 mod tests {
     use streamlane::{
         ErrorKind,
-        testing::{MemoryRequester, TestConsumer, error, server_error},
+        testing::{MemoryRequester, TestConsumer, error},
     };
 
     use super::*;
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn order_is_executed_once_despite_failed_attempts() -> streamlane::Result<()> {
         let engine = TestConsumer::new("orders", |c| c.transactional_reply_handler(execute))?;
-        let requester = MemoryRequester::new(&engine)?;
+        let requester = MemoryRequester::transactional(&engine)?;
         requester.fail_next(error(ErrorKind::Timeout, Outcome::NotApplied));
         requester.expire_next();
         requester.lose_next_reply();
@@ -182,16 +182,22 @@ mod tests {
     }
 
     #[test]
-    fn result_is_unknown_only_if_an_attempt_was_stored() -> streamlane::Result<()> {
+    fn result_is_unknown_only_after_an_outage() -> streamlane::Result<()> {
         let engine = TestConsumer::new("orders", |c| {
-            c.reply_handler(|_: Order, _| Err::<Receipt, _>("the engine is broken".into()))
+            c.transactional_reply_handler(|_, _| Err::<Receipt, _>("the engine is broken".into()))
         })?;
-        let requester = MemoryRequester::new(&engine)?;
-        requester.fail_next(server_error("NOPERM no permissions"));
+        let requester = MemoryRequester::transactional(&engine)?;
+        requester.expire_next();
+        assert!(matches!(
+            place(&requester, &order(1)),
+            Err(OrderError::NotPlaced(_))
+        ));
 
-        let results = [1, 2].map(|id| place(&requester, &order(id)));
-        assert!(matches!(results[0], Err(OrderError::NotPlaced(_))));
-        assert!(matches!(results[1], Err(OrderError::Unknown(_))));
+        requester.lose_next_reply();
+        assert!(matches!(
+            place(&requester, &order(2)),
+            Err(OrderError::Unknown(_))
+        ));
         Ok(())
     }
 }

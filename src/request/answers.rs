@@ -12,7 +12,7 @@ const MIN_KEPT: usize = 100_000;
 
 /// Identifies one request. It stays the same in a retry, a redelivery and a replay to its consumer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(super) struct RequestKey(u64);
+pub(crate) struct RequestKey(pub(super) u64);
 
 impl RequestKey {
     pub(super) fn new(request: &RequestHeader, id: StreamId) -> Self {
@@ -27,6 +27,8 @@ impl RequestKey {
 pub(super) enum Answer {
     /// A reply or a rejection.
     Reply,
+    /// Nothing, because Redis has refused its commit for good.
+    Refused,
     Failure {
         /// The entry of the retry stream whose delivery has failed. A later one is an operator's replay.
         retry: Option<StreamId>,
@@ -64,6 +66,12 @@ impl Answers {
         let answer = generations.iter().find_map(|g| g.answers.get(&key))?;
         let is_replay = matches!(answer, Answer::Failure { retry: failed, .. } if retry > *failed);
         (!is_replay).then_some(*answer)
+    }
+
+    /// Forgets an answer that no server has received.
+    pub(super) fn remove(&mut self, key: RequestKey) {
+        self.current.answers.remove(&key);
+        self.previous.answers.remove(&key);
     }
 
     /// Records an answer. After `expires_ms`, the deadline of its request prevents another call.

@@ -3,14 +3,31 @@
 use std::sync::Arc;
 
 use super::reply::Reply;
-use crate::{base::lock::Condvar, error::Result, publisher::PooledBuffer, wire::ReplyEntry};
+use crate::{
+    base::sync::Condvar,
+    error::{Error, Result},
+    publisher::PooledBuffer,
+    wire::{ReplyEntry, ReplyStatus},
+};
 
 /// The low bits of a call's ID are the index of its slot. A process cannot have more threads.
 const SLOT_BITS: u32 = 22;
 
+/// What a caller learns. Only a fenced request has another ending than a reply.
+pub(super) enum Ending {
+    Reply(Result<Reply>),
+    /// A call of the handler has failed. Another can still commit, and then gives the call a second ending.
+    Failed(Error),
+    /// The request has had no effect, and will have none.
+    Cancelled,
+    /// The request will have no further effect.
+    Lost,
+}
+
 /// Slots are reused, but IDs are not, so a late reply cannot reach another call.
 #[derive(Default)]
 pub(super) struct Calls {
+    is_fenced: bool,
     slots: Vec<Slot>,
     free: Vec<usize>,
     started: u64,
@@ -26,7 +43,11 @@ struct Slot {
     id: u64,
     /// From the caller's pool, to which the reply returns it.
     buffer: Option<PooledBuffer>,
-    result: Option<Result<Reply>>,
+    result: Option<Ending>,
+    /// See [`Ending::Failed`].
+    failure: Option<Error>,
+    /// Whether a commit has announced its reply. A failover does not clear this, because the entry may be trimmed.
+    has_effects: bool,
     is_confirmed: bool,
     is_parked: bool,
     woken: Arc<Condvar>,
@@ -36,6 +57,13 @@ struct Slot {
 pub(super) type Wakeups = Vec<Arc<Condvar>>;
 
 impl Calls {
+    pub(super) fn new(is_fenced: bool) -> Self {
+        Self {
+            is_fenced,
+            ..Self::default()
+        }
+    }
+
     /// Returns the ID of a new call.
     pub(super) fn start(&mut self, buffer: PooledBuffer) -> u64 {
         let index = self.free.pop().unwrap_or_else(|| {
@@ -55,6 +83,8 @@ impl Calls {
             slot.id = 0;
             slot.buffer = None;
             slot.result = None;
+            slot.failure = None;
+            slot.has_effects = false;
             slot.is_confirmed = false;
             self.free.push(index_of(id));
         }
@@ -67,13 +97,30 @@ impl Calls {
 
     /// Stores a reply, unless its call has ended or has one. It is held back until [`Self::confirm`] if it `needs_wait`.
     pub(super) fn receive(&mut self, reply: &ReplyEntry<'_>, needs_wait: bool, wake: &mut Wakeups) {
+        let is_fenced = self.is_fenced;
         let slot = self.slot(reply.call);
         let Some(slot) = slot.filter(|slot| slot.result.is_none() && !slot.is_confirmed) else {
             return;
         };
 
-        let buffer = slot.buffer.take().unwrap_or_default();
-        slot.result = Some(Reply::from_entry(reply, buffer));
+        slot.result = Some(match reply.status {
+            ReplyStatus::Committed if is_fenced => {
+                slot.has_effects = true;
+                return;
+            }
+            ReplyStatus::Cancelled | ReplyStatus::Lost if slot.has_effects => return,
+            ReplyStatus::Cancelled if is_fenced => Ending::Cancelled,
+            ReplyStatus::Lost if is_fenced => Ending::Lost,
+            ReplyStatus::Failed if is_fenced && !reply.is_transactional => {
+                slot.failure = Reply::from_entry(reply, PooledBuffer::default()).err();
+                wake.extend(self.unpark(reply.call));
+                return;
+            }
+            _ => Ending::Reply(Reply::from_entry(
+                reply,
+                slot.buffer.take().unwrap_or_default(),
+            )),
+        });
         if needs_wait {
             self.unconfirmed.push(reply.call);
         } else {
@@ -115,9 +162,18 @@ impl Calls {
         }
     }
 
-    pub(super) fn take_result(&mut self, id: u64) -> Option<Result<Reply>> {
-        let slot = self.slot(id).filter(|slot| slot.is_confirmed)?;
-        slot.result.take()
+    pub(super) fn take_ending(&mut self, id: u64) -> Option<Ending> {
+        let slot = self.slot(id)?;
+        let is_confirmed = slot.is_confirmed;
+        slot.result
+            .take_if(|_| is_confirmed)
+            .or_else(|| slot.failure.take().map(Ending::Failed))
+    }
+
+    /// Returns whether no entry so far decides the outcome of a call.
+    pub(super) fn is_undecided(&mut self, id: u64) -> bool {
+        self.slot(id)
+            .is_some_and(|slot| slot.result.is_none() && !slot.has_effects)
     }
 
     /// Returns the condition variable on which the caller must wait. Call [`Self::unpark`] afterwards.
@@ -160,13 +216,14 @@ fn index_of(id: u64) -> usize {
 #[cfg(all(test, not(loom)))]
 mod tests {
     use super::*;
-    use crate::wire::{Entry, ReplyStatus};
+    use crate::wire::Entry;
 
     fn receive(calls: &mut Calls, call: u64, body: &str, needs_wait: bool) {
         let reply = ReplyEntry {
             call,
             status: ReplyStatus::Ok,
             is_transactional: needs_wait,
+            is_fenced: false,
             entry: Entry {
                 body: body.as_bytes(),
                 ..Entry::default()
@@ -176,7 +233,9 @@ mod tests {
     }
 
     fn take(calls: &mut Calls, call: u64) -> Option<String> {
-        let reply = calls.take_result(call)?.expect("no call fails");
+        let Ending::Reply(Ok(reply)) = calls.take_ending(call)? else {
+            panic!("no call fails");
+        };
         Some(String::from_utf8_lossy(reply.body()).into())
     }
 
@@ -197,6 +256,44 @@ mod tests {
             receive(calls, id, body, false);
         }
         assert_eq!(take(calls, call).unwrap(), "first");
+    }
+
+    #[test]
+    fn first_final_entry_decides_a_fenced_request() {
+        use ReplyStatus::{Cancelled, Committed, Failed, Lost, Ok};
+
+        for (entries, expected) in [
+            (&[Ok, Cancelled][..], "reply"),
+            (&[Cancelled, Lost], "cancelled"),
+            (&[Lost, Cancelled], "lost"),
+            (&[Failed], "failed"),
+            (&[Failed, Ok, Cancelled], "reply"),
+            (&[Failed, Cancelled], "cancelled"),
+            (&[Committed, Cancelled], "none"),
+            (&[Committed, Cancelled, Ok], "reply"),
+        ] {
+            let calls = &mut Calls::new(true);
+            let call = calls.start(PooledBuffer::default());
+            for &status in entries {
+                let reply = ReplyEntry {
+                    call,
+                    status,
+                    is_transactional: status == Ok,
+                    is_fenced: false,
+                    entry: Entry::default(),
+                };
+                calls.receive(&reply, false, &mut Vec::new());
+            }
+
+            let found = match calls.take_ending(call) {
+                Some(Ending::Reply(_)) => "reply",
+                Some(Ending::Failed(_)) => "failed",
+                Some(Ending::Cancelled) => "cancelled",
+                Some(Ending::Lost) => "lost",
+                None => "none",
+            };
+            assert_eq!(found, expected, "{entries:?}");
+        }
     }
 
     #[test]

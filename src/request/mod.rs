@@ -7,14 +7,19 @@
 //! Code that takes a [`Request`] implementation can be [tested without Redis](crate::guide::tutorial#test-without-redis).
 
 // Callers: a `requester` publishes, and waits in its `inbox` for a `reply`. `calls` matches replies to callers, which
-// take turns with the `reader` of the reply stream.
-// Handlers: the `replier` checks each deadline and sends the reply through a `backend`. It skips the recent `answers`.
+// take turns with the `link` and its `reader` of the reply stream. `outcome` settles a fenced request that has no reply.
+// Handlers: the `replier` checks each deadline and sends the reply through a `backend`. It skips the recent `answers`,
+// and the requests that are too late for its `pace`. A `burst` has the replies whose acknowledgements are outstanding.
 // Both sides compare times with a `server_clock`.
 
 mod answers;
 mod backend;
+mod burst;
 mod calls;
 mod inbox;
+mod link;
+mod outcome;
+mod pace;
 mod reader;
 mod replier;
 mod reply;

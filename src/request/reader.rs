@@ -2,7 +2,7 @@
 //!
 //! It remembers which replies of the server are outstanding, so a caller can time out and leave them to the next one.
 
-use std::{collections::VecDeque, mem, time::Duration};
+use std::{collections::VecDeque, mem, ops::Range, sync::Arc, time::Duration};
 
 use super::server_clock::join_time;
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
     config::Durability,
     error::{Error, Result},
     net::{
-        Connection, Duplex,
+        Connection, Duplex, ReplicaSet,
         scripts::{EvalMode, scripts},
     },
     publisher::{GroupWait, encode_disk_wait, parse_disk_wait},
@@ -39,10 +39,23 @@ const READ_COUNT: &[u8] = b"64";
 /// How long the server may take beyond the time for which a command blocks.
 const MAX_SILENCE: Duration = Duration::from_secs(2);
 
+/// A long wait for the replicas renews the stream this often.
+const MAX_BARRIER_AGE: Duration = Duration::from_secs(10);
+
+/// Shows that the stream exists.
+pub(super) struct Renewal {
+    /// The server's time at some point of `local_us`.
+    pub(super) server_us: u64,
+    pub(super) local_us: Range<u64>,
+    /// Changes when the stream is recreated. `None` while no fenced request may be sent.
+    pub(super) epoch: Option<u64>,
+    /// Whether a replica in sync has stopped acknowledging.
+    pub(super) is_stalled: bool,
+}
+
 /// Receives what a [`Reader`] finds.
 pub(super) trait Events {
-    /// The stream exists, and the server had the time `server_us` during `local_us`.
-    fn on_renewal(&mut self, server_us: u64, local_us: std::ops::Range<u64>);
+    fn on_renewal(&mut self, renewal: Renewal);
 
     /// If the reply `needs_wait`, it counts only after [`Self::on_confirmation`].
     fn on_reply(&mut self, reply: &ReplyEntry<'_>, needs_wait: bool);
@@ -69,7 +82,8 @@ enum Outstanding {
 /// Drop it after any error. The next one starts at the beginning of the stream, because another server can have lower IDs.
 pub(super) struct Reader {
     socket: Duplex,
-    key: Box<[u8]>,
+    /// Those of the renewal. The first is the stream.
+    keys: Arc<[Vec<u8>]>,
     durability: Durability,
     wait: GroupWait,
     out: Vec<u8>,
@@ -81,8 +95,8 @@ pub(super) struct Reader {
     untrimmed_bytes: usize,
     /// When the last renewal was sent, on the boot clock.
     renewed_us: Option<u64>,
-    /// Whether this connection has written since its last read. A wait covers only the writes up to its own.
-    has_barrier: bool,
+    /// When the write was sent that the current waits confirm. A wait covers only the writes up to its connection's own.
+    barrier_us: Option<u64>,
     /// Whether the waits of the current request have succeeded so far.
     is_confirmed: bool,
     /// Whether the last reply was that of the barrier before a `WAIT`.
@@ -90,10 +104,14 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    pub(super) fn new(connection: Connection, key: &[u8], durability: Durability) -> Self {
+    pub(super) fn new(
+        connection: Connection,
+        keys: &Arc<[Vec<u8>]>,
+        durability: Durability,
+    ) -> Self {
         Self {
             socket: Duplex::new(connection),
-            key: key.into(),
+            keys: Arc::clone(keys),
             durability,
             wait: GroupWait::new(durability.replicas),
             out: Vec::new(),
@@ -103,7 +121,7 @@ impl Reader {
             cursor: StreamId::MIN,
             untrimmed_bytes: 0,
             renewed_us: None,
-            has_barrier: false,
+            barrier_us: None,
             is_confirmed: false,
             is_wait_next: false,
         }
@@ -166,8 +184,12 @@ impl Reader {
             Need::Confirmation => {
                 // A lagging replica would never catch up with a new barrier for each wait. The replies stay in the
                 // stream, where the next connection can find them.
-                if !self.has_barrier {
+                if self
+                    .barrier_us
+                    .is_none_or(|at| Duration::from_micros(now_us - at) >= MAX_BARRIER_AGE)
+                {
                     self.encode_renewal(StreamId::MIN, now_us);
+                    self.barrier_us = Some(now_us);
                 }
                 self.encode_waits()
             }
@@ -176,13 +198,14 @@ impl Reader {
 
     fn encode_renewal(&mut self, keep_from: StreamId, now_us: u64) {
         let out = &mut self.out;
-        RENEW_REPLIES.begin(out, EvalMode::Eval, 1, 2);
-        resp::arg(out, &self.key);
+        RENEW_REPLIES.begin(out, EvalMode::Eval, self.keys.len(), 2);
+        for key in &*self.keys {
+            resp::arg(out, key);
+        }
         resp::arg_number(out, TTL_MS);
         resp::arg(out, keep_from.encode(&mut [0; MAX_ID_BYTES]));
 
         self.outstanding.push_back(Outstanding::Renewal(now_us));
-        self.has_barrier = true;
         if keep_from != StreamId::MIN {
             self.renewed_us = Some(now_us);
             self.untrimmed_bytes = 0;
@@ -197,11 +220,11 @@ impl Reader {
         }
         resp::arg_number(out, clock::ceil_ms(RENEW_INTERVAL));
         resp::arg(out, b"STREAMS");
-        resp::arg(out, &self.key);
+        resp::arg(out, &self.keys[0]);
         resp::arg(out, self.cursor.encode(&mut [0; MAX_ID_BYTES]));
 
         self.outstanding.push_back(Outstanding::Read);
-        self.has_barrier = false;
+        self.barrier_us = None;
         RENEW_INTERVAL
     }
 
@@ -225,10 +248,15 @@ impl Reader {
         self.wait.required(self.socket.replicas()) > 0
     }
 
+    /// Returns whether a reply counts only after a wait.
+    pub(super) fn needs_wait(&self) -> bool {
+        self.waits_for_replicas() || self.durability.fsync
+    }
+
     /// Passes on the complete replies of the server. Does not block.
     pub(super) fn dispatch(&mut self, events: &mut impl Events) -> Result<()> {
         while self.replies.try_read().map_err(invalid_reply)? {
-            let needs_wait = self.waits_for_replicas() || self.durability.fsync;
+            let needs_wait = self.needs_wait();
             let reply = self.replies.reply();
 
             let request = self.outstanding.pop_front();
@@ -237,11 +265,16 @@ impl Reader {
             let is_confirmed = match request {
                 None => return Err(invalid_reply("no request")),
                 Some(Outstanding::Renewal(sent_us)) => {
-                    let [seconds, micros, created] = parse_numbers(reply)?;
+                    let [seconds, micros, created, epoch] = parse_numbers(reply)?;
                     if created == 1 {
                         self.cursor = StreamId::MIN;
                     }
-                    events.on_renewal(join_time(seconds, micros), sent_us..clock::boot_us());
+                    events.on_renewal(Renewal {
+                        server_us: join_time(seconds, micros),
+                        local_us: sent_us..clock::boot_us(),
+                        epoch: Some(epoch).filter(|epoch| *epoch != 0),
+                        is_stalled: self.socket.replicas().is_some_and(ReplicaSet::is_stalled),
+                    });
                     continue;
                 }
                 Some(Outstanding::Read) => {
@@ -261,6 +294,7 @@ impl Reader {
 
             self.is_confirmed &= is_confirmed;
             if self.is_confirmed && self.outstanding.is_empty() {
+                self.barrier_us = None;
                 events.on_confirmation();
             }
         }
@@ -275,9 +309,9 @@ impl Reader {
     }
 
     /// Deletes the stream, without waiting. If that fails, it expires.
-    pub(super) fn close(mut self) {
+    pub(super) fn close(&mut self) {
         self.out.clear();
-        resp::encode_command(&mut self.out, &[b"PEXPIRE", &self.key, b"0"]);
+        resp::encode_command(&mut self.out, &[b"PEXPIRE", &self.keys[0], b"0"]);
         let _ = self.socket.send(&self.out, Duration::ZERO);
     }
 }

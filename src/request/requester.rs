@@ -3,28 +3,32 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
-    inbox::{Call, Inbox},
+    calls::Ending,
+    inbox::{Call, Inbox, Readiness},
+    link::RedisLink,
+    outcome::Canceller,
     reply::Reply,
 };
 use crate::{
     base::{
-        Deadline, TICK_MS, clock,
+        Deadline, TICK_MS, clock, random,
         thread::{ThreadRole, spawn},
     },
     config::AclRole,
     error::{Error, ErrorKind, Outcome, Result},
     metrics::RequestCounts,
-    net::STOP,
-    publisher::{PublishContext, Publisher, Record},
+    net::{Interrupt, STOP},
+    publisher::{PooledBuffer, PublishContext, Publisher, Record},
     services::Context,
-    wire::{MAX_REQUEST_BYTES, REQUEST_HEADER, RequestHeader},
+    wire::{MAX_REQUEST_BYTES, REQUEST_HEADER, ReplyStreamName, RequestHeader},
 };
 
 const MAX_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// Publishes requests to one topic, and waits for their replies. See [requests](crate::guide::work_queues#requests).
 ///
-/// Created by [`Streams::requester`](crate::Streams::requester). Create it once and share it between threads. Cloning is
+/// Created by [`Streams::requester`](crate::Streams::requester) or
+/// [`Streams::transactional_requester`](crate::Streams::transactional_requester). Create it once and share it between threads. Cloning is
 /// cheap. A requester and its clones have one reply stream, one connection that reads it, and one background thread.
 /// Dropping the last clone releases them.
 ///
@@ -46,13 +50,20 @@ pub struct Requester(Arc<Shared>);
 
 struct Shared {
     publisher: Publisher,
-    inbox: Arc<Inbox>,
+    /// Its target is the server of the reply stream.
+    context: Arc<PublishContext>,
+    stream: ReplyStreamName,
+    inbox: Arc<Inbox<RedisLink>>,
+    /// Set if the requests are fenced.
+    canceller: Option<Canceller>,
+    /// Stops the background thread.
+    stop: Arc<Interrupt>,
 }
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        if !self.inbox.context.target.process().is_forked() {
-            self.inbox.interrupt.set(STOP);
+        if !self.context.target.process().is_forked() {
+            self.stop.set(STOP);
         }
     }
 }
@@ -62,26 +73,40 @@ impl Requester {
     pub(crate) fn new(
         client: &Context,
         topic: &str,
+        is_fenced: bool,
         open: impl FnOnce(PublishContext) -> Result<Publisher>,
     ) -> Result<Self> {
         let context = |name| PublishContext::new(client, name, AclRole::Requester, topic);
-        let shared = Shared {
-            publisher: open(context("streams-pub")?)?,
-            inbox: Inbox::new(context("streams-replies")?),
-        };
+        let publisher = open(context("streams-pub")?)?;
+        let context = Arc::new(context("streams-replies")?);
+        let stream = ReplyStreamName::new(random::bytes());
+        let inbox = Arc::new(Inbox::new(
+            RedisLink::new(&context, stream, is_fenced),
+            is_fenced,
+        ));
 
         // During an outage, the background thread continues.
-        let inbox = Arc::clone(&shared.inbox);
-        if client.setups.is_available(&inbox.context.target) {
-            let deadline = Deadline::after(inbox.context.connect_timeout);
-            match inbox.start_call().wait_until_ready(deadline) {
+        let timeout = context.connect_timeout;
+        if client.setups.is_available(&context.target) {
+            let deadline = Deadline::after(timeout);
+            let call = inbox.start_call(PooledBuffer::take());
+            match call.wait_for_stream(deadline, || context.target.fast_failure(deadline)) {
                 Err(e) if e.is_denied() => return Err(e),
                 _ => {}
             }
         }
 
+        let stop = Arc::<Interrupt>::default();
+        let shared = Shared {
+            publisher,
+            canceller: is_fenced.then(|| Canceller::connect(client, &context, stream)),
+            context,
+            stream,
+            inbox: Arc::clone(&inbox),
+            stop: Arc::clone(&stop),
+        };
         spawn(ThreadRole::Background("replies"), move || {
-            inbox.keep_alive();
+            inbox.keep_alive(&stop, timeout);
         })?;
         let requester = Self(Arc::new(shared));
         requester.counts();
@@ -96,7 +121,11 @@ impl Requester {
     /// Publishes `record`, and blocks until its reply arrives, for at most `timeout`.
     ///
     /// The request is an ordinary message, in order with its key. **A reply handler does not start it after the
-    /// timeout.** A call that has started by then runs to its end, and its reply is discarded.
+    /// timeout, and a transactional one does not commit it.** A plain handler's call that has started by then runs to
+    /// its end, and its reply is discarded.
+    ///
+    /// Without a reply, a [transactional requester](crate::Streams::transactional_requester) then finds the outcome. That
+    /// takes a few round trips, and up to `publish_timeout` during an outage.
     ///
     /// `timeout` covers all steps, in place of `publish_timeout`, and is limited to an hour. Below a second, it is
     /// accurate to about a millisecond. The request has one more header, which counts towards the limits of
@@ -112,9 +141,12 @@ impl Requester {
     /// | [`Timeout`](ErrorKind::Timeout) | `Unknown` | The request was sent, and may have been executed |
     /// | `Timeout`, or an error of [`Publisher::send`] | `NotApplied` | The request was not stored, so a retry is safe |
     ///
+    /// For a transactional requester, `Handler` and `Timeout` have the outcome `NotApplied` once the request is certain to
+    /// have no effect. See [the outcomes](crate::guide::work_queues#outcomes).
+    ///
     /// Returns [`ErrorKind::Argument`] if the record has a dedupe ID, because a repeated request would get no reply.
     pub fn request(&self, record: &Record<'_>, timeout: Duration) -> Result<Reply> {
-        let context = &self.0.inbox.context;
+        let context = &self.0.context;
         context.target.process().check()?;
 
         let started = clock::now();
@@ -130,13 +162,13 @@ impl Requester {
     }
 
     fn counts(&self) -> &RequestCounts {
-        let counts = &self.0.inbox.context.counts;
+        let counts = &self.0.context.counts;
         counts.requests.get_or_init(RequestCounts::default)
     }
 
     fn call(&self, record: &Record<'_>, deadline: Deadline) -> Result<Reply> {
-        let call = self.0.inbox.start_call();
-        let header = self.prepare(&call, deadline)?;
+        let call = self.0.inbox.start_call(PooledBuffer::take());
+        let (header, epoch) = self.prepare(&call, deadline)?;
 
         let mut text = [0; MAX_REQUEST_BYTES];
         let request = record.with_first_header(REQUEST_HEADER, header.encode(&mut text));
@@ -144,24 +176,38 @@ impl Requester {
             Ok(_) => None,
             Err(e) if e.outcome() == Outcome::NotApplied => return Err(e),
             // The request may be stored, and a reply would show that.
-            Err(e) => Some(e),
+            Err(e) => {
+                self.0.inbox.suspect_stall();
+                Some(e)
+            }
         };
 
-        call.wait_for_reply(deadline).unwrap_or_else(|| {
-            let e = match unconfirmed {
-                Some(cause) => no_reply_error(deadline.timeout()).with_source(cause),
-                None => call.timeout_error(deadline, "no reply"),
-            };
-            Err(e.with_outcome(Outcome::Unknown))
-        })
+        let e = match (call.wait_for_ending(deadline), unconfirmed) {
+            (Some(Ending::Reply(result)), _) => return result,
+            (Some(Ending::Failed(e)), _) => e,
+            (_, Some(cause)) => no_reply_error(deadline.timeout()).with_source(cause),
+            (_, None) => call.timeout_error(deadline, "no reply"),
+        };
+        match self.0.canceller.as_ref().zip(epoch) {
+            Some((canceller, epoch)) => canceller.settle(&call, epoch, deadline, e),
+            None => Err(e.with_outcome(Outcome::Unknown)),
+        }
     }
 
-    /// Returns a header whose deadline is not later than that of the call, however late the request is stored.
-    fn prepare(&self, call: &Call<'_>, deadline: Deadline) -> Result<RequestHeader> {
+    /// Returns a header whose deadline is not later than that of the call, however late the request is stored. Also
+    /// returns the epoch of the reply stream.
+    fn prepare(
+        &self,
+        call: &Call<'_, RedisLink>,
+        deadline: Deadline,
+    ) -> Result<(RequestHeader, Option<u64>)> {
         // The publisher does not see this failure, so the health check would miss it.
-        let counts = &self.0.inbox.context.counts;
-        let ready = call.wait_until_ready(deadline);
-        let server = ready.inspect_err(|e| counts.record_error(e))?;
+        let PublishContext { counts, target, .. } = &*self.0.context;
+        let ready = call.wait_until_ready(deadline, || target.fast_failure(deadline));
+        let Readiness {
+            clock: server,
+            epoch,
+        } = ready.inspect_err(|e| counts.record_error(e))?;
         let start_us = server.at(clock::boot_us()).earliest_us;
 
         let mut left = deadline.remaining();
@@ -172,12 +218,14 @@ impl Requester {
             return Err(not_sent_error(deadline.timeout()));
         }
 
-        Ok(RequestHeader {
-            stream: self.0.inbox.name,
+        let header = RequestHeader {
+            stream: self.0.stream,
             call: call.id,
             timeout_us: left.as_micros() as u64,
             start_us: Some(start_us),
-        })
+            is_fenced: self.0.canceller.is_some(),
+        };
+        Ok((header, epoch))
     }
 }
 
@@ -209,7 +257,7 @@ impl fmt::Debug for Requester {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Requester")
             .field("topic", &self.topic())
-            .field("endpoint", &self.0.inbox.context.target.endpoint())
+            .field("endpoint", &self.0.context.target.endpoint())
             .finish_non_exhaustive()
     }
 }

@@ -23,6 +23,14 @@ pub(crate) struct TimeRange {
 impl TimeRange {
     /// Returns the time that a request certainly has left, or `None` if it may have expired.
     pub(super) fn time_left(self, request: &RequestHeader, id: StreamId) -> Option<Duration> {
+        let left_us = self
+            .deadline_us(request, id)?
+            .saturating_sub(self.latest_us);
+        (left_us > 0).then(|| Duration::from_micros(left_us))
+    }
+
+    /// Returns `None` if the request was started on another clock.
+    pub(super) fn deadline_us(self, request: &RequestHeader, id: StreamId) -> Option<u64> {
         let horizon_us = self.latest_us.saturating_add(MAX_START_AHEAD_US);
         let start_us = match request.start_us {
             Some(start_us) if start_us > horizon_us => return None,
@@ -30,8 +38,7 @@ impl TimeRange {
             None => id.ms().saturating_mul(1000),
         };
 
-        let deadline_us = start_us.saturating_add(request.timeout_us);
-        (self.latest_us < deadline_us).then(|| Duration::from_micros(deadline_us - self.latest_us))
+        Some(start_us.saturating_add(request.timeout_us))
     }
 }
 
@@ -125,6 +132,7 @@ mod tests {
                 call: 1,
                 timeout_us: 50_000,
                 start_us,
+                is_fenced: false,
             };
             let left = now.time_left(&request, StreamId::new(entry_ms, 0));
             assert_eq!(left, left_us.map(Duration::from_micros), "{request:?}");

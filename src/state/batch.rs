@@ -4,6 +4,7 @@ use std::{collections::HashMap, mem, sync::Arc};
 
 use super::{
     command::{Command, Reply},
+    commit_fence::CommitFence,
     condition::Condition,
     exec_reply::protocol_error,
     keyed_state::StateKey,
@@ -328,6 +329,21 @@ impl BatchTransaction {
         self.check_slot(&reply.stream)?;
         self.current.replies.push(reply);
         Ok(())
+    }
+
+    /// Returns the number of replies to the completed messages.
+    pub(crate) fn reply_count(&self) -> usize {
+        self.completed.replies.len()
+    }
+
+    /// Returns the fence for those replies, if there are any. `key` must be the lane's own.
+    pub(crate) fn fence(&self, key: &str) -> Option<CommitFence> {
+        CommitFence::new(key, &self.completed.replies)
+    }
+
+    /// Returns whether a command of the completed messages can fail inside `EXEC`. Those of keyed state cannot.
+    pub(crate) fn can_fail_partly(&self) -> bool {
+        !self.completed.origins.is_empty() || !self.completed.timers.is_empty()
     }
 
     /// Removes the replies to the completed messages. Pass their commands to the next [`commit`](Self::commit).

@@ -24,6 +24,8 @@ use crate::error::Error;
 pub struct Condition {
     read: Command,
     test: Box<ReplyTest>,
+    /// A write that precedes the `WATCH`.
+    pub(super) setup: Option<Box<Command>>,
 }
 
 /// Receives a condition's command and the reply to it.
@@ -75,7 +77,11 @@ impl Condition {
     /// it panics, nothing is applied and the panic propagates to the caller.
     pub fn check(read: Command, test: impl Fn(&Reply) -> bool + Send + Sync + 'static) -> Self {
         let test: Box<ReplyTest> = Box::new(move |_, reply| test(reply));
-        Self { read, test }
+        Self {
+            read,
+            test,
+            setup: None,
+        }
     }
 
     /// Requires the reply to `read` to stay `expected`.
@@ -83,7 +89,17 @@ impl Condition {
         let test: Box<ReplyTest> = Box::new(move |read, reply| {
             *reply == expected || is_only_reordered(read, expected.items(), reply.items())
         });
-        Self { read, test }
+        Self {
+            read,
+            test,
+            setup: None,
+        }
+    }
+
+    /// Runs `setup` in the same round trip, before any key is watched.
+    pub(super) fn after(mut self, setup: Command) -> Self {
+        self.setup = Some(Box::new(setup));
+        self
     }
 
     fn text_equal(read: Command, value: impl ToArg) -> Self {

@@ -18,6 +18,7 @@
 
 mod batch;
 mod command;
+mod commit_fence;
 #[cfg(feature = "admin")]
 mod commit_probe;
 mod commit_result;
@@ -40,10 +41,11 @@ mod transaction;
 
 pub(crate) use self::{
     batch::{BatchResult, BatchTransaction, TransactionScope},
+    commit_fence::CommitFence,
     handler_transaction::TransactionBackend,
     keyed_state::StateKey,
     outbox::conflict_backoff,
-    pending_reply::PendingReply,
+    pending_reply::{CommitTerms, PendingReply},
     prefix_client::PrefixClient,
     rejection::Rejection,
     state_cache::StateValue,

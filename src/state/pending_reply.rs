@@ -3,7 +3,7 @@
 use super::{command::Command, rejection::Rejection};
 use crate::{
     net::scripts::scripts,
-    wire::{Entry, ReplyEntry, ReplyStatus, StreamId},
+    wire::{Entry, ReplyEntry, ReplyKeys, ReplyStatus, ReplyStreamName, StreamId},
 };
 
 scripts! {
@@ -20,26 +20,63 @@ pub(crate) struct PendingReply {
     pub(super) stream: Vec<u8>,
     call: u64,
     append: Command,
+    pub(super) terms: CommitTerms,
+    /// Set for a fenced request.
+    epoch_key: Option<Vec<u8>>,
+    pub(super) cancellation_key: Option<Vec<u8>>,
+}
+
+/// Until when a request may commit.
+#[derive(Clone, Copy)]
+pub(crate) struct CommitTerms {
+    /// Identifies the request to its replier.
+    pub(crate) request: u64,
+    /// On the server's clock.
+    pub(crate) deadline_us: u64,
 }
 
 impl PendingReply {
-    pub(crate) fn new(stream: Vec<u8>, reply: &ReplyEntry<'_>) -> Self {
+    pub(crate) fn new(
+        keys: &ReplyKeys,
+        to: ReplyStreamName,
+        reply: &ReplyEntry<'_>,
+        terms: CommitTerms,
+    ) -> Self {
+        let stream = keys.stream(to);
         Self {
             message: StreamId::MIN,
             append: build_append(&stream, reply),
             stream,
             call: reply.call,
+            terms,
+            epoch_key: reply.is_fenced.then(|| keys.epoch(to)),
+            cancellation_key: reply.is_fenced.then(|| keys.cancellation(to, reply.call)),
         }
+    }
+
+    pub(crate) fn deadline_us(&self) -> u64 {
+        self.terms.deadline_us
     }
 
     pub(super) fn size(&self) -> usize {
         ADD_REPLY.text.len() + self.append.args().map(<[u8]>::len).sum::<usize>()
     }
 
-    /// Builds the command for the transaction. It returns 0 unless it has withheld the reply.
+    /// Returns the command for a transaction in which no command of a message can fail.
+    pub(crate) fn into_append(self) -> Command {
+        self.append
+    }
+
+    /// Builds the command for any other transaction. It returns 0 unless it has withheld the reply.
     pub(crate) fn in_commit(&self, mark_key: &str) -> Command {
-        let eval = Command::new("EVAL").arg(ADD_REPLY.text).arg(2);
-        let mut eval = eval.key(mark_key).key(&self.stream);
+        let keys = 2 + u32::from(self.epoch_key.is_some());
+        let eval = Command::new("EVAL").arg(ADD_REPLY.text).arg(keys);
+        let eval = eval.key(mark_key).key(&self.stream);
+        let mut eval = self
+            .epoch_key
+            .iter()
+            .fold(eval, Command::key)
+            .arg(self.call);
         for arg in self.append.other_args() {
             eval.push(arg);
         }
@@ -56,6 +93,7 @@ impl PendingReply {
             call: self.call,
             status: ReplyStatus::Failed,
             is_transactional: true,
+            is_fenced: self.epoch_key.is_some(),
             entry: Entry {
                 body: PARTLY_APPLIED,
                 ..Entry::default()

@@ -218,6 +218,16 @@ impl PrefixClient {
         })
     }
 
+    /// Takes an open connection for requests that can be repeated, if one is idle. Does not block.
+    pub(crate) fn try_borrow(&self) -> Option<Connection> {
+        self.take_idle(Repeat::Always, self.deadline())
+    }
+
+    /// Returns a connection that has no outstanding replies.
+    pub(crate) fn give_back(&self, connection: Connection) {
+        self.pool.put(connection, clock::coarse_ms());
+    }
+
     fn take_idle(&self, repeat: Repeat, deadline: Deadline) -> Option<Connection> {
         loop {
             let idle = self.pool.take(|_| true)?;

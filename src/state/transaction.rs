@@ -409,7 +409,7 @@ impl TransactionConnection {
     }
 }
 
-/// Sends `WATCH`, the condition reads, `checks` and `MULTI`.
+/// Sends the conditions' set-ups, `WATCH`, the condition reads, `checks` and `MULTI`.
 ///
 /// This needs its own round trip: after a rejected `MULTI`, pipelined commands would run
 /// outside a transaction.
@@ -420,7 +420,12 @@ pub(super) fn begin(
     deadline: Deadline,
 ) -> Result<BeginResult> {
     let keys: Vec<&[u8]> = conditions.iter().flat_map(|c| c.read().keys()).collect();
+    let setups = || conditions.iter().filter_map(|c| c.setup.as_deref());
+    let setup_count = setups().count();
     let sent = c.send_commands(deadline, |out| {
+        for setup in setups() {
+            setup.encode(out);
+        }
         if !keys.is_empty() {
             resp::command(out, 1 + keys.len());
             resp::arg(out, b"WATCH");
@@ -437,11 +442,13 @@ pub(super) fn begin(
         }
 
         resp::encode_command(out, &[b"MULTI"]);
-        usize::from(!keys.is_empty()) + conditions.len() + checks.len() + 1
+        setup_count + usize::from(!keys.is_empty()) + conditions.len() + checks.len() + 1
     });
     let values = sent.and_then(|n| c.read_replies(n, deadline.io_timeout()));
     let mut values = values.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
     c.defer_reauthentication();
+
+    let failed_setup = values.drain(..setup_count).find_map(Result::err);
 
     // The replies to the checks precede that of `MULTI`. A refusal matters only if the transaction would run.
     let multi = values.len() - 1;
@@ -452,6 +459,9 @@ pub(super) fn begin(
     let mut begun = parse_begin_replies(conditions, values);
     if let (Ok(true), Some(e)) = (&begun.holds, refusal) {
         begun.holds = Err(e);
+    }
+    if let Some(e) = failed_setup {
+        begun.holds = Err(in_step("SET", e));
     }
     Ok(begun)
 }

@@ -174,7 +174,22 @@ impl Streams {
     ///
     /// Fails like `publisher`, or if the background thread cannot be spawned.
     pub fn requester(&self, topic: impl AsRef<str>) -> Result<Requester> {
-        Requester::new(&self.context, topic.as_ref(), |context| {
+        Requester::new(&self.context, topic.as_ref(), false, |context| {
+            self.open_publisher(context)
+        })
+    }
+
+    /// Like [`requester`](Self::requester), but **the caller learns whether a request was executed, even after a timeout**.
+    /// An error with the outcome [`NotApplied`](crate::Outcome::NotApplied) is final, so a retry is safe.
+    ///
+    /// Only a [transactional reply handler](ConsumerBuilder::transactional_reply_handler) executes these requests, and
+    /// none is sent before such a handler has served the topic. See [the outcomes](crate::guide::work_queues#outcomes).
+    ///
+    /// # Errors
+    ///
+    /// Fails like `requester`.
+    pub fn transactional_requester(&self, topic: impl AsRef<str>) -> Result<Requester> {
+        Requester::new(&self.context, topic.as_ref(), true, |context| {
             self.open_publisher(context)
         })
     }

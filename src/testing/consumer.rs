@@ -327,6 +327,11 @@ impl TestConsumer {
         reply.unwrap_or_else(|| Err(no_reply_error(Duration::from_micros(header.timeout_us))))
     }
 
+    pub(super) fn has_transactional_replies(&self) -> bool {
+        let hooks = &self.resources.hooks;
+        hooks.replier.is_some() && hooks.transactions.is_some()
+    }
+
     /// Returns another handle to this consumer.
     pub(super) fn share(&self) -> Self {
         Self {

@@ -37,6 +37,7 @@ pub(super) fn request_header(timeout: Duration) -> RequestHeader {
         call: next_id(0).seq(),
         timeout_us: timeout.min(MAX_REQUEST_TIMEOUT).as_micros() as u64,
         start_us: None,
+        is_fenced: false,
     }
 }
 
@@ -254,6 +255,8 @@ impl TestBatch {
             retry_id: None,
             missing_history: Arc::default(),
             timeout: None,
+            request_deadline_us: 0.into(),
+            is_in_burst: false,
         };
 
         Self {

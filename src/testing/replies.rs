@@ -11,7 +11,7 @@ use crate::{
     net::RunId,
     publisher::PooledBuffer,
     request::{Reply, ReplyBackend, Sent, TimeRange},
-    state::HandlerTransaction,
+    state::{CommitTerms, HandlerTransaction},
     wire::{ReplyEntry, ReplyStreamName, StreamId},
 };
 
@@ -93,6 +93,7 @@ impl ReplyBackend for MemoryReplies {
         &self,
         _: ReplyStreamName,
         reply: &ReplyEntry<'_>,
+        _: CommitTerms,
         _: &mut HandlerTransaction<'_>,
     ) -> Result<()> {
         self.0.lock().uncommitted = Some((reply.call, to_result(reply)));

@@ -9,10 +9,10 @@ use super::{
 };
 use crate::{
     base::lock::Mutex,
-    error::{Error, Result},
+    error::{Error, ErrorKind, Outcome, Result},
     publisher::{Publish, Record},
     request::{Reply, Request, check_request, no_reply_error},
-    wire::{MAX_REQUEST_BYTES, REQUEST_HEADER},
+    wire::{MAX_REQUEST_BYTES, REQUEST_HEADER, RequestHeader},
 };
 
 /// An in-memory [`Request`] implementation. It delivers each request to a [`TestConsumer`] on the calling thread.
@@ -30,6 +30,7 @@ struct State {
     replier: TestConsumer,
     topic: MemoryPublisher,
     requests: Vec<TestMessage>,
+    is_fenced: bool,
     lost_replies: u32,
     expiries: u32,
 }
@@ -46,9 +47,29 @@ impl MemoryRequester {
             topic: replier.topic_publisher()?,
             replier: replier.share(),
             requests: Vec::new(),
+            is_fenced: false,
             lost_replies: 0,
             expiries: 0,
         }))))
+    }
+
+    /// Like [`new`](Self::new), in place of a [transactional requester](crate::Streams::transactional_requester).
+    ///
+    /// A timeout or a failure of the handler has the outcome `NotApplied`, except after
+    /// [`lose_next_reply`](Self::lose_next_reply), which stands for an outage.
+    ///
+    /// # Errors
+    ///
+    /// Fails like `new`, or if `replier` has no transactional reply handler.
+    pub fn transactional(replier: &TestConsumer) -> Result<Self> {
+        if !replier.has_transactional_replies() {
+            return Err(Error::config(
+                "a transactional requester needs a transactional reply handler",
+            ));
+        }
+        let requester = Self::new(replier)?;
+        requester.0.lock().is_fenced = true;
+        Ok(requester)
     }
 
     /// Returns the requests that were stored, oldest first.
@@ -78,21 +99,32 @@ impl Request for MemoryRequester {
         let state = &mut *self.0.lock();
 
         let mut text = [0; MAX_REQUEST_BYTES];
-        let header = request_header(timeout).encode(&mut text);
+        let is_fenced = state.is_fenced;
+        let header = RequestHeader {
+            is_fenced,
+            ..request_header(timeout)
+        };
+        let header = header.encode(&mut text);
         state
             .topic
             .send(&record.with_first_header(REQUEST_HEADER, header))?;
         let request = state.topic.take_messages().remove(0);
         state.requests.push(request.clone());
 
+        let settle = |e: Error| match e.kind() {
+            ErrorKind::Timeout | ErrorKind::Handler if is_fenced => {
+                e.with_outcome(Outcome::NotApplied)
+            }
+            _ => e,
+        };
         if take_one(&mut state.expiries) {
-            return Err(no_reply_error(timeout));
+            return Err(settle(no_reply_error(timeout)));
         }
         let _ = state.replier.deliver(&request);
         if take_one(&mut state.lost_replies) {
             return Err(no_reply_error(timeout));
         }
-        state.replier.reply(&request)
+        state.replier.reply(&request).map_err(settle)
     }
 }
 

@@ -142,9 +142,10 @@ key_table! {
     DelayLease: "dl:{T*}:mover", "string", Expires, TopicOrPartition,
         "The lease of the process that publishes delayed messages. Exists only while a \
          message is due soon.";
-    Replies: "rp:{T}:ID", "stream", Expires, Topic,
-        "The replies to one requester, whose random name is `ID`. The requester creates, renews and trims it, and \
-         reply handlers append to it. Expires 30 s after the last renewal.";
+    Replies: "rp:{T}:ID", "any", Expires, Topic,
+        "If `ID` is the random name of a requester, the stream of its replies. The requester creates, renews and trims \
+         it, and reply handlers append to it. Expires 30 s after the last renewal. The other keys are those of fenced \
+         requests, of which only `served` is persistent.";
     KeyedState: "kv:{STATE}:ID", "string", Persistent, User,
         "A value of the `KeyedState` named `STATE`, as JSON. `ID` is usually a message's key. \
          Written by transactional handlers. Expires if the state has a `ttl`.";

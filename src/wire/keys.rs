@@ -283,9 +283,8 @@ impl Keys {
         self.dedupe_marker_prefix(&String::from_utf8_lossy(hash_tag(stream)))
     }
 
-    /// The prefix of a topic's reply streams.
-    pub(crate) fn replies_prefix(&self, topic: &str) -> String {
-        format!("{}rp:{{{topic}}}:", self.prefix)
+    pub(crate) fn replies(&self, topic: &str) -> super::request::ReplyKeys {
+        super::request::ReplyKeys(format!("{}rp:{{{topic}}}:", self.prefix))
     }
 
     /// The sorted set of delayed message IDs by due time. See [`dedupe_marker_prefix`](Self::dedupe_marker_prefix) for `tag`.

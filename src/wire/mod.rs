@@ -74,7 +74,9 @@ pub(crate) use self::{
         indexed_payload_id,
     },
     position_value::{MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker},
-    request::{MAX_REQUEST_BYTES, ReplyEntry, ReplyStatus, ReplyStreamName, RequestHeader},
+    request::{
+        MAX_REQUEST_BYTES, ReplyEntry, ReplyKeys, ReplyStatus, ReplyStreamName, RequestHeader,
+    },
 };
 
 /// Writes `bytes` as lowercase hex digits at the start of `out`.

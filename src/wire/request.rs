@@ -11,12 +11,16 @@ use super::{
 };
 
 /// The buffer size for [`RequestHeader::encode`].
-pub(crate) const MAX_REQUEST_BYTES: usize = NAME_BYTES + 3 * (1 + decimal::MAX_DIGITS);
+pub(crate) const MAX_REQUEST_BYTES: usize =
+    NAME_BYTES + 3 * (1 + decimal::MAX_DIGITS) + 1 + FENCED.len();
 
 /// Limits a stream that is not read. A requester has at most one awaited reply per thread.
 const MAX_REPLIES: &[u8] = b"10000";
 
 const NAME_BYTES: usize = 32;
+
+/// Precedes the start, so that a handler of 0.4 finds the header invalid and does not execute the request.
+const FENCED: &[u8] = b"fenced";
 
 const CALL: [u8; 1] = *b"i";
 const STATUS: [u8; 1] = *b"s";
@@ -44,7 +48,45 @@ impl ReplyStreamName {
     }
 }
 
-/// Stored as `<stream> <call> <timeout> [<start>]`. Readers ignore further words.
+/// Names the keys of a topic's requests. They share a prefix, which one ACL rule covers.
+#[derive(Clone, Debug)]
+pub(crate) struct ReplyKeys(pub(super) String);
+
+impl ReplyKeys {
+    pub(crate) fn prefix(&self) -> &str {
+        &self.0
+    }
+
+    pub(crate) fn stream(&self, name: ReplyStreamName) -> Vec<u8> {
+        self.of_requester(name, b"")
+    }
+
+    /// The hash that identifies the current stream of that name.
+    pub(crate) fn epoch(&self, name: ReplyStreamName) -> Vec<u8> {
+        self.of_requester(name, b":epoch")
+    }
+
+    /// Exists after the caller has cancelled a fenced request.
+    pub(crate) fn cancellation(&self, name: ReplyStreamName, call: u64) -> Vec<u8> {
+        self.of_requester(name, format!(":{call}").as_bytes())
+    }
+
+    /// Exists once a transactional reply handler has served the topic.
+    pub(crate) fn served(&self) -> String {
+        format!("{}served", self.0)
+    }
+
+    /// Expires at the first deadline of the requests that a lane commits.
+    pub(crate) fn fence(&self, lane_token: &str) -> String {
+        format!("{}fence:{lane_token}", self.0)
+    }
+
+    fn of_requester(&self, name: ReplyStreamName, suffix: &[u8]) -> Vec<u8> {
+        [self.0.as_bytes(), name.as_bytes(), suffix].concat()
+    }
+}
+
+/// Stored as `<stream> <call> <timeout> [fenced] [<start>]`. Readers ignore further words.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RequestHeader {
     pub(crate) stream: ReplyStreamName,
@@ -53,6 +95,8 @@ pub(crate) struct RequestHeader {
     pub(crate) timeout_us: u64,
     /// The Unix time from which the timeout counts, on the server of the reply stream. `None` for the time of the entry.
     pub(crate) start_us: Option<u64>,
+    /// Whether only a commit that checks the deadline and the caller's cancellation may execute the request.
+    pub(crate) is_fenced: bool,
 }
 
 /// A request header that cannot be parsed.
@@ -68,11 +112,12 @@ impl RequestHeader {
     }
 
     fn parse(text: &[u8]) -> Option<Self> {
-        let mut words = text.split(|b| *b == b' ');
+        let mut words = text.split(|b| *b == b' ').peekable();
         Some(Self {
             stream: ReplyStreamName::parse(words.next()?)?,
             call: decimal::parse(words.next()?)?,
             timeout_us: decimal::parse(words.next()?)?,
+            is_fenced: words.next_if_eq(&FENCED).is_some(),
             start_us: match words.next() {
                 Some(word) => Some(decimal::parse(word)?),
                 None => None,
@@ -84,32 +129,59 @@ impl RequestHeader {
         buf[..NAME_BYTES].copy_from_slice(&self.stream.0);
 
         let mut end = NAME_BYTES;
-        for number in [self.call, self.timeout_us]
-            .into_iter()
-            .chain(self.start_us)
-        {
+        let mut add = |word: &[u8]| {
             buf[end] = b' ';
-            end = decimal::write(buf, end + 1, number);
+            buf[end + 1..][..word.len()].copy_from_slice(word);
+            end += 1 + word.len();
+        };
+
+        let digits = &mut NumBuffer::new();
+        add(self.call.format_into(digits).as_bytes());
+        add(self.timeout_us.format_into(digits).as_bytes());
+        if self.is_fenced {
+            add(FENCED);
+        }
+        if let Some(start_us) = self.start_us {
+            add(start_us.format_into(digits).as_bytes());
         }
         &buf[..end]
     }
 }
 
-/// How a handler has ended. Except after `Ok`, the body of the reply is the reason.
+/// What an entry says about its call. After `Rejected` and `Failed`, the body is the reason. The last three occur only for
+/// a fenced request, and scripts write them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ReplyStatus {
     Ok,
     Rejected,
     /// Also any status that this version does not know.
     Failed,
+    /// The request has taken effect, and its reply follows unless the handler crashes.
+    Committed,
+    /// The request cannot commit any more, and the stream has had every entry for it.
+    Cancelled,
+    /// Like `Cancelled`, but the stream was recreated during the call, and may have lost the reply.
+    Lost,
 }
 
 impl ReplyStatus {
+    const ALL: [Self; 6] = [
+        Self::Ok,
+        Self::Rejected,
+        Self::Failed,
+        Self::Committed,
+        Self::Cancelled,
+        Self::Lost,
+    ];
+
     fn name(self) -> &'static [u8] {
         match self {
             Self::Ok => b"ok",
             Self::Rejected => b"rejected",
             Self::Failed => b"failed",
+            Self::Committed => b"committed",
+            Self::Cancelled => b"cancelled",
+            Self::Lost => b"lost",
         }
     }
 }
@@ -121,18 +193,30 @@ pub(crate) struct ReplyEntry<'a> {
     pub(crate) status: ReplyStatus,
     /// Whether the entry confirms a transaction. Callers of 0.4 wait for the replicas only for such a reply.
     pub(crate) is_transactional: bool,
+    /// Whether the request is fenced. Its caller relies on every entry, so the append does not trim. Not stored.
+    pub(crate) is_fenced: bool,
     pub(crate) entry: Entry<'a>,
 }
 
 impl<'a> ReplyEntry<'a> {
     /// Returns the number of [`Self::each_arg`].
     pub(crate) fn arg_count(&self) -> usize {
-        5 + 2 * (2 + usize::from(self.is_transactional) + self.entry.pair_count())
+        self.options().len()
+            + 2 * (2 + usize::from(self.is_transactional) + self.entry.pair_count())
     }
 
-    /// Calls `arg` with each argument of `XADD` after the key. They do not recreate the stream of a caller that has died.
+    /// They do not recreate the stream of a caller that has died.
+    fn options(&self) -> &'static [&'static [u8]] {
+        if self.is_fenced {
+            &[b"NOMKSTREAM", b"*"]
+        } else {
+            &[b"NOMKSTREAM", b"MAXLEN", b"~", MAX_REPLIES, b"*"]
+        }
+    }
+
+    /// Calls `arg` with each argument of `XADD` after the key.
     pub(crate) fn each_arg(&self, mut arg: impl FnMut(&[u8])) {
-        for option in [b"NOMKSTREAM", &b"MAXLEN"[..], b"~", MAX_REPLIES, b"*"] {
+        for option in self.options() {
             arg(option);
         }
 
@@ -159,13 +243,14 @@ impl<'a> ReplyEntry<'a> {
         };
 
         let status = field(STATUS)?;
-        let mut known = [ReplyStatus::Ok, ReplyStatus::Rejected].into_iter();
+        let mut known = ReplyStatus::ALL.into_iter();
         Some(Self {
             call: decimal::parse(field(CALL)?)?,
             status: known
                 .find(|known| known.name() == status)
                 .unwrap_or(ReplyStatus::Failed),
             is_transactional: field(TRANSACTIONAL).is_some(),
+            is_fenced: false,
             entry: Entry::from_pairs(pairs).ok()?,
         })
     }
@@ -211,26 +296,28 @@ mod tests {
     /// Other versions and languages depend on this text.
     #[test]
     fn header_has_the_documented_form() {
-        let header = |start_us| RequestHeader {
+        let header = |is_fenced, start_us| RequestHeader {
             stream: ReplyStreamName::parse(NAME.as_bytes()).unwrap(),
             call: 7,
             timeout_us: 50_000,
             start_us,
+            is_fenced,
         };
 
-        for (rest, start_us) in [("7 50000", None), ("7 50000 12", Some(12))] {
+        for (rest, header) in [
+            ("7 50000", header(false, None)),
+            ("7 50000 12", header(false, Some(12))),
+            ("7 50000 fenced 12", header(true, Some(12))),
+        ] {
             let text = format!("{NAME} {rest}");
-            assert_eq!(header(start_us).encode(&mut [0; _]), text.as_bytes());
-            assert_eq!(
-                RequestHeader::parse(text.as_bytes()),
-                Some(header(start_us))
-            );
+            assert_eq!(header.encode(&mut [0; _]), text.as_bytes());
+            assert_eq!(RequestHeader::parse(text.as_bytes()), Some(header));
         }
 
         let later = format!("{NAME} 7 50000 12 more");
         assert_eq!(
             RequestHeader::parse(later.as_bytes()),
-            Some(header(Some(12)))
+            Some(header(false, Some(12)))
         );
     }
 
@@ -264,18 +351,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn headers_round_trip(name: [u8; 16], call: u64, timeout_us: u64, start_us: Option<u64>) {
-            let header = RequestHeader { stream: ReplyStreamName::new(name), call, timeout_us, start_us };
+        fn headers_round_trip(name: [u8; 16], call: u64, timeout_us: u64, start_us: Option<u64>, is_fenced: bool) {
+            let header = RequestHeader { stream: ReplyStreamName::new(name), call, timeout_us, start_us, is_fenced };
             prop_assert_eq!(RequestHeader::parse(header.encode(&mut [0; _])), Some(header));
         }
 
         #[test]
         fn replies_round_trip_and_damage_does_not_panic(
-            call: u64, status in 0..3_usize, is_transactional: bool, body: Vec<u8>, at: usize, byte: u8,
+            call: u64, status in 0..ReplyStatus::ALL.len(), is_transactional: bool, body: Vec<u8>, at: usize, byte: u8,
         ) {
-            let status = [ReplyStatus::Ok, ReplyStatus::Rejected, ReplyStatus::Failed][status];
+            let status = ReplyStatus::ALL[status];
             let entry = Entry { body: &body, ..Entry::default() };
-            let reply = ReplyEntry { call, status, is_transactional, entry };
+            let reply = ReplyEntry { call, status, is_transactional, is_fenced: false, entry };
 
             let mut bytes = read_result(&reply);
             let mut found = Vec::new();

@@ -91,7 +91,7 @@ impl LaneResources {
         }
     }
 
-    pub(super) fn replier(&self) -> Option<&Replier> {
+    pub(crate) fn replier(&self) -> Option<&Replier> {
         self.hooks.replier.as_ref().map(ReplierSlot::get)
     }
 

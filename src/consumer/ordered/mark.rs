@@ -241,7 +241,13 @@ impl MarkStore {
         }
 
         mark.owner = u64::from_ne_bytes(random::bytes());
-        self.write(mark, &[self.clear_command()])?;
+        let env = control.env();
+        let served = control.resources().replier().map(|_| {
+            let key = env.key_names.replies(&env.topic).served();
+            Command::new("SET").key(key).arg("")
+        });
+        let commands: Vec<_> = served.into_iter().chain([self.clear_command()]).collect();
+        self.write(mark, &commands)?;
         if !committer.has_mark() {
             committer.store_has_mark(&mut fetcher.io, control, true)?;
         }
@@ -392,7 +398,7 @@ impl MarkStore {
         }
     }
 
-    /// Commits the completed messages, from `first` to `last`, together with `mark` and their dead `letters`. Returns the
+    /// Commits the completed messages, whose first and last IDs are `ids`, together with `mark` and their dead `letters`. Returns the
     /// reply to `letters`, or `None` if `conditions` or one of their reads no longer hold.
     ///
     /// # Errors
@@ -404,8 +410,42 @@ impl MarkStore {
         mark: Mark,
         conditions: Vec<Condition>,
         letters: Option<Command>,
-        (first, last): (StreamId, StreamId),
+        ids: (StreamId, StreamId),
     ) -> Result<Option<Reply>> {
+        let confirmed = if letters.is_some() || self.transaction()?.can_fail_partly() {
+            self.commit_and_detect(control, mark, conditions, letters, ids)
+        } else {
+            self.commit_whole(mark, conditions)
+        };
+        confirmed?.inspect_err(|e| self.fail_transaction(control, e))
+    }
+
+    /// Commits effects that cannot fail inside `EXEC`, and so need no scripts. Has the results of [`Self::commit_and_detect`].
+    fn commit_whole(
+        &mut self,
+        mark: Mark,
+        conditions: Vec<Condition>,
+    ) -> Result<Result<Option<Reply>>> {
+        let replies = self.transaction()?.take_replies();
+        let appends = replies.into_iter().map(PendingReply::into_append).collect();
+        match self.execute(mark, conditions, &[], appends) {
+            Ok(BatchResult::Conflict) => Ok(self.check().map(|()| None)),
+            Ok(_) => Ok(self
+                .finish(&Reply::Nil, Vec::new())
+                .map(|()| Some(Reply::Nil))),
+            Err(e) => lose_claim_unless_refused(e),
+        }
+    }
+
+    /// The outer error is a refusal of the transaction, and the inner one costs the claim.
+    fn commit_and_detect(
+        &mut self,
+        control: &Control,
+        mark: Mark,
+        conditions: Vec<Condition>,
+        letters: Option<Command>,
+        (first, last): (StreamId, StreamId),
+    ) -> Result<Result<Option<Reply>>> {
         let detect = self.detect_errors(None);
         let unnamed = format!("Redis rejected a command of a message from {first} to {last}");
         let mut withheld = self
@@ -427,7 +467,7 @@ impl MarkStore {
             withheld.retain(|_| added.next() != Some(Reply::Int(0)));
         }
 
-        let confirmed = match result {
+        Ok(match result {
             // The replies are those of the dead letters, if there are any, of `detect`, and of the write of the mark.
             Ok(BatchResult::Committed(replies)) => match &replies[..] {
                 [Reply::Failed(reply), _, _] => {
@@ -452,11 +492,8 @@ impl MarkStore {
                 self.store_error(control, &reason, &rejections, withheld);
                 Ok(Some(Reply::Nil))
             }
-            Err(e) if !e.is_retryable() && !BatchTransaction::is_broken_by(&e) => return Err(e),
-            Err(e) => Err(e),
-        };
-
-        confirmed.inspect_err(|e| self.fail_transaction(control, e))
+            Err(e) => lose_claim_unless_refused(e)?,
+        })
     }
 
     /// Builds the call that precedes a handler's commands, or the one that follows them, which takes the description
@@ -563,6 +600,15 @@ impl MarkStore {
     fn clear_command(&self) -> Command {
         let clear = Command::new("HDEL").key(&self.key);
         clear.arg("error").arg("first").arg("rejected")
+    }
+}
+
+#[cold]
+fn lose_claim_unless_refused<T>(e: Error) -> Result<Result<T>> {
+    if e.is_retryable() || BatchTransaction::is_broken_by(&e) {
+        Ok(Err(e))
+    } else {
+        Err(e)
     }
 }
 

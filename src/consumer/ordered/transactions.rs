@@ -9,7 +9,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use super::{
@@ -31,8 +31,8 @@ use crate::{
     publisher::{DeliveryTime, MIN_SERVER_LIMIT, Record},
     services::{Reservation, Reservations},
     state::{
-        BatchTransaction, Command, Condition, PendingReply, Reply, StateKey, StateValue,
-        TransactionBackend, TransactionScope, conflict_backoff,
+        BatchTransaction, Command, CommitFence, Condition, PendingReply, Reply, StateKey,
+        StateValue, TransactionBackend, TransactionScope, conflict_backoff,
     },
     wire::StreamId,
 };
@@ -48,6 +48,7 @@ pub(super) struct Transactions {
     pub(super) marks: MarkStore,
     lock_key: String,
     lock_token: String,
+    fence_key: String,
     reservations: Arc<Reservations>,
     /// Kept between attempts, because a commit that is already in flight can still defeat the first one.
     reservation: Option<Reservation>,
@@ -73,10 +74,12 @@ pub(super) enum Source<'a> {
 impl Transactions {
     pub(super) fn new(scope: &TransactionScope, control: &Control) -> Self {
         let env = control.env();
+        let lock_token = hex::encode(random::bytes::<8>());
         Self {
             marks: MarkStore::new(scope, control),
             lock_key: env.key_names.priority_lock(&env.topic, &env.name),
-            lock_token: hex::encode(random::bytes::<8>()),
+            fence_key: env.key_names.replies(&env.topic).fence(&lock_token),
+            lock_token,
             reservations: Arc::clone(&scope.context.reservations),
             reservation: None,
             contention: Contention::new(),
@@ -130,6 +133,7 @@ impl Transactions {
             failures: Vec::new(),
             letters: JoinedLetters::default(),
             pending: 0,
+            replies: None,
             first_pending: StreamId::MIN,
             last_pending: StreamId::MIN,
             end: None,
@@ -176,7 +180,7 @@ impl Transactions {
                 (committed, result)
             }
             Some(End::Failed(failure)) => (committed, Err(failure)),
-            Some(End::Interrupted) => (committed, Ok(())),
+            Some(End::Interrupted | End::Late) => (committed, Ok(())),
             Some(End::Conflict | End::Rejected) => {
                 self.contention.shrink(pending);
                 if let Some(delay) = self.contention.backoff() {
@@ -253,6 +257,8 @@ enum End {
     Conflict,
     /// Redis refused the transaction because of one of several messages.
     Rejected,
+    /// A request can no longer commit, and the next attempt skips it.
+    Late,
     /// The lane no longer holds the mark or the partition.
     Interrupted,
     /// The first uncommitted message has failed.
@@ -272,6 +278,8 @@ struct Attempt<'a> {
     committed: Transacted,
     /// The number of messages that have succeeded or joined, and are not committed.
     pending: usize,
+    /// When the first reply of those messages was added, and their first deadline on the server's clock.
+    replies: Option<(Instant, u64)>,
     /// The pending messages that have failed, and their dead letters.
     failures: Vec<FinalFailure>,
     letters: JoinedLetters,
@@ -306,7 +314,7 @@ impl Attempt<'_> {
                 break;
             }
 
-            let is_due = bytes + self.letters.bytes() >= MAX_BYTES;
+            let is_due = bytes + self.letters.bytes() >= MAX_BYTES || self.is_reply_due(record.id);
             self.add_pending(index);
             if is_due || clock::coarse_ms() >= until_ms || !self.control.may_deliver() {
                 break;
@@ -315,6 +323,14 @@ impl Attempt<'_> {
 
         let _ = self.commit(); // Sets `end`.
         result
+    }
+
+    /// Returns whether the pending replies must not wait for another call. `id` is any message of the attempt.
+    fn is_reply_due(&self, id: StreamId) -> bool {
+        self.replies.is_some_and(|(since, deadline_us)| {
+            let replier = self.control.resources().replier();
+            replier.is_some_and(|replier| replier.must_commit(id, deadline_us, since.elapsed()))
+        })
     }
 
     /// Lets a failed message join the transaction, or else returns its failure.
@@ -398,7 +414,20 @@ impl Attempt<'_> {
             !is_held
         });
         let (has_room, letters) = self.letters.take_commit(self.control).unzip();
-        let conditions = has_room.into_iter().chain([is_unlocked]).collect();
+        let replies = self.replies.take().and_then(|_| {
+            let transaction = lane.marks.transaction().ok()?;
+            Some((
+                transaction.fence(&lane.fence_key)?,
+                transaction.reply_count(),
+                clock::now(),
+            ))
+        });
+        let is_in_time = replies.as_ref().map(|(fence, ..)| fence.condition());
+        let conditions = has_room
+            .into_iter()
+            .chain(is_in_time)
+            .chain([is_unlocked])
+            .collect();
         let ids = (self.first_pending, self.last_pending);
         let result = lane
             .marks
@@ -413,15 +442,40 @@ impl Attempt<'_> {
             self.failures.clear();
         }
 
+        let mut is_late = false;
+        if let Some(((fence, count, started), replier)) =
+            replies.zip(self.control.resources().replier())
+        {
+            match result {
+                Ok(Some(_)) => replier.on_commit(count, started.elapsed()),
+                Ok(None) => {
+                    let refused = self.find_refused(&fence);
+                    is_late = !refused.is_empty();
+                    replier.on_refused_commit(&refused);
+                }
+                Err(_) => {}
+            }
+        }
+
         self.end = Some(match result {
-            _ if !lane.marks.is_claimed() => End::Interrupted,
+            _ if !self.lane.marks.is_claimed() => End::Interrupted,
             Ok(Some(_)) => return Ok(()),
+            Ok(None) if is_late => End::Late,
             Ok(None) => End::Conflict,
             Err(_) if self.pending > 1 => End::Rejected,
             Err(e) if e.blocks_message() => End::Failed(block(self.control, e)),
             Err(e) => End::Failed(e.into()),
         });
         Err(conflict(ENDED))
+    }
+
+    /// After a conflict, returns the requests that the fence refuses. Blocks for a round trip.
+    #[cold]
+    fn find_refused(&mut self, fence: &CommitFence) -> Vec<u64> {
+        let marks = &mut self.lane.marks;
+        let reply = marks.transaction().and_then(|t| t.call(fence.read()));
+        let reply = reply.inspect_err(|e| marks.fail_transaction(self.control, e));
+        reply.map_or_default(|reply| fence.refused(&reply))
     }
 
     /// Commits the earlier messages. If that succeeds, blocks the current message because of `e`.
@@ -524,7 +578,13 @@ impl TransactionBackend for Attempt<'_> {
     }
 
     fn reply(&mut self, reply: PendingReply) -> Result<()> {
-        self.with_transaction(|t| t.add_reply(reply))
+        let deadline_us = reply.deadline_us();
+        self.with_transaction(|t| t.add_reply(reply))?;
+        let (_, first_us) = self
+            .replies
+            .get_or_insert_with(|| (clock::now(), deadline_us));
+        *first_us = deadline_us.min(*first_us);
+        Ok(())
     }
 
     fn discard_writes(&mut self) -> Result<()> {

@@ -34,6 +34,8 @@ fn context() -> MessageContext {
         cancellation: SeenCancellation::default(),
         missing_history: Arc::default(),
         timeout: None,
+        request_deadline_us: 0.into(),
+        is_in_burst: false,
     }
 }
 

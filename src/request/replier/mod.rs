@@ -1,18 +1,22 @@
 //! Wraps the calls of a reply handler: checks the deadline before each, and sends the reply after it.
 
 mod failures;
+mod sending;
+mod transactions;
 
 use std::{
+    ops::ControlFlow,
     sync::{Arc, OnceLock, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
 use super::{
     answers::{Answer, Answers, RequestKey},
-    backend::{ReplyBackend, Sent},
+    backend::ReplyBackend,
+    pace::Pace,
 };
 use crate::{
-    base::{LogThrottle, clock, lock::Mutex, log},
+    base::{LogThrottle, lock::Mutex, log},
     error::{Error, ErrorKind, Outcome, Result},
     handler::{Action, Failure, HandlerResult},
     message::Message,
@@ -20,7 +24,6 @@ use crate::{
     net::RunId,
     publisher::{PooledBuffer, Record},
     services::ConsumerEnv,
-    state::HandlerTransaction,
     trace::{Traceparent, Tracing},
     wire::{Entry, FIRST_ID, REQUEST_HEADER, ReplyEntry, ReplyStatus, RequestHeader, StreamId},
 };
@@ -33,6 +36,9 @@ const MAX_CLOCK_AGE_TO_EXPIRE: Duration = Duration::from_millis(100);
 
 /// Exceeds the time by which a new reading of the clock can postpone an expiry.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(20);
+
+const NEEDS_TRANSACTION: &str =
+    "the request needs a transactional reply handler, and has reached a plain one";
 
 /// As much of an error as a dead letter keeps.
 const MAX_REASON_BYTES: usize = 1024;
@@ -53,6 +59,7 @@ impl ReplierSlot {
             trace: trace.clone(),
             backend,
             answers: Mutex::default(),
+            pace: Mutex::default(),
             server: Mutex::default(),
             expiry_log: Mutex::default(),
             failure_log: Mutex::default(),
@@ -73,6 +80,7 @@ pub(crate) struct Replier {
     trace: Tracing,
     backend: Arc<dyn ReplyBackend>,
     answers: Mutex<Answers>,
+    pace: Mutex<Pace>,
     /// The latest known server of the requests and their replies. `None` if they can have different servers.
     server: Mutex<Option<RunId>>,
     expiry_log: Mutex<LogThrottle>,
@@ -87,14 +95,13 @@ impl Replier {
         handle: impl FnOnce() -> HandlerResult<Record<'r>>,
     ) -> HandlerResult {
         let Some(request) = find_request(message)? else {
+            message.set_time_left(None);
             return handle().map(drop);
         };
-        let Some(time_left) = self.time_left(message, &request)? else {
-            return self.skip(message);
+        let time_left = match self.admit(message, &request)? {
+            ControlFlow::Continue(time_left) => time_left,
+            ControlFlow::Break(()) => return Ok(()),
         };
-        if let Some(result) = self.repeat_answer(message, &request) {
-            return result;
-        }
 
         // A slow reading of the clock can use up the timeout, and a pool then retries the request.
         if message.is_overdue() {
@@ -102,7 +109,13 @@ impl Replier {
         }
 
         let server = *self.server.lock();
-        let (status, record) = to_reply(handle())?;
+        let (result, took) = self.time_call(message.id(), || {
+            if request.is_fenced {
+                return Ok((ReplyStatus::Failed, reason_record(NEEDS_TRANSACTION.into())));
+            }
+            to_reply(handle())
+        });
+        let (status, record) = result?;
         // A slow reply must not make a pool abandon the call and repeat it.
         message.end_timeout(&self.env);
 
@@ -113,7 +126,8 @@ impl Replier {
         }
 
         let is_answered = self.with_entry(message, &request, status, &record, |reply| {
-            Ok(self.send(message, &request, &reply, Answer::Reply, server, time_left))
+            Ok(self.write(message, &request, &reply, server, took)
+                || self.send(message, &request, &reply, Answer::Reply, server, time_left))
         });
         if is_answered.map_err(|e| e.with_outcome(Outcome::Applied))? {
             Ok(())
@@ -125,6 +139,34 @@ impl Replier {
         }
     }
 
+    /// Returns the time that a request has left, if the handler should be called for it.
+    fn admit(
+        &self,
+        message: &Message<'_>,
+        request: &RequestHeader,
+    ) -> HandlerResult<ControlFlow<(), Duration>> {
+        let Some(time_left) = self.time_to_start(message, request)? else {
+            return self.skip(message).map(ControlFlow::Break);
+        };
+        if let Some(result) = self.repeat_answer(message, request) {
+            return result.map(ControlFlow::Break);
+        }
+
+        message.set_time_left(Some(time_left));
+        Ok(ControlFlow::Continue(time_left))
+    }
+
+    /// Returns a guard that reads the acknowledgements of a batch's replies when it is dropped.
+    pub(crate) fn start_burst(&self) -> impl Drop {
+        struct Guard<'a>(&'a Replier);
+        impl Drop for Guard<'_> {
+            fn drop(&mut self) {
+                self.0.flush();
+            }
+        }
+        Guard(self)
+    }
+
     /// Records the server that a lane has connected to, if it also has the reply streams.
     pub(crate) fn on_lane_connection(&self, lane: LaneId, stream: &[u8], server: Option<RunId>) {
         if lane != LaneId::Retry && !self.env.target.is_cross_slot(stream) {
@@ -132,47 +174,14 @@ impl Replier {
         }
     }
 
-    /// Like [`Self::handle`], but adds the reply to the transaction. A rejection replaces the effects of the call.
-    pub(crate) fn transact<'r>(
-        &self,
-        message: &Message<'_>,
-        transaction: &mut HandlerTransaction<'_>,
-        handle: impl FnOnce(&mut HandlerTransaction<'_>) -> HandlerResult<Record<'r>>,
-    ) -> HandlerResult {
-        let Some(request) = find_request(message)? else {
-            return handle(transaction).map(drop);
-        };
-        if self.time_left(message, &request)?.is_none() {
-            return self.skip(message);
-        }
-
-        // Only failures are remembered. A reply is lost together with its effects, and the request must then run again.
-        if let Some(result) = self.repeat_answer(message, &request) {
-            return result;
-        }
-
-        let (status, record) = to_reply(handle(transaction))?;
-        if status == ReplyStatus::Rejected {
-            transaction.backend().discard_writes()?;
-        }
-
-        let added = self.with_entry(message, &request, status, &record, |mut reply| {
-            reply.is_transactional = true;
-            self.backend.add(request.stream, &reply, transaction)
-        });
-        added?;
-        self.counts().answered.fetch_add(1, Relaxed);
-        Ok(())
-    }
-
     /// Returns whether the handler will not be called for `message`.
     pub(crate) fn has_expired(&self, message: &Message<'_>) -> bool {
         let request = find_request(message).ok().flatten();
-        request.is_some_and(|request| matches!(self.time_left(message, &request), Ok(None)))
+        request.is_some_and(|request| matches!(self.time_to_start(message, &request), Ok(None)))
     }
 
-    /// Returns `None` if the caller has timed out.
-    fn time_left(
+    /// Returns the time that a request has left, or `None` if its reply would probably be late.
+    fn time_to_start(
         &self,
         message: &Message<'_>,
         request: &RequestHeader,
@@ -180,11 +189,36 @@ impl Replier {
         for max_age in [MAX_CLOCK_AGE, MAX_CLOCK_AGE_TO_EXPIRE] {
             let now = self.backend.now(message.id(), max_age);
             let now = now.map_err(Failure::of_library)?;
-            if let Some(time_left) = now.time_left(request, first_id(message, request)) {
-                return Ok(Some(time_left));
+            if let Some(left) = now.time_left(request, first_id(message, request))
+                && (Pace::is_fresh(left, Duration::from_micros(request.timeout_us))
+                    || self.pace.lock().may_start(left))
+            {
+                return Ok(Some(left));
             }
         }
         Ok(None)
+    }
+
+    /// Returns the time that a request has left on the last reading of the clock. Does not block after
+    /// [`Self::time_to_start`].
+    fn time_left(&self, message: &Message<'_>, request: &RequestHeader) -> Option<Duration> {
+        let now = self.backend.now(message.id(), Duration::MAX).ok()?;
+        now.time_left(request, first_id(message, request))
+    }
+
+    /// Runs a call of the handler, and returns its duration too.
+    fn time_call<T>(&self, id: StreamId, call: impl FnOnce() -> T) -> (T, Duration) {
+        // The test consumer's clock stands still, so that its results do not depend on the machine.
+        let now_us = || {
+            self.backend
+                .now(id, Duration::MAX)
+                .map_or(0, |now| now.latest_us)
+        };
+        let started_us = now_us();
+        let result = call();
+        let took = Duration::from_micros(now_us().saturating_sub(started_us));
+        self.pace.lock().calls.record(took);
+        (result, took)
     }
 
     /// Returns the result of a request that was already answered, in place of another call.
@@ -200,6 +234,7 @@ impl Replier {
                 has_dead_letter: true,
                 ..
             } => Err(failed_earlier()),
+            Answer::Refused => self.skip(message),
             Answer::Reply | Answer::Failure { .. } => Ok(()),
         })
     }
@@ -211,7 +246,7 @@ impl Replier {
         self.backend.on_expired(message.id());
         log::warn_throttled!(
             self.expiry_log.lock(),
-            "skipped a request whose caller has timed out (event=request_expired {} partition={} id={}){suppressed}; \
+            "skipped a request that cannot be answered within its timeout (event=request_expired {} partition={} id={}){suppressed}; \
              if this repeats, check the consumer's lag",
             self.env,
             message.partition(),
@@ -239,7 +274,7 @@ impl Replier {
         // A reason has its own limit, and must be able to report this one.
         let limit = match status {
             ReplyStatus::Ok => self.env.max_entry_bytes,
-            ReplyStatus::Rejected | ReplyStatus::Failed => usize::MAX,
+            _ => usize::MAX,
         };
         let mut headers = PooledBuffer::take();
         let entry = record.to_entry(&mut headers.0, trace, limit);
@@ -253,69 +288,12 @@ impl Replier {
             call: request.call,
             status,
             is_transactional: false,
+            is_fenced: request.is_fenced,
             entry: Entry {
                 correlation_id,
                 ..entry
             },
         })
-    }
-
-    /// Sends `reply`, and remembers it if the caller may receive it. Returns `false` if the request must run again,
-    /// because `server` was replaced first.
-    ///
-    /// A lost reply is only a timeout for the caller. A failure of the call would execute the request again.
-    fn send(
-        &self,
-        message: &Message<'_>,
-        request: &RequestHeader,
-        reply: &ReplyEntry<'_>,
-        answer: Answer,
-        server: Option<RunId>,
-        time_left: Duration,
-    ) -> bool {
-        let mut sent = self.backend.send(request.stream, reply, server, time_left);
-        if let Ok(Sent::Withheld {
-            successor,
-            may_be_stored,
-        }) = sent
-        {
-            *self.server.lock() = Some(successor); // The lane may not notice before the end of its batch.
-            if !may_be_stored {
-                return false;
-            }
-            sent = Err(server_changed().with_outcome(Outcome::Unknown));
-        }
-
-        if !sent
-            .as_ref()
-            .is_err_and(|e| e.outcome() == Outcome::NotApplied)
-        {
-            let key = RequestKey::new(request, message.id());
-            let now_ms = clock::coarse_ms();
-            let expires_ms = now_ms.saturating_add(clock::ceil_ms(time_left + EXPIRY_MARGIN));
-            self.answers.lock().insert(key, answer, now_ms, expires_ms);
-        }
-        let Err(e) = sent else {
-            let is_in_time = matches!(self.time_left(message, request), Ok(Some(_)));
-            let counts = self.counts();
-            let counter = if is_in_time {
-                &counts.answered
-            } else {
-                &counts.late
-            };
-            counter.fetch_add(1, Relaxed);
-            return true;
-        };
-
-        self.counts().unsent.fetch_add(1, Relaxed);
-        log::error_throttled!(
-            self.failure_log.lock(),
-            "cannot send a reply, so its caller times out: {e} (event=reply_failed {} partition={} id={}){suppressed}",
-            self.env,
-            message.partition(),
-            message.id()
-        );
-        true
     }
 
     fn counts(&self) -> &ReplyCounts {

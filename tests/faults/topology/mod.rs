@@ -5,6 +5,7 @@
 //! - `discovery`, `primary_switch`: finding and following the primary.
 //! - `failover`, `planned_failover`: failovers that keep all writes.
 //! - `lost_history`, `unclean_failover`: failovers that lose writes.
+//! - `request_outcomes`: what the callers of a transactional handler learn, compared with its ledger.
 //! - `random_faults`: random faults in each kind of deployment.
 //! - `replicas_in_sync`: the default wait for replicas, during failovers and replica outages.
 
@@ -20,6 +21,7 @@ mod primary_switch;
 #[cfg(feature = "tls")]
 mod random_faults;
 mod replicas_in_sync;
+mod request_outcomes;
 mod spread;
 mod unclean_failover;
 

@@ -41,7 +41,9 @@ fn requests_behind_a_frozen_call_expire_and_its_late_reply_is_discarded() {
         assert_eq!(ask(&requester, "new").unwrap(), "new");
         assert_eq!(seen.all(), ["slow", "new"], "{kind:?}");
 
-        assert_eq!(metric(&streams, "streams.requests.expired"), 3);
+        // The slow call of a transactional handler has no effect either.
+        let expired = if kind == Kind::Transactional { 4 } else { 3 };
+        assert_eq!(metric(&streams, "streams.requests.expired"), expired);
         assert!(metric(&streams, "streams.requests.timeouts") >= 4);
         assert_eq!(
             warned(&format!("event=request_expired topic={topic} ")).len(),

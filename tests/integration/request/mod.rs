@@ -2,6 +2,8 @@
 
 mod deadlines;
 mod faults;
+mod late_commits;
+mod outcomes;
 mod replies;
 mod reply_streams;
 mod side_effects;
@@ -74,6 +76,24 @@ fn echo(seen: &Seen<String>) -> impl Fn(&Message<'_>) -> HandlerResult<String> +
     }
 }
 
+/// Returns the builder of a transactional consumer of `t` that adds each body to the [`ledger`] if `check` accepts it.
+fn ledger_engine(
+    streams: &Streams,
+    check: impl Fn(&Message<'_>) -> HandlerResult + Send + Sync + 'static,
+) -> ConsumerBuilder {
+    let engine = streams.consumer("t").name("c");
+    engine.transactional_reply_handler(move |m, tx| {
+        tx.command(state::Command::new("RPUSH").key("ledger").arg(m.body()))?;
+        check(m)?;
+        Ok(body_text(m))
+    })
+}
+
+fn ledger(server: &PrivateServer) -> Vec<String> {
+    let bodies = run_command(server, &["LRANGE", "ledger", "0", "-1"]);
+    bodies.items().iter().map(testing::Reply::text).collect()
+}
+
 fn ask_within(requester: &Requester, body: &str, timeout: Duration) -> Result<String> {
     requester
         .request(&Record::new("T", body).key("k"), timeout)?
@@ -102,6 +122,9 @@ fn time_out(requester: &Requester, body: &str) {
 }
 
 fn reply_streams(server: &PrivateServer) -> Vec<String> {
-    let keys = run_command(server, &["KEYS", "re:rp:*"]);
+    let keys = run_command(
+        server,
+        &["KEYS", "re:rp:*}:????????????????????????????????"],
+    );
     sorted(keys.items().iter().map(testing::Reply::text).collect())
 }

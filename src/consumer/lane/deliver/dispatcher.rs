@@ -89,6 +89,10 @@ impl Dispatcher {
         batch: &mut FetchedBatch,
         control: &Control,
     ) -> Step {
+        let _acknowledgements = control.resources().replier().map(|replier| {
+            self.caller.context.is_in_burst = batch.records().len() > 1;
+            replier.start_burst()
+        });
         if batch.records().is_empty() {
             tracker.mark_processed(batch, 0); // All entries were filtered out.
         }
