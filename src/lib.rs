@@ -169,7 +169,7 @@ pub mod __private {
         net::KnownServerBug,
         services::{AofReplay, LossFacts, LossRisk},
         wire::{
-            DocumentedKey, keys_of, keys_table,
+            DocumentedKey, REQUEST_HEADER, keys_of, keys_table,
             topic::{MAX_PARTITIONS, excess_partitions_error},
         },
     };

@@ -19,7 +19,7 @@ const MAX_PACKED: usize = 8192;
 const MAX_RETRIES_HEADER: &str = "streamlane-max-retries";
 
 /// The header that makes a message a request.
-pub(crate) const REQUEST_HEADER: &str = "streamlane-request";
+pub const REQUEST_HEADER: &str = "streamlane-request";
 
 /// Buffer size for the value of [`MAX_RETRIES_HEADER`].
 pub(crate) const MAX_RETRIES_LEN: usize = decimal::MAX_DIGITS;

@@ -46,7 +46,7 @@ mod trace;
 pub use self::{
     dead_letter::DeadLetterReason,
     entry::DecodeError,
-    headers::{HeaderIter, Headers},
+    headers::{HeaderIter, Headers, REQUEST_HEADER},
     id::StreamId,
     key_table::{DocumentedKey, keys_of, keys_table},
     partitioner::Partitioner,
@@ -57,7 +57,6 @@ pub(crate) use self::{
     dead_letter::{DeadLetterMetadata, FIRST_ID, MAX_FIELDS, PAYLOAD_MISSING, ParsedDeadLetter},
     entry::{Entry, Field, REFERENCE, TOKEN},
     existing::{ExistingStreams, FieldMap, invalid_stream_keys},
-    headers::REQUEST_HEADER,
     headers::{MAX_RETRIES_LEN, max_retries, pack, pack_one},
     id::MAX_ID_BYTES,
     identity::{InstanceId, client_name, host_name, pod_name},

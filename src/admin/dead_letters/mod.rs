@@ -2,9 +2,10 @@
 //!
 //! [`Admin::dead_letters`] returns a [`DeadLetters`] handle for one consumer.
 
-// This file has the filters and the queries. `replay` republishes one dead letter.
+// This file has the filters and the queries. `replay` republishes one dead letter, and `requests` checks its deadline.
 
 mod replay;
+mod requests;
 
 use std::{
     fmt,
@@ -78,6 +79,7 @@ impl Admin {
             filter: DeadLetterFilter::default(),
             replay_to: ReplayTo::default(),
             allow_missing_payload: false,
+            removes_deadlines: false,
             scan: Arc::default(),
         }
     }
@@ -94,6 +96,7 @@ pub struct DeadLetters {
     filter: DeadLetterFilter,
     replay_to: ReplayTo,
     allow_missing_payload: bool,
+    removes_deadlines: bool,
     scan: Arc<ScanCache>,
 }
 
@@ -175,6 +178,8 @@ pub struct DeadLetter {
     pub replayed: Option<StreamId>,
     /// Whether the body was stored externally.
     had_external_payload: bool,
+    /// As of the time when the dead letter was read.
+    is_expired_request: bool,
     /// Set if the topic consists of existing streams.
     existing: Option<Arc<ExistingStreams>>,
 }
@@ -273,6 +278,7 @@ impl DeadLetter {
             fields: letter.fields,
             omitted: letter.omitted,
             had_external_payload: letter.had_external_payload,
+            is_expired_request: false,
             existing: None,
             replayed: replay_record.and_then(replayed_id),
         }
@@ -315,13 +321,16 @@ pub struct ReplaySummary {
     /// Dead letters skipped because the external payload was lost. See
     /// [`DeadLetters::allow_missing_payload`].
     pub payload_missing: u64,
+    /// Dead letters skipped because they are expired requests, which a reply handler would not execute. See
+    /// [`DeadLetters::without_deadline`].
+    pub expired: u64,
     /// The requested IDs that do not exist.
     pub not_found: Vec<StreamId>,
 }
 
 impl ReplaySummary {
     fn total(&self) -> u64 {
-        let skipped = self.already_replayed + self.malformed + self.payload_missing;
+        let skipped = self.already_replayed + self.malformed + self.payload_missing + self.expired;
         self.replayed + skipped + self.not_found.len() as u64
     }
 
@@ -331,6 +340,7 @@ impl ReplaySummary {
             ReplayResult::AlreadyReplayed => self.already_replayed += 1,
             ReplayResult::Malformed => self.malformed += 1,
             ReplayResult::PayloadMissing => self.payload_missing += 1,
+            ReplayResult::Expired => self.expired += 1,
         }
     }
 }
@@ -562,6 +572,10 @@ impl DeadLetters {
     ///
     /// The call returns once the replicas in sync have the replays, unless the topic sets `wait_for_replicas = 0`.
     ///
+    /// An [expired request](DeadLetter::is_expired_request) stays unreplayed, and counts in [`ReplaySummary::expired`].
+    /// Any other request keeps its deadline, and can expire before its delivery. [`without_deadline`](Self::without_deadline)
+    /// prevents both.
+    ///
     /// A message returns to its original partition, even if the topic has grown and its key has moved.
     ///
     /// A message replayed to the topic is ordered after the newer messages of that partition, and
@@ -728,7 +742,10 @@ impl DeadLetters {
                 ..DeadLetter::from_entry(id, letter, record.as_deref())
             })
         };
-        entries.into_iter().zip(records).map(parse).collect()
+        let letters = entries.into_iter().zip(records).map(parse);
+        let mut letters = letters.collect::<Result<Vec<_>>>()?;
+        requests::mark_expired(client, &mut letters)?;
+        Ok(letters)
     }
 
     /// Logs the audit record of a deletion, which may have failed half way.

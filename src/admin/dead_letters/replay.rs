@@ -96,6 +96,7 @@ pub(super) enum ReplayResult {
     AlreadyReplayed,
     Malformed,
     PayloadMissing,
+    Expired,
 }
 
 /// Checks that partitions can accept replays, and caches the results for one call.
@@ -182,10 +183,12 @@ impl DeadLetters {
             .run("replay dead letters", |client| self.check_repeats(client))
     }
 
-    /// Returns `false` if a replay would skip `letter`: it was already replayed, is malformed or
-    /// [lacks its payload](Self::allow_missing_payload). Ignores filters, and does not block.
+    /// Returns `false` if a replay would skip `letter`: it was already replayed, is malformed,
+    /// [lacks its payload](Self::allow_missing_payload) or is an [expired request](Self::without_deadline). Ignores
+    /// filters, and does not block.
     pub fn is_replayable(&self, letter: &DeadLetter) -> bool {
         letter.replayed.is_none()
+            && !self.skips_as_expired(letter)
             && !self.lacks_payload(letter)
             && self.new_fields(letter).is_some()
     }
@@ -305,7 +308,8 @@ impl DeadLetters {
                 self.update_metrics(|counts| counts.replayed.add(&DURATION_BOUNDS, took));
             }
             Ok(ReplayResult::AlreadyReplayed) => {}
-            Ok(ReplayResult::Malformed | ReplayResult::PayloadMissing) | Err(_) => {
+            Ok(ReplayResult::Malformed | ReplayResult::PayloadMissing | ReplayResult::Expired)
+            | Err(_) => {
                 self.update_metrics(|counts| counts.replay_failures += 1);
             }
         }
@@ -373,10 +377,28 @@ impl DeadLetters {
         letter: &DeadLetter,
         budget: &mut ReplayBudget,
     ) -> Result<ReplayResult> {
+        if self.check_expiry(client, letter)? {
+            return Ok(ReplayResult::Expired);
+        }
         if self.lacks_payload(letter) {
             return Ok(ReplayResult::PayloadMissing);
         }
 
+        if !self.removes_deadlines || !letter.is_request() {
+            return self.republish(client, letter, budget);
+        }
+        match letter.without_request_header() {
+            Some(ordinary) => self.republish(client, &ordinary, budget),
+            None => Ok(ReplayResult::Malformed),
+        }
+    }
+
+    fn republish(
+        &self,
+        client: &mut TopicClient<'_>,
+        letter: &DeadLetter,
+        budget: &mut ReplayBudget,
+    ) -> Result<ReplayResult> {
         let keys = client.keys;
         let to = self.replay_to;
         let existing = letter
