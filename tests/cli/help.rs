@@ -65,8 +65,8 @@ fn table_lists_every_command_that_writes_with_its_guards() {
     const READ_ONLY: &str = "completions, consumers list, dead-letters list, dead-letters show, delayed list, \
         delayed show, doctor, latest, pending, retries list, retries show, state export, state get, state list, status, tail, \
         topics describe, topics list, ui";
-    const GUARDS: &str =
-        "--allow-missing-payload --create --dead-letters --discard --force --pending --repeat";
+    const GUARDS: &str = "--allow-missing-payload --create --dead-letters --discard --force --keep-deadline \
+        --pending --repeat --without-deadline";
 
     let page = include_str!("../../src/docs/runbooks.md");
     let rows = page.lines().skip_while(|l| !l.starts_with("| Command |"));

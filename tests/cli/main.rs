@@ -25,6 +25,7 @@ mod prompts;
 mod publishing;
 mod repairs;
 mod replicas;
+mod request_copies;
 mod requests;
 mod runbooks;
 mod safeguards;

@@ -6,6 +6,7 @@ use std::{
 };
 
 use streamlane::{
+    __private::REQUEST_HEADER,
     StreamId,
     admin::{
         Admin,
@@ -143,17 +144,18 @@ struct Selection {
 }
 
 impl Selection {
-    /// Returns `false` for a dry run, after printing the number of selected dead letters.
+    /// Returns `false` for a dry run, after printing the JSON object `counts`.
     fn confirm(
         &self,
         global: &GlobalArgs,
         out: &mut Output,
-        count: u64,
+        mut counts: serde_json::Value,
         action: &str,
     ) -> Result<bool> {
         let is_confirmed = out.confirm(global, &self.confirm, action)?;
         if !is_confirmed {
-            out.object(&serde_json::json!({ "count": count, "applied": false }))?;
+            counts["applied"] = false.into();
+            out.object(&counts)?;
         }
         Ok(is_confirmed)
     }
@@ -237,8 +239,13 @@ pub(crate) struct Show {
 /// drops its oldest messages, once it reaches half of the length limit. Repeat the
 /// command after the consumers have caught up.
 ///
+/// An expired request stays unreplayed, because a reply handler would skip it.
+/// The other dead letters are replayed, and the exit status is not 0. Before you
+/// pass --without-deadline, check that its caller has not sent it again.
+///
 /// JSON output: one object with "replayed", "already_replayed", "malformed",
-/// "payload_missing", "not_found", "applied". A dry run has "count" and "applied".
+/// "payload_missing", "expired", "not_found", "applied". A dry run has "count",
+/// "expired" and "applied".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct ReplayArgs {
@@ -260,6 +267,20 @@ pub(crate) struct ReplayArgs {
     /// Allow transactional and forwarding consumers to apply a message again
     #[arg(long)]
     repeat: bool,
+
+    /// Replay requests as ordinary messages, which reply handlers execute at any time
+    #[arg(long)]
+    without_deadline: bool,
+}
+
+/// What a replay would do with the selected dead letters.
+#[derive(Default)]
+struct ReplayPreview {
+    replayable: u64,
+    /// The requests among the replayable ones.
+    requests: u64,
+    /// The requests that are skipped.
+    expired: u64,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -384,14 +405,25 @@ impl ReplayArgs {
             }
         };
 
-        let query = query.flag(self.repeat, DeadLetterQuery::repeat);
-        if !self.selection.confirm.dry_run {
+        let query = query
+            .flag(self.repeat, DeadLetterQuery::repeat)
+            .flag(self.without_deadline, DeadLetterQuery::without_deadline);
+        let is_dry_run = self.selection.confirm.dry_run;
+        if !is_dry_run {
             query.check_replay()?;
         }
 
-        let count = self.count_replayable(&query)?;
-        let action = self.describe(count, n, recipients);
-        if !self.selection.confirm(global, out, count, &action)? {
+        let preview = self.preview(&query)?;
+        if !is_dry_run && preview.replayable == 0 && preview.expired > 0 {
+            let reason = describe_expired(preview.expired);
+            return Err(CliError::failed(format!(
+                "nothing was changed, because reply handlers would skip {reason}"
+            )));
+        }
+
+        let action = self.describe(&preview, n, recipients);
+        let counts = serde_json::json!({ "count": preview.replayable, "expired": preview.expired });
+        if !self.selection.confirm(global, out, counts, &action)? {
             return Ok(Exit::Success);
         }
 
@@ -405,12 +437,19 @@ impl ReplayArgs {
         for id in &done.not_found {
             report_not_found(*id);
         }
+        if done.expired > 0 {
+            let reason = describe_expired(done.expired);
+            print_err(format_args!("did not replay {reason}"));
+        }
 
         let not_found = done.not_found.len() as u64;
         let text = format!(
-            "replayed {}, already replayed {}, malformed {}, payload missing {}, not \
-                 found {}",
-            done.replayed, done.already_replayed, done.malformed, done.payload_missing, not_found
+            "replayed {}, already replayed {}, malformed {}, payload missing {}, expired {}, not found {not_found}",
+            done.replayed,
+            done.already_replayed,
+            done.malformed,
+            done.payload_missing,
+            done.expired
         );
 
         let object = serde_json::json!({
@@ -418,43 +457,60 @@ impl ReplayArgs {
             "already_replayed": done.already_replayed,
             "malformed": done.malformed,
             "payload_missing": done.payload_missing,
+            "expired": done.expired,
             "not_found": not_found,
             "applied": true,
         });
         out.show(&object, text)?;
-        let succeeded = done.malformed + done.payload_missing + not_found == 0;
+        let succeeded = done.malformed + done.payload_missing + done.expired + not_found == 0;
         Ok(progress::exit_status(Exit::success_if(succeeded)))
     }
 
-    fn count_replayable(&self, query: &DeadLetterQuery) -> streamlane::Result<u64> {
-        let count_in = |letters: &[DeadLetter]| {
-            letters.iter().filter(|l| query.is_replayable(l)).count() as u64
+    fn preview(&self, query: &DeadLetterQuery) -> streamlane::Result<ReplayPreview> {
+        let mut preview = ReplayPreview::default();
+        let mut add = |letter: &DeadLetter| {
+            if query.is_replayable(letter) {
+                let is_request = matches!(letter.headers().get(REQUEST_HEADER), Ok(Some(_)));
+                preview.replayable += 1;
+                preview.requests += u64::from(is_request);
+            } else if letter.replayed.is_none() && !self.without_deadline {
+                preview.expired += u64::from(letter.is_expired_request());
+            }
         };
 
-        if !self.selection.all {
-            let ids = BTreeSet::from_iter(&self.selection.ids).into_iter();
-            return ids.map(|id| Ok(count_in(query.get(*id)?.as_slice()))).sum();
+        for id in BTreeSet::from_iter(&self.selection.ids) {
+            query.get(*id)?.iter().for_each(&mut add);
         }
 
-        let mut count = 0;
-        let mut from = Some(StreamId::MIN);
+        let mut from = self.selection.all.then_some(StreamId::MIN);
         while from.is_some() {
             let page = query.page(from, COUNTED_PAGE_LEN)?;
-            count += count_in(&page.items);
+            page.items.iter().for_each(&mut add);
             from = page.next;
         }
-        Ok(count)
+        Ok(preview)
     }
 
-    /// Describes a replay of `count` of the `selected` dead letters.
-    fn describe(&self, count: u64, selected: u64, recipients: &str) -> String {
+    /// Describes a replay of some of the `selected` dead letters.
+    fn describe(&self, preview: &ReplayPreview, selected: u64, recipients: &str) -> String {
+        let count = preview.replayable;
         let ConsumerArgs { topic, consumer } = &self.selection.source;
         let mut sentences = vec![format!(
             "This replays {count} dead letter(s) of {consumer} on topic {topic} {recipients}."
         )];
 
-        if count < selected {
-            let skipped = selected - count;
+        if self.without_deadline && preview.requests > 0 {
+            sentences.push(format!(
+                "Reply handlers execute the {} request(s) among them, and no caller receives a reply.",
+                preview.requests
+            ));
+        }
+        if preview.expired > 0 {
+            sentences.push(format!("It skips {}.", describe_expired(preview.expired)));
+        }
+
+        let skipped = selected.saturating_sub(count + preview.expired);
+        if skipped > 0 {
             sentences.push(format!(
                 "It skips {skipped} (already replayed, unreadable or not found)."
             ));
@@ -481,7 +537,8 @@ impl Delete {
         let ConsumerArgs { topic, consumer } = &self.selection.source;
         let action =
             format!("This permanently deletes {n} dead letter(s) of {consumer} on topic {topic}.");
-        if !self.selection.confirm(global, out, n, &action)? {
+        let counts = serde_json::json!({ "count": n });
+        if !self.selection.confirm(global, out, counts, &action)? {
             return Ok(Exit::Success);
         }
 
@@ -531,6 +588,13 @@ impl Delete {
         }
         Ok(deleted)
     }
+}
+
+/// Names the skipped requests and the remedy.
+fn describe_expired(count: u64) -> String {
+    format!(
+        "{count} expired request(s); if their callers have not sent them again, pass --without-deadline to execute them"
+    )
 }
 
 fn report_not_found(id: StreamId) {

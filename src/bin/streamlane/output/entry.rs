@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use streamlane::{
+    __private::REQUEST_HEADER,
     Record,
     admin::{
         dead_letters::DeadLetter,
@@ -79,8 +80,16 @@ pub(crate) fn reply_to_json(reply: &Reply) -> Value {
     object
 }
 
+/// What [`from_json`] does with the header that makes a message a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum OnRequest {
+    Refuse,
+    RemoveDeadline,
+    KeepDeadline,
+}
+
 /// Parses a line in the format of [`to_json`]. The error completes the sentence "line N".
-pub(crate) fn from_json(line: &[u8]) -> Result<Record<'static>, String> {
+pub(crate) fn from_json(line: &[u8], on_request: OnRequest) -> Result<Record<'static>, String> {
     let object: Value = serde_json::from_slice(line)
         .map_err(|e| format!("is not JSON {}", json::locate_error(line, &e)))?;
     if !object.is_object() {
@@ -99,7 +108,16 @@ pub(crate) fn from_json(line: &[u8]) -> Result<Record<'static>, String> {
         _ => return Err(r#"has an invalid "headers"; use [{"name":...,"value":...}]"#.into()),
     };
     for header in headers {
-        record = record.header(require(header, "name")?, require(header, "value")?);
+        let (name, value) = (require(header, "name")?, require(header, "value")?);
+        if name != REQUEST_HEADER.as_bytes() || on_request == OnRequest::KeepDeadline {
+            record = record.header(name, value);
+        } else if on_request == OnRequest::Refuse {
+            return Err(
+                "is a request, which reply handlers skip after its deadline; pass --without-deadline if they should \
+                 execute the copies, or --keep-deadline if not"
+                    .into(),
+            );
+        }
     }
     Ok(record)
 }

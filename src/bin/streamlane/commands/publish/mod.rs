@@ -18,7 +18,8 @@ use crate::{
     input::{LineError, LineReader, Stdin},
     interrupt,
     output::{
-        Output, entry,
+        Output,
+        entry::{self, OnRequest},
         format::{escape, format_time, truncate},
         stderr::print_err,
     },
@@ -52,6 +53,10 @@ const BATCH_LINES: usize = 2048;
 /// If `a` was trimmed, pass --allow-trimmed on the first run, because a second
 /// run would copy the messages again.
 ///
+/// --from-json stops at a request, because reply handlers skip it after its
+/// deadline. If the input can have requests, pass --without-deadline or
+/// --keep-deadline on the first run.
+///
 /// JSON output: one line per message with "id", or with "delayed" and "due" if
 /// --delay is set.
 #[derive(Debug, clap::Args)]
@@ -84,6 +89,14 @@ pub(crate) struct Publish {
     /// Read one message per line, as `tail --json` prints them; they get new IDs and are routed by key
     #[arg(long, group = "by_line", conflicts_with_all = ["body", "message_type", "key", "headers", "correlation_id", "delay"])]
     from_json: bool,
+
+    /// Copy requests as ordinary messages, which reply handlers execute at any time
+    #[arg(long, requires = "from_json", conflicts_with_all = ["message_type", "delete", "keep_deadline"])]
+    without_deadline: bool,
+
+    /// Copy requests unchanged, so that reply handlers skip the expired ones
+    #[arg(long, requires = "from_json", conflicts_with_all = ["message_type", "delete"])]
+    keep_deadline: bool,
 
     /// Stop if a full topic accepts no line for this long
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_duration, requires = "by_line", conflicts_with_all = ["body", "delete"])]
@@ -212,7 +225,13 @@ impl Publish {
     /// The error completes the sentence "line N".
     fn parse_line<'a>(&'a self, line: &'a [u8]) -> std::result::Result<Record<'a>, String> {
         if self.from_json {
-            return Ok(entry::from_json(line)?.option(self.message.partition, Record::partition));
+            let on_request = match (self.without_deadline, self.keep_deadline) {
+                (true, _) => OnRequest::RemoveDeadline,
+                (_, true) => OnRequest::KeepDeadline,
+                _ => OnRequest::Refuse,
+            };
+            let record = entry::from_json(line, on_request)?;
+            return Ok(record.option(self.message.partition, Record::partition));
         }
         if !self.keyed {
             return Ok(self.record(line, self.message.key()));

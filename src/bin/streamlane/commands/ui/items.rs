@@ -15,7 +15,7 @@ use streamlane::{
 
 use super::{
     route::{Item, Scope},
-    rows::{replay_command, run_command},
+    rows::{replay_command, replay_obstacle, run_command},
 };
 use crate::output::{
     entry,
@@ -112,7 +112,8 @@ fn dead_letter(letter: &DeadLetter) -> Details {
     details.add("Retries", letter.attempts.to_string());
     details.add("Deliveries", letter.deliveries.to_string());
     let replayed = letter.replayed.map(|id| format_time(id.timestamp()));
-    details.add("Replayed", replayed.unwrap_or("no".into()));
+    let obstacle = replay_obstacle(letter).map(|obstacle| format!("no: {obstacle}"));
+    details.add("Replayed", replayed.or(obstacle).unwrap_or("no".into()));
 
     details.add("Partition", letter.partition.to_string());
     details.add("Type", letter.message_type().unwrap_or_default());

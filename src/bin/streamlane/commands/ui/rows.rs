@@ -74,6 +74,14 @@ impl Row {
             (body, _) => text(body.unwrap_or_default()),
         };
 
+        let mut note = format!(
+            "message {} of partition {}, retries {}",
+            letter.first_id, letter.partition, letter.attempts
+        );
+        if let Some(obstacle) = replay_obstacle(letter) {
+            note = format!("{note}; {obstacle}");
+        }
+
         let time = letter.id.checked_timestamp();
         Self {
             item: Item::DeadLetter(letter.id),
@@ -81,10 +89,7 @@ impl Row {
             message_type: text(letter.message_type().unwrap_or_default()),
             key: text(letter.key().unwrap_or_default()),
             body,
-            note: format!(
-                "message {} of partition {}, retries {}",
-                letter.first_id, letter.partition, letter.attempts
-            ),
+            note,
             error: Some(escape(&letter.error)),
             is_replayed: letter.replayed.is_some(),
             command: replay_command(letter, scope, query),
@@ -102,6 +107,12 @@ pub(super) fn replay_command(
     let template = format!("dead-letters replay {{T}} {{C}} {}", letter.id);
     let is_replayable = query.is_replayable(letter);
     is_replayable.then(|| command_line(&template, topic, consumer))
+}
+
+/// Explains why an expired request has no replay command. The flag executes it, so it is not offered for pasting.
+pub(super) fn replay_obstacle(letter: &DeadLetter) -> Option<&'static str> {
+    (letter.is_expired_request() && letter.replayed.is_none())
+        .then_some("an expired request, whose replay needs --without-deadline")
 }
 
 /// Returns the command that makes an entry due, unless its ID cannot be shown exactly.
