@@ -67,7 +67,7 @@ fn doctor_passes_a_well_configured_server() {
             );
         }
     }
-    assert_eq!(findings_for(&findings, "acl").len(), 4);
+    assert_eq!(findings_for(&findings, "acl").len(), 5);
 
     for check in ["latency", "blocking"] {
         assert!(
@@ -209,7 +209,7 @@ fn doctor_checks_permissions_with_and_without_acl_dryrun() {
             .iter()
             .filter(|f| f["status"] == "error")
             .count()
-            == 4,
+            == 5,
         "{findings:?}"
     );
 
@@ -300,6 +300,47 @@ fn doctor_checks_the_permissions_for_packed_topics_only_if_one_is_checked() {
     // These permissions alone are not enough for any client.
     query(&server, "ACL SETUSER svc -xadd");
     assert_eq!(check("ticks", 1).unwrap()["status"], "ok");
+}
+
+#[test]
+fn doctor_checks_the_rules_of_a_requester_and_fails_no_other_role() {
+    const PUBLISHER: &str = "%R~re:*{t}* ~re:[cmsx]:{t}*";
+
+    let server = server();
+    topic(&server, "t", 1);
+    // This skips the slow measurement of its latency.
+    query(&server, "ACL SETUSER default -xread");
+    let commands = AclRole::Publisher.commands().collect::<Vec<_>>().join(" +");
+
+    let (keys, as_svc) = ("~re:rp:{t}:*", "?user=svc&pass=pw");
+    for (rules, replies, login, status, missing) in [
+        ("+pexpire +xread", keys, "", "ok", ""),
+        ("+pexpire +xread -acl|dryrun", keys, as_svc, "ok", ""),
+        ("+pexpire", keys, "", "warn", "+xread and"),
+        ("+pexpire +xread -time", keys, "", "warn", "+time and"),
+        ("+pexpire +xread", "~re:rp:{u}:*", "", "warn", "+pexpire"),
+        ("+pexpire +xread -acl|dryrun", "on", as_svc, "warn", "rp:"),
+        // Only a publisher.
+        ("on", "on", "", "warn", "+pexpire"),
+        // A requester also publishes.
+        ("+pexpire +xread -hset", keys, "", "error", "+hset and"),
+    ] {
+        let user = format!("svc reset on >pw {PUBLISHER} {replies} +{commands} {rules}");
+        query(&server, &format!("ACL SETUSER {user}"));
+
+        let mut doctor = program(&["doctor", "t", "--json", "--url", &(server.url() + login)]);
+        if login.is_empty() {
+            doctor.args(["--user", "svc"]);
+        }
+        let output = CliOutput::of(&doctor.output().unwrap());
+        let findings = output.objects((status == "error").into());
+        let is_requester = |f: &&Value| f["message"].as_str().unwrap().contains("for requesters");
+        let found = findings.iter().find(is_requester).expect(&user);
+        assert_eq!(found["status"], status, "{user}: {found}");
+        let fix = found["fix"].as_str().unwrap_or_default();
+        assert!(fix.contains(missing), "{user}: {found}");
+    }
+    assert_eq!(number(&server, "DBSIZE"), 1);
 }
 
 #[test]

@@ -8,21 +8,29 @@ use super::scope::{DoctorScope, try_call};
 use crate::exit::Result;
 
 /// The roles to check, with their names.
-pub(super) const ROLES: [(AclRole, &str); 9] = [
+pub(super) const ROLES: [(AclRole, &str); 10] = [
     (AclRole::Publisher, "publishing"),
     (AclRole::OrderedConsumer, "ordered consumers"),
     (AclRole::QueueConsumer, "queues"),
     (AclRole::LiveReader, "live readers"),
     (AclRole::Admin, "the command-line tool"),
+    (AclRole::Requester, "requesters"),
     (AclRole::Packed, "packed topics"),
     (AclRole::KeepLatest, "topics with keep_latest"),
     (AclRole::LatestReader, "live readers of the latest messages"),
     (AclRole::KillConnections, "killing failed connections"),
 ];
 
-/// The roles that are checked only if a topic has their feature.
-pub(super) const FEATURE_ROLES: [AclRole; 3] =
-    [AclRole::Packed, AclRole::KeepLatest, AclRole::LatestReader];
+/// The roles that add a feature to another role. Those of a topic's feature are checked only if a topic has it.
+pub(super) const FEATURE_ROLES: [AclRole; 4] = [
+    AclRole::Requester,
+    AclRole::Packed,
+    AclRole::KeepLatest,
+    AclRole::LatestReader,
+];
+
+/// The kind of key of a reply stream.
+const REPLIES: &str = "rp";
 
 /// The permissions of the user on one topic.
 #[derive(Debug)]
@@ -149,12 +157,18 @@ fn check_first_topic(
         let cluster = AclRole::Cluster.commands().filter(|_| is_in_cluster);
         let database = AclRole::Database.commands().filter(|_| needs_select);
         // A publisher may write the topic's metadata, but no positions.
-        let kind = if is_consumer || role == AclRole::Admin {
-            "p"
-        } else {
-            "m"
+        let kind = match role {
+            AclRole::OrderedConsumer | AclRole::QueueConsumer | AclRole::Admin => "p",
+            AclRole::Requester => REPLIES,
+            _ => "m",
         };
-        for command in role.commands().chain(leases).chain(cluster).chain(database) {
+        let own = role.commands().chain(leases).chain(cluster).chain(database);
+        // A requester also publishes. The publisher's finding reports the optional commands.
+        let inherited = AclRole::Publisher
+            .commands()
+            .filter(|c| role == AclRole::Requester && !AclRole::Publisher.is_optional(c));
+        let probes = own.map(|c| (c, kind)).chain(inherited.map(|c| (c, "m")));
+        for (command, kind) in probes {
             let access = match known.remove(&(command, kind)) {
                 Some(access) => access,
                 None => probe(session, scope, user, command, kind)?,
@@ -184,8 +198,8 @@ fn probe(
         .chain(probe_arguments(name).split_whitespace());
     let words: Vec<_> = words
         .map(|word| match word {
-            "S" => probe_key(scope, "s"),
-            "H" => probe_key(scope, key_kind),
+            "S" if key_kind != REPLIES => probe_key(scope, "s"),
+            "S" | "H" => probe_key(scope, key_kind),
             "D" => scope.database.to_string(),
             word => word.to_owned(),
         })
