@@ -286,7 +286,8 @@ fn invalid_value_exits_64_and_names_its_cause() {
     let server = server();
     clear(&server);
     for (line, cause) in [
-        ("request t --type T x --timeout 2h", "--timeout"),
+        ("request t --type T x --timeout 2h", "at most 1h"),
+        ("--timeout 3601s request t --type T x", "at most 1h"),
         ("--timeout 61m topics list", "--timeout"),
         (
             "topics create n --format packed --keep-latest",
