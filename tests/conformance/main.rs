@@ -29,6 +29,7 @@ mod limits;
 mod outages;
 mod policies;
 mod progress;
+mod requests;
 mod short_runs;
 mod stopping;
 mod takeover;
@@ -599,6 +600,23 @@ mod short_run {
         members_of_earlier_runs_are_removed: pool, leased_queue;
         stop_deletes_expired_messages_that_all_have_processed: ordered, transactional, polling, pool, leased_queue;
         stop_deletes_acknowledged_jobs: pool, leased_queue;
+    }
+}
+
+/// The rows about requests. Batch handlers, polling and live readers cannot reply.
+mod request {
+    use super::{in_modes, requests};
+
+    macro_rules! rows {
+        ($($row:ident;)+) => {$(
+            in_modes!($row, requests::$row, ordered, keyed, transactional, packed, work_queue, pool, leased_queue);
+        )+};
+    }
+
+    rows! {
+        caller_receives_its_reply_or_rejection;
+        caller_receives_a_failure_and_the_next_request_runs;
+        expired_request_is_committed_without_a_call;
     }
 }
 
