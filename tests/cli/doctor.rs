@@ -442,7 +442,7 @@ fn doctor_checks_the_user_on_every_named_topic() {
             1,
             "cannot check the permissions of both",
         ),
-        (as_one, "a --user one", 0, "ACL SETUSER one +acl|dryrun and"),
+        (as_one, "a --user one", 0, "ACL SETUSER one +acl|dryrun +"),
         (as_one, "a b", 1, "cannot read topic \"b\""),
     ] {
         let url = server.url() + login;
