@@ -164,6 +164,47 @@ fn restarted_pod_reclaims_pending_entries_immediately() {
     );
 }
 
+/// The periodic search takes 30 s, which the claim must not wait for.
+#[test]
+fn member_that_a_restart_restores_loses_its_entries_again() {
+    let (server, topic) = (server(), "members-restored");
+    let streams = open(&server.url(), topic, 1);
+    publish(&streams, topic, 0..1);
+    let key = stream_key(topic, 0);
+    run_command(&server, &["XGROUP", "CREATE", &key, "c", "0"]);
+    run_command(
+        &server,
+        &[
+            "XREADGROUP",
+            "GROUP",
+            "c",
+            "gone#0123abcd",
+            "STREAMS",
+            &key,
+            ">",
+        ],
+    );
+    run_command(&server, &["SAVE"]);
+
+    let seen = Seen::default();
+    let builder = worker(&streams, topic).lease_ttl(TTL).lease_renew(RENEW);
+    let _consumer = recording(builder, &seen).start().unwrap();
+    seen.wait_for(1);
+    wait_until("the removal of the member", || {
+        let members = run_command(&server, &["XINFO", "CONSUMERS", &key, "c"]);
+        members
+            .items()
+            .iter()
+            .all(|member| !member.items()[1].text().starts_with("gone"))
+    });
+    thread::sleep(2 * SECOND); // Each search that finds a dead member leads to another.
+
+    server.kill();
+    server.restart().unwrap();
+    assert_eq!(seen.wait_for(2), ["0", "0"]);
+    assert_drained(&server, topic, 1);
+}
+
 #[test]
 fn restarts_of_one_pod_get_distinct_member_names() {
     let server = server();
