@@ -349,11 +349,15 @@ fn refused_calls_do_not_each_query_the_server() {
     set_policy(&server, ANY_KEY);
     wait_until("the refusal", || publisher.publish("", "T", "").is_err());
 
-    let before = call_count(&server, "info");
+    let (before, started) = (call_count(&server, "info"), std::time::Instant::now());
     for _ in 0..CALLS {
         assert_refused(publisher.publish("", "T", ""), SAFE);
     }
-    assert!(call_count(&server, "info") - before < CALLS / 2);
+
+    // The limit is 20 checks in 100 ms, and the background adds a few.
+    let checks = call_count(&server, "info") - before;
+    let periods = started.elapsed().as_millis() as u64 / 100 + 2;
+    assert!(checks <= 25 * periods, "{checks} in {periods} periods");
 }
 
 #[test]
