@@ -35,6 +35,7 @@ mod only;
 mod options;
 mod outage;
 mod overhead;
+mod overload;
 mod paced;
 mod packed;
 mod pauses;

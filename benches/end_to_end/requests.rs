@@ -156,7 +156,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         };
         compare(&bench.options, &format!("requests: {name}"), columns, cases)?;
     }
-    Ok(())
+    crate::overload::measure(bench)
 }
 
 fn on_new_server(bench: &Bench, load: Load, client: Client) -> BenchResult<Vec<f64>> {

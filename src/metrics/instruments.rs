@@ -455,8 +455,8 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     ),
     Metric::new(
         Counter.named("streams.dead.replay_failures", "attempts"),
-        "Replays that failed because of a Redis error, a malformed message or a missing \
-         payload.",
+        "Replays that failed because of a Redis error, a malformed message, a missing \
+         payload or an expired request.",
         DeadLetters(|n| n.replay_failures),
     ),
     Metric::new(

@@ -26,6 +26,8 @@ mod reply;
 mod requester;
 mod server_clock;
 
+#[cfg(any(feature = "testing", feature = "admin"))]
+pub(crate) use self::server_clock::TimeRange;
 pub(crate) use self::{
     backend::RedisBackend,
     replier::{Replier, ReplierSlot},
@@ -34,7 +36,6 @@ pub(crate) use self::{
 pub(crate) use self::{
     backend::{ReplyBackend, Sent},
     requester::{check_request, no_reply_error},
-    server_clock::TimeRange,
 };
 pub use self::{
     reply::Reply,

@@ -22,7 +22,7 @@ pub(crate) struct TimeRange {
 
 impl TimeRange {
     /// Returns the time that a request certainly has left, or `None` if it may have expired.
-    pub(super) fn time_left(self, request: &RequestHeader, id: StreamId) -> Option<Duration> {
+    pub(crate) fn time_left(self, request: &RequestHeader, id: StreamId) -> Option<Duration> {
         let left_us = self
             .deadline_us(request, id)?
             .saturating_sub(self.latest_us);

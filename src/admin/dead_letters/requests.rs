@@ -5,11 +5,9 @@ use crate::{
     admin::client::TopicClient,
     error::Result,
     net::commands,
+    request::TimeRange,
     wire::{REQUEST_HEADER, RequestHeader, StreamId, pack_one},
 };
-
-/// A reply handler skips a request whose start is further ahead, because it was taken from another clock.
-const MAX_START_AHEAD_US: u64 = 100_000;
 
 impl DeadLetter {
     /// Returns `true` if the message is a [request](crate::guide::work_queues#requests) whose deadline had passed when
@@ -97,10 +95,10 @@ fn read_time_us(client: &mut TopicClient<'_>) -> Result<Option<u64>> {
 
 /// Returns whether a reply handler would execute a replay of `request` at the server time `now_us`.
 fn can_run(request: &RequestHeader, first_id: StreamId, now_us: u64) -> bool {
-    let start_us = match request.start_us {
-        Some(start_us) if start_us > now_us.saturating_add(MAX_START_AHEAD_US) => return false,
-        Some(start_us) => start_us,
-        None => first_id.ms().saturating_mul(1000),
+    let now = TimeRange {
+        earliest_us: now_us,
+        latest_us: now_us,
     };
-    now_us < start_us.saturating_add(request.timeout_us)
+    // The caller of a fenced request cancels it when it fails.
+    !request.is_fenced && now.time_left(request, first_id).is_some()
 }

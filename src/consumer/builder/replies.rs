@@ -20,13 +20,13 @@ impl ConsumerBuilder {
     /// Like [`json_handler`](Self::json_handler), but sends the returned value as JSON to the
     /// [`Requester`](crate::request::Requester) that waits for it.
     ///
-    /// **The closure is not called for a request whose timeout has passed.** That also applies to a retry, a redelivery
-    /// and a replayed dead letter. For a message that is not a request, it is called as usual, and the value is discarded.
+    /// **The closure is not called for a request whose timeout has passed.** That also applies to a retry and a redelivery,
+    /// and to a request with [too little time left](crate::guide::work_queues#deadlines). For a message that is not a request, it is called as usual, and the value is discarded.
     ///
     /// Return [`Failure::reject`](crate::Failure::reject) to refuse a request. The error policy applies to other
     /// failures, and the caller receives one as soon as no retry is due within its timeout.
     ///
-    /// Sending the reply blocks the lane for one round trip. During an outage, it blocks for the rest of the caller's
+    /// Sending blocks the lane for one round trip, which the short calls of a batch share. During an outage, it blocks for the rest of the caller's
     /// timeout plus up to a second, and for at most `publish_timeout`. A reply that cannot be sent is logged.
     /// Sending does not count towards `handler_timeout`.
     ///
@@ -103,7 +103,7 @@ impl ConsumerBuilder {
     /// Like [`transactional_handler`](Self::transactional_handler), but commits the returned value as the JSON reply,
     /// together with the other effects.
     ///
-    /// A request then takes effect at most once, and its caller receives the reply only when the commit is as durable as
+    /// A request then takes effect at most once, and **never after its deadline**. Its caller receives the reply only when the commit is as durable as
     /// a message of the topic. A [rejection](crate::Failure::reject) discards the effects of the call, and is committed
     /// in their place. Deadlines and other failures are handled as in [`reply_handler`](Self::reply_handler).
     ///

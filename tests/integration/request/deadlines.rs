@@ -249,16 +249,21 @@ fn replay_of_a_request_without_a_start_gains_no_time() {
                 let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
                 let record = echo(&seen);
                 let fail = move |m: &Message<'_>| record(m).and(Err(LedgerDown.into()));
-                let _engine = Kind::Ordered.engine(&streams, topic, fail).start().unwrap();
-                publish_without_start(&streams, topic, "x", 2 * SECOND);
+                let engine = Kind::Ordered.engine(&streams, topic, fail).start().unwrap();
+                publish_without_start(&streams, topic, "x", 6 * SECOND);
+                let expiry = std::time::Instant::now() + 6 * SECOND;
                 let letter = wait_for_dead_letters(&streams, topic, 1)[0].id;
-                thread::sleep(2 * SECOND);
+                engine.pause();
+                wait_for_state(&engine, 0, consumer::LaneState::Paused);
 
                 let mut letters = dead_letter_admin(&streams, topic);
                 if is_to_all {
                     letters = letters.to_all_consumers();
                 }
-                letters.replay(&[letter]).unwrap();
+                thread::sleep(SECOND);
+                assert_eq!(letters.replay(&[letter]).unwrap().replayed, 1);
+                thread::sleep(expiry.saturating_duration_since(std::time::Instant::now()));
+                engine.resume();
                 wait_until("the replay", || {
                     seen.len() > 1 || metric(&streams, "streams.requests.expired") == 1
                 });
