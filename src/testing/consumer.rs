@@ -99,7 +99,7 @@ pub enum Disposition {
     Processed,
     /// The message type does not match the filter.
     Filtered,
-    /// The message is a request whose timeout passed before a call of the handler, or before its retry.
+    /// The message is a request whose timeout passed before a call of the handler.
     Expired,
     /// The message failed and was skipped.
     Skipped,

@@ -39,7 +39,7 @@ const MIN_METADATA_FIELDS: usize = 12;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum DeadLetterReason {
-    /// The handler failed on every attempt that the policy allows.
+    /// The handler failed on every attempt that the policy, or the deadline of a request, allows.
     Retries,
     /// The message reached `max_deliveries` without a result, for example because it crashes the
     /// process.

@@ -17,11 +17,13 @@ use crate::{
     config::Delivery,
     error::Error,
     handler::{Action, Failure},
+    message::Message,
     message::{ArenaPool, SourceId},
     metrics::gap::Gap,
     request::{Replier, ReplierSlot},
     services::{ConsumerEnv, ConsumerSet, Context, IsolationLock},
     state::TransactionScope,
+    wire::RequestHeader,
 };
 
 /// The user's callbacks, other than the handler. `ConsumerBuilder` describes them.
@@ -93,6 +95,12 @@ impl LaneResources {
 
     pub(crate) fn replier(&self) -> Option<&Replier> {
         self.hooks.replier.as_ref().map(ReplierSlot::get)
+    }
+
+    /// Returns `true` if `message` is a request, and the consumer has a reply handler.
+    pub(super) fn replies_to(&self, message: &Message<'_>) -> bool {
+        self.hooks.replier.is_some()
+            && matches!(RequestHeader::find(message.headers()), Ok(Some(_)))
     }
 
     pub(super) fn rebalance_notifier(&self) -> RebalanceNotifier {

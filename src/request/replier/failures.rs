@@ -1,8 +1,8 @@
-//! Tells a caller that the handler has failed, once the error policy has decided what follows.
+//! Sends a failure to the caller once no retry can follow.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
-use super::{EXPIRY_MARGIN, Replier, first_id, reason_record};
+use super::{MAX_CLOCK_AGE, Replier, first_id, reason_record};
 use crate::{
     base::unwind,
     handler::{Failure, NextAction},
@@ -12,35 +12,60 @@ use crate::{
 };
 
 impl Replier {
-    /// Sends a failure to the caller, unless the retry after `delay` is in time. `None` means that there is no retry.
-    ///
-    /// Returns the time after which a retry is skipped, or `None` if the message is not a request or the time is unknown.
+    /// Returns `true` if `message` is a request whose deadline passes within `delay`.
+    #[cold]
+    pub(crate) fn expires_within(&self, message: &Message<'_>, delay: Duration) -> bool {
+        let found = self.estimate_time_left(message, delay);
+        found.is_some_and(|(_, time_left)| time_left <= delay)
+    }
+
+    /// Sends a failure that is not retried to the caller, if `message` is a request that has not expired.
     #[cold]
     pub(crate) fn report_failure(
         &self,
         message: &Message<'_>,
         failure: &Failure,
         next: NextAction,
-        delay: Option<Duration>,
-    ) -> Option<Duration> {
+    ) {
+        let Some((request, time_left)) = self.estimate_time_left(message, Duration::ZERO) else {
+            return;
+        };
+        if time_left.is_zero() {
+            self.counts().late.fetch_add(1, Relaxed);
+            return;
+        }
+
+        let record = reason_record(unwind::safe_to_string(failure));
+        let answer = Answer::Failure {
+            retry: message.retry_id(),
+            has_dead_letter: matches!(next, NextAction::DeadLetter(_)),
+        };
+        let _ = self.with_entry(message, &request, ReplyStatus::Failed, &record, |reply| {
+            self.send(message, &request, &reply, answer, None, time_left);
+            Ok(())
+        });
+    }
+
+    /// Returns `None` if the message is not a request, or the time is unknown.
+    ///
+    /// The failure may be an outage, so any reading of the clock is used. But an old one understates the time, and is
+    /// renewed if it leaves no more than `needed`.
+    fn estimate_time_left(
+        &self,
+        message: &Message<'_>,
+        needed: Duration,
+    ) -> Option<(RequestHeader, Duration)> {
         let request = RequestHeader::find(message.headers()).ok()??;
-        // An old reading is enough here, and the failure may be an outage.
-        let now = self.backend.now(message.id(), Duration::MAX).ok()?;
-        let Some(time_left) = now.time_left(&request, first_id(message, &request)) else {
-            return Some(EXPIRY_MARGIN);
+        let read = |max_age| {
+            let now = self.backend.now(message.id(), max_age).ok()?;
+            let time_left = now.time_left(&request, first_id(message, &request));
+            Some(time_left.unwrap_or_default())
         };
 
-        if delay.is_none_or(|delay| delay >= time_left) {
-            let record = reason_record(unwind::safe_to_string(failure));
-            let answer = Answer::Failure {
-                retry: message.retry_id(),
-                has_dead_letter: matches!(next, NextAction::DeadLetter(_)),
-            };
-            let _ = self.with_entry(message, &request, ReplyStatus::Failed, &record, |reply| {
-                self.send(message, &request, &reply, answer, None, time_left);
-                Ok(())
-            });
+        let mut time_left = read(Duration::MAX)?;
+        if time_left <= needed {
+            time_left = read(MAX_CLOCK_AGE).unwrap_or(time_left);
         }
-        Some(time_left.saturating_add(EXPIRY_MARGIN))
+        Some((request, time_left))
     }
 }

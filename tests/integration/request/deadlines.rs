@@ -54,7 +54,7 @@ fn requests_behind_a_frozen_call_expire_and_its_late_reply_is_discarded() {
 }
 
 #[test]
-fn retry_and_replay_after_the_deadline_are_skipped() {
+fn retry_and_replay_after_the_deadline_do_not_run() {
     let server = server();
     thread::scope(|s| {
         for kind in Kind::ALL {
@@ -78,10 +78,9 @@ fn retry_and_replay_after_the_deadline_are_skipped() {
                         Outcome::Unknown,
                     );
                 }
-                let expired = || metric(&streams, "streams.requests.expired");
-                wait_until("the retry", || expired() == 1);
+                let letter = wait_for_dead_letters(&streams, topic, 2)[0].id;
+                thread::sleep(2 * SECOND);
 
-                let letter = wait_for_dead_letters(&streams, topic, 1)[0].id;
                 assert_eq!(
                     dead_letter_admin(&streams, topic)
                         .replay(&[letter])
@@ -89,7 +88,8 @@ fn retry_and_replay_after_the_deadline_are_skipped() {
                         .replayed,
                     1
                 );
-                wait_until("the replay", || expired() == 2);
+                let expired = || metric(&streams, "streams.requests.expired");
+                wait_until("the replay", || expired() == 1);
                 assert_eq!(seen.all(), ["replayed", "retried"], "{kind:?}");
             });
         }

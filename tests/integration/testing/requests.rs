@@ -92,7 +92,7 @@ fn callers_receive_the_same_results_as_from_redis() {
         ]
     };
     let in_time = vec![("flaky", "2", Processed), ("fail", FAILED, DeadLettered)];
-    let too_late = vec![("flaky", FAILED, Expired)];
+    let too_late = vec![("flaky", FAILED, DeadLettered)];
     let cases: [(Configure, _); _] = [
         (plain, failures("1")),
         (transactional, failures("2")),
