@@ -186,7 +186,7 @@ section! {
             set(max: u32) Some(max);
         /// Maximum number of dead letters. At the limit, a failed message blocks its partition until
         /// dead letters are deleted, unless `dead_letters_evict` is set. Health is Degraded from half
-        /// of the limit.
+        /// of the limit. Failed requests stay below half, and are dropped instead of blocking.
         dead_letters_max_len: u64 = 100_000, integer(1, 1_000_000_000);
         /// Whether the oldest dead letters are permanently deleted to make room for new ones.
         /// `dead_letters_max_len` is then approximate.

@@ -176,6 +176,11 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         Consumer(|c| Some(c.replies?.expired)),
     ),
     Metric::new(
+        Counter.named("streams.requests.dropped", REQUESTS),
+        "Failed requests that got no dead letter, because there was no room.",
+        Consumer(|c| Some(c.replies?.dropped)),
+    ),
+    Metric::new(
         Counter.named("streams.replies.unsent", MESSAGES),
         "Replies that could not be sent, so that their callers time out.",
         Consumer(|c| Some(c.replies?.unsent)),

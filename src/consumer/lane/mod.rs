@@ -42,7 +42,9 @@ pub(crate) use self::{
     control::Control,
     deliver::{
         crashes::{counting_threshold, set_counted, suspicion_threshold},
-        dead_letter::{FailedMessage, FailureSummary, PendingDeadLetter, StoredDeadLetter},
+        dead_letter::{
+            FailedMessage, FailureSummary, PendingDeadLetter, StoredDeadLetter, WhenLettersFull,
+        },
         dispatcher::Dispatcher,
         joined::{FinalFailure, JoinPolicy},
         settle::RetryState,

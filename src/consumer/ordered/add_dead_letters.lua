@@ -6,9 +6,9 @@
 --   Last, a reading of the memory, which must not be empty.
 -- Reply: the result of `add_dead_letter` for each.
 local key = KEYS[1]
--- ARGV[2] and ARGV[3] are the maximum length and the eviction flag of the first dead letter. Without eviction,
+-- ARGV[2] and ARGV[3] are the maximum length and the action for a full stream of the first dead letter. Without eviction,
 -- the limit is out of reach, so that XADD deletes nothing.
-local max_len = ARGV[3] == '1' and dead_letter_limit(key, ARGV[2], '1') or 1e12
+local max_len = ARGV[3] == EVICT and dead_letter_limit(key, ARGV[2], EVICT) or 1e12
 local results = {}
 local at = 1
 while at < #ARGV do

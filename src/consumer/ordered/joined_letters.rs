@@ -6,7 +6,7 @@
 use std::mem;
 
 use crate::{
-    consumer::lane::{Control, PendingDeadLetter},
+    consumer::lane::{Control, PendingDeadLetter, WhenLettersFull},
     error::Result,
     net::scripts::scripts,
     publisher::requires_reconnect,
@@ -102,10 +102,14 @@ fn query_room(transaction: &mut BatchTransaction, control: &Control) -> Result<u
 /// The stream is not marked as a key, so it is not watched. The dead letters of other partitions would cause conflicts.
 fn read_room(control: &Control, reading: &str) -> Command {
     let settings = control.settings();
+
+    // Any of the dead letters can be that of a request, which has the lower limit.
+    let has_requests = control.resources().hooks.replier.is_some();
+    let when_full = WhenLettersFull::new(settings.dead_letters_evict, has_requests);
     let read = Command::new("EVAL").arg(DEAD_LETTER_ROOM.text).arg(1);
     read.arg(&control.env().keys.dead_letters)
         .arg(settings.dead_letters_max_len)
-        .arg(u32::from(settings.dead_letters_evict))
+        .arg(when_full as u32)
         .arg(reading)
 }
 

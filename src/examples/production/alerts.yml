@@ -10,7 +10,7 @@ groups:
       - record: streamlane:events:total
         expr: >
           label_replace(
-            last_over_time({__name__=~"streams_(gaps|lost|trimmed_unread|dead_displaced|buffer_dropped|skipped|dead|publish_refused|publish_unknown)_total"}[10m]),
+            last_over_time({__name__=~"streams_(gaps|lost|trimmed_unread|dead_displaced|buffer_dropped|skipped|dead|requests_dropped|publish_refused|publish_unknown)_total"}[10m]),
             "event", "$1", "__name__", "streams_(.+)_total")
       # Those with an event in the last 10 minutes. `increase` alone misses events before the first scrape.
       - record: streamlane:events:recent
@@ -39,7 +39,7 @@ groups:
         expr: streamlane:events:recent{event="skipped"}
         labels: { severity: warning }
       - alert: StreamlaneDeadLetters
-        expr: streamlane:events:recent{event="dead"}
+        expr: streamlane:events:recent{event=~"dead|requests_dropped"}
         labels: { severity: warning }
       - alert: StreamlanePublishFailing
         expr: streamlane:events:recent{event=~"publish_refused|publish_unknown"}

@@ -10,12 +10,15 @@ pub(crate) struct ReplyCounts {
     pub(crate) late: AtomicU64,
     pub(crate) expired: AtomicU64,
     pub(crate) unsent: AtomicU64,
+    /// Failed requests that have no dead letter.
+    pub(crate) dropped: AtomicU64,
 }
 
 #[derive(Clone, Copy)]
 pub(crate) struct ReplySnapshot {
     pub(crate) expired: u64,
     pub(crate) unsent: u64,
+    pub(crate) dropped: u64,
 }
 
 impl ReplyCounts {
@@ -23,6 +26,7 @@ impl ReplyCounts {
         ReplySnapshot {
             expired: self.expired.load(Relaxed),
             unsent: self.unsent.load(Relaxed),
+            dropped: self.dropped.load(Relaxed),
         }
     }
 }

@@ -11,7 +11,7 @@ const RULES: &str = concat!(
 );
 
 /// Each counter of single events, with its alert.
-const EVENTS: [(&str, &str); 9] = [
+const EVENTS: [(&str, &str); 10] = [
     ("streams_gaps_total", "StreamlaneMessagesLost"),
     ("streams_lost_total", "StreamlaneMessagesLost"),
     ("streams_trimmed_unread_total", "StreamlaneMessagesLost"),
@@ -19,6 +19,7 @@ const EVENTS: [(&str, &str); 9] = [
     ("streams_buffer_dropped_total", "StreamlaneMessagesLost"),
     ("streams_skipped_total", "StreamlaneMessagesSkipped"),
     ("streams_dead_total", "StreamlaneDeadLetters"),
+    ("streams_requests_dropped_total", "StreamlaneDeadLetters"),
     ("streams_publish_refused_total", "StreamlanePublishFailing"),
     ("streams_publish_unknown_total", "StreamlanePublishFailing"),
 ];

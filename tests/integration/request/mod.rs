@@ -1,5 +1,6 @@
 //! Requests and their replies. The helpers run one handler as each kind of consumer.
 
+mod blocking;
 mod deadlines;
 mod faults;
 mod late_commits;

@@ -21,6 +21,11 @@ pub(crate) struct StoredDeadLetter {
 }
 
 impl StoredDeadLetter {
+    /// Returns `true` if the message was committed without a dead letter. See [`WhenLettersFull::Drop`].
+    pub(crate) fn is_dropped(self) -> bool {
+        self.id == StreamId::MIN
+    }
+
     /// Parses a script reply: `<id>` or `<id> <trimmed>`.
     pub(crate) fn parse(reply: &[u8]) -> Option<Self> {
         let text = str::from_utf8(reply).ok()?;
@@ -29,6 +34,29 @@ impl StoredDeadLetter {
             id: StreamId::parse(id.as_bytes())?,
             trimmed: trimmed.parse().ok()?,
         })
+    }
+}
+
+/// What happens to a dead letter for which there is no room. The numbers are those of `prelude/dead_letter.lua`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum WhenLettersFull {
+    /// The script fails, so the message blocks its partition.
+    Reject = 0,
+    /// The oldest dead letters are deleted.
+    Evict = 1,
+    /// The message is committed without it. Such dead letters may use less than half of the room, so they alone neither
+    /// degrade health nor block another message.
+    Drop = 2,
+}
+
+impl WhenLettersFull {
+    /// The caller of a request has its failure or has timed out, so a block would only fail the next callers too.
+    pub(crate) fn new(evicts: bool, is_request: bool) -> Self {
+        match (evicts, is_request) {
+            (true, _) => Self::Evict,
+            (false, true) => Self::Drop,
+            (false, false) => Self::Reject,
+        }
     }
 }
 
@@ -71,11 +99,14 @@ pub(crate) struct FailedMessage<'a> {
     first_id: StreamId,
     /// The reference of an external payload that was copied into `fields`.
     payload: Option<Vec<u8>>,
+    /// Whether it is a request, and the consumer has a reply handler.
+    is_request: bool,
 }
 
 impl<'a> FailedMessage<'a> {
     pub(crate) fn new(
         batch: &FetchedBatch,
+        control: &Control,
         context: &MessageContext,
         index: usize,
         failures: &'a FailureSummary,
@@ -110,6 +141,7 @@ impl<'a> FailedMessage<'a> {
             retry_after,
             first_id,
             payload,
+            is_request: control.resources().replies_to(&message),
         }
     }
 
@@ -145,7 +177,7 @@ impl<'a> FailedMessage<'a> {
             since_first_failure: clock::now().duration_since(failures.since),
             since_last_failure: clock::now().duration_since(failures.until),
             max_len: settings.dead_letters_max_len,
-            evicts: settings.dead_letters_evict,
+            when_full: WhenLettersFull::new(settings.dead_letters_evict, self.is_request),
         }
     }
 }
@@ -158,8 +190,7 @@ pub(crate) struct PendingDeadLetter<'a> {
     pub(crate) since_last_failure: Duration,
     /// The maximum number of dead letters.
     pub(crate) max_len: u64,
-    /// Whether a full stream deletes its oldest dead letters instead of rejecting this one.
-    pub(crate) evicts: bool,
+    pub(crate) when_full: WhenLettersFull,
 }
 
 impl PendingDeadLetter<'_> {
@@ -180,7 +211,7 @@ impl PendingDeadLetter<'_> {
     pub(crate) fn append_args(&self) -> Vec<Vec<u8>> {
         let mut args = vec![
             self.max_len.to_string(),
-            u8::from(self.evicts).to_string(),
+            (self.when_full as u8).to_string(),
             self.since_first_failure.as_millis().to_string(),
             self.since_last_failure.as_millis().to_string(),
             self.metadata.metadata_count().to_string(),

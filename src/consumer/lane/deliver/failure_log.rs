@@ -1,6 +1,11 @@
 //! Counts and logs handler failures and dead letters, with one throttle per kind of record.
 
-use std::{fmt, slice::EscapeAscii, sync::Arc, time::Instant};
+use std::{
+    fmt,
+    slice::EscapeAscii,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Instant,
+};
 
 use super::dead_letter::{FailedMessage, StoredDeadLetter};
 use crate::{base::lock::Mutex, consumer::lane::control::Control};
@@ -21,6 +26,7 @@ pub(crate) struct FailureLog {
     failure_at_stop: LogThrottle,
     skip: LogThrottle,
     dead_letter: LogThrottle,
+    dropped: LogThrottle,
     eviction: LogThrottle,
     recovery: LogThrottle,
 }
@@ -110,6 +116,10 @@ impl FailureLog {
         stored: StoredDeadLetter,
         attempt: u32,
     ) {
+        if stored.is_dropped() {
+            return self.report_dropped(control, bytes, message);
+        }
+
         let letter = stored.id;
         let trimmed = stored.trimmed;
         let record = message.record;
@@ -153,6 +163,22 @@ impl FailureLog {
                 topic,
                 consumer
             ),
+        );
+    }
+
+    /// Counts and logs a failed request for whose dead letter there was no room.
+    fn report_dropped(&mut self, control: &Control, bytes: &[u8], message: &FailedMessage<'_>) {
+        if let Some(counts) = control.env().counters.replies.get() {
+            counts.dropped.fetch_add(1, Relaxed);
+        }
+        log::error_throttled!(
+            self.dropped,
+            "request failed, and was dropped because requests have no more room in the dead letters: {} \
+             (event=request_dropped {control} id={} type={}){suppressed}; delete dead letters, or raise \
+             dead_letters_max_len or maxmemory",
+            message.failures.error,
+            message.record.id,
+            logged_type(&message.record, bytes)
         );
     }
 

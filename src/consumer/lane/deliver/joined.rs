@@ -85,6 +85,7 @@ impl JoinPolicy<'_> {
         let summary = failed.summary.as_ref()?;
         Some(FailedMessage::new(
             batch,
+            self.control,
             context,
             failed.index,
             summary,

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use super::*;
+use crate::consumer::lane::WhenLettersFull;
 use crate::{
     net::Target,
     testing::{
@@ -291,7 +292,7 @@ fn dead_letter(
         since_first_failure: Duration::from_secs(2),
         since_last_failure: Duration::from_secs(1),
         max_len: 1000,
-        evicts: false,
+        when_full: WhenLettersFull::Reject,
     };
 
     let store = &mut fixture.store;
@@ -461,7 +462,7 @@ fn dead_letter_checks_lease_and_reset_marker() {
         since_first_failure: Duration::ZERO,
         since_last_failure: Duration::ZERO,
         max_len: 1000,
-        evicts: false,
+        when_full: WhenLettersFull::Reject,
     };
     let rejected =
         fixture

@@ -8,8 +8,9 @@ local function request_reading() return redis.error_reply('NEEDSREADING the memo
 -- Returns nil if the result depends on a reading that is missing.
 --
 -- The estimate is made from 200 elements, which in a stream are the oldest. A sample of `samples` elements confirms an
--- excess, and is always taken if `may_be_uneven`.
-local function exceeds_budget(keys, samples, ignores_free, may_be_uneven)
+-- excess, and is always taken if `may_be_uneven`. With `share`, that fraction of each limit applies.
+local function exceeds_budget(keys, samples, ignores_free, may_be_uneven, share)
+  share = share or 1
   local used, limit = string.match(ARGV[#ARGV], '^(%d+) (%d+)$')
   if limit == '0' then return false end
 
@@ -21,9 +22,9 @@ local function exceeds_budget(keys, samples, ignores_free, may_be_uneven)
     return bytes
   end
   local estimate = usage(200)
-  if estimate < 262144 then return false end
+  if estimate < 262144 * share then return false end
   if not limit then return nil end
 
-  local budget = ignores_free and limit / 10 or math.min(limit / 10, limit - used)
+  local budget = share * (ignores_free and limit / 10 or math.min(limit / 10, limit - used))
   return (may_be_uneven or estimate >= budget) and usage(samples) >= budget
 end
