@@ -11,7 +11,10 @@ use crate::{
     wire::{ReplyStatus, RequestHeader},
 };
 
-impl Replier {
+/// The calls that a lane makes after a failure.
+pub(crate) struct Failures<'a>(pub(super) &'a Replier);
+
+impl Failures<'_> {
     /// Returns `true` if `message` is a request whose deadline passes within `delay`.
     #[cold]
     pub(crate) fn expires_within(&self, message: &Message<'_>, delay: Duration) -> bool {
@@ -21,17 +24,13 @@ impl Replier {
 
     /// Sends a failure that is not retried to the caller, if `message` is a request that has not expired.
     #[cold]
-    pub(crate) fn report_failure(
-        &self,
-        message: &Message<'_>,
-        failure: &Failure,
-        next: NextAction,
-    ) {
+    pub(crate) fn report(&self, message: &Message<'_>, failure: &Failure, next: NextAction) {
         let Some((request, time_left)) = self.estimate_time_left(message, Duration::ZERO) else {
             return;
         };
+        let replier = self.0;
         if time_left.is_zero() {
-            self.counts().late.fetch_add(1, Relaxed);
+            replier.counts().late.fetch_add(1, Relaxed);
             return;
         }
 
@@ -40,8 +39,8 @@ impl Replier {
             retry: message.retry_id(),
             has_dead_letter: matches!(next, NextAction::DeadLetter(_)),
         };
-        let _ = self.with_entry(message, &request, ReplyStatus::Failed, &record, |reply| {
-            self.send(message, &request, &reply, answer, None, time_left);
+        let _ = replier.with_entry(message, &request, ReplyStatus::Failed, &record, |reply| {
+            replier.send(message, &request, &reply, answer, None, time_left);
             Ok(())
         });
     }
@@ -57,7 +56,7 @@ impl Replier {
     ) -> Option<(RequestHeader, Duration)> {
         let request = RequestHeader::find(message.headers()).ok()??;
         let read = |max_age| {
-            let now = self.backend.now(message.id(), max_age).ok()?;
+            let now = self.0.backend.now(message.id(), max_age).ok()?;
             let time_left = now.time_left(&request, first_id(message, &request));
             Some(time_left.unwrap_or_default())
         };

@@ -50,7 +50,8 @@ fn fail(requester: &Requester, body: &str) {
 fn publish_request(streams: &Streams, topic: &str, body: &str, timeout: Duration) {
     let header = format!("{} 1 {}", "0".repeat(32), timeout.as_micros());
     let request = Record::new("T", body).header("streamlane-request", header);
-    streams.publisher(topic).unwrap().send(&request).unwrap();
+    let publisher = streams.publisher(topic).unwrap();
+    publisher.send(&request.key("k")).unwrap();
 }
 
 fn wait_until_blocked(streams: &Streams, cause: Cause) {

@@ -108,7 +108,9 @@ impl JoinPolicy<'_> {
             let records = &self.batch.records()[failed.index..][..1];
             if let Some(replier) = control.resources().replier() {
                 let message = Message::new(bytes, &records[0], self.context);
-                replier.report_failure(&message, &failed.failure, decision.next);
+                replier
+                    .failures()
+                    .report(&message, &failed.failure, decision.next);
             }
 
             let log = &mut self.log.lock();

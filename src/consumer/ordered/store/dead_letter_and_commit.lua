@@ -51,7 +51,8 @@ if not is_recorded or #redis.call('XRANGE', dead_letters_key, dead_letter, dead_
   if value == '' then prune_records(dead_letters_key, records_key) end
   dead_letter = append_dead_letter(dead_letters_key, 10, function(new_id)
     set_mark()
-    if new_id == DROPPED and (value == '' or own_record) then return end -- A retry has nothing to duplicate.
+    -- A retry cannot duplicate a dropped dead letter, so it needs no record of its own.
+    if new_id == DROPPED and (value == '' or own_record) then return end
     if value == '' or own_record then return redis.call('HSET', records_key, own_field, new_id) end
     redis.call('HSET', records_key, 'p' .. partition, id .. ' ' .. new_id)
   end)
