@@ -19,7 +19,7 @@ use crate::{
     health::{PartitionStatus, Problem, RetryAges, SampleTarget, Status, Thresholds},
     metrics::{
         Cause, ConsumerSnapshot, Fault, LaneCounter, LaneEvents, LaneSnapshot, LaneState,
-        ReplyCounts, StateSnapshot,
+        ReplyCounts, RequestTotals, StateSnapshot,
     },
     net::{Target, signals::DRAINED},
     services::{ConsumerEnv, ConsumerStatus},
@@ -159,6 +159,7 @@ impl ConsumerState {
             failures: stats.get(LaneCounter::Failures),
             last_error: stats.last_error(),
             is_failing: spec.is_failing(),
+            unanswered: self.check_answers(),
             filtered: stats.get(LaneCounter::Filtered),
             connects: stats.get(LaneCounter::Connects),
             filter_difference: self.env.filter_difference.lock().clone(),
@@ -198,6 +199,11 @@ impl ConsumerState {
         }
         status.lag = status.lag.max(status.other_lag());
         status
+    }
+
+    /// Returns the recent requests if most have timed out or failed.
+    fn check_answers(&self) -> Option<RequestTotals> {
+        self.env.counters.replies.get()?.check_answers()
     }
 
     /// Returns a status that has only the names and `events`.
@@ -371,6 +377,7 @@ impl ConsumerStatus for ConsumerState {
         let lanes = self.lanes.all();
         let handled = |lane: &Arc<LaneHandle>| lane.spec.stats.get(LaneCounter::Handled);
         let handled_by_consumer = lanes.iter().map(handled).sum();
+        self.check_answers();
 
         let mut targets = Vec::new();
         let mut previous_delays = None;

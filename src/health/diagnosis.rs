@@ -53,6 +53,9 @@ pub fn diagnose(partition: &PartitionStatus) -> Vec<Problem> {
     let mut degrade = |cause, reason| found.push(Problem::new(Degraded, cause, reason));
     check_stalls(partition, &mut degrade);
     check_failures(partition, &mut degrade);
+    if let Some(requests) = partition.unanswered {
+        degrade(Cause::Unanswered, format!("in this instance, {requests}"));
+    }
     check_losses(partition, &mut degrade);
     check_dead_letters(partition, &mut degrade);
     if let Some(difference) = &partition.filter_difference {

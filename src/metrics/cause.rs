@@ -57,6 +57,8 @@ causes! {
     Paused = "paused",
     /// Handler calls or publishes keep failing.
     Failing = "failing",
+    /// Most requests time out or fail.
+    Unanswered = "unanswered",
     /// Messages wait too long for a working consumer.
     Lagging = "lagging",
     /// A backlog or the server's memory is at or near its limit.

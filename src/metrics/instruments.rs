@@ -171,6 +171,16 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         Topic(|t| Some(t.requests.as_ref()?.failed)),
     ),
     Metric::new(
+        Counter.named("streams.requests.answered", REQUESTS),
+        "Requests that a reply handler answered or rejected before their deadline.",
+        Consumer(|c| Some(c.replies?.answered)),
+    ),
+    Metric::new(
+        Counter.named("streams.requests.late", REQUESTS),
+        "Requests whose reply or failure came after their deadline.",
+        Consumer(|c| Some(c.replies?.late)),
+    ),
+    Metric::new(
         Counter.named("streams.requests.expired", REQUESTS),
         "Deliveries that a reply handler skipped because the caller had timed out. They also count as consumed.",
         Consumer(|c| Some(c.replies?.expired)),

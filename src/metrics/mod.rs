@@ -10,10 +10,11 @@
 
 // Recording: `lane_stats`, `publish_stats`, `request_stats` and `trim_stats` hold the counters. `loss` counts and logs
 // missing messages, and `gap` describes them for the user. `cause` names the problems, and `lane_id` the lanes.
-// `backlog` describes how full a partition and its server are.
+// `backlog` describes how full a partition and its server are, and `answer_rate` whether requests are answered.
 // Reading: `snapshot` and `partition_status` hold copies of them, `instruments` defines each metric,
 // `reader` turns a snapshot into the types in `sample`, and `prometheus` encodes those.
 
+mod answer_rate;
 mod backlog;
 pub(crate) mod cause;
 pub(crate) mod gap;
@@ -36,13 +37,8 @@ use std::{fmt, sync::Arc};
 use self::instruments::INSTRUMENTS;
 #[cfg(feature = "admin")]
 pub(crate) use self::lane_stats::DeadLetterCounts;
-pub use self::{
-    backlog::{Backlog, ServerMemory},
-    publish_stats::PublishStats,
-    sample::{Instrument, InstrumentKind, Sample, Value},
-    trim_stats::{TrimReason, TrimStats},
-};
 pub(crate) use self::{
+    answer_rate::RequestTotals,
     cause::{Cause, Fault},
     lane_id::LaneId,
     lane_stats::{
@@ -54,6 +50,12 @@ pub(crate) use self::{
     request_stats::RequestCounts,
     snapshot::{ConsumerSnapshot, LaneSnapshot, MetricsSnapshot, TopicSnapshot},
     trim_stats::{PartitionTrims, TrimCounters},
+};
+pub use self::{
+    backlog::{Backlog, ServerMemory},
+    publish_stats::PublishStats,
+    sample::{Instrument, InstrumentKind, Sample, Value},
+    trim_stats::{TrimReason, TrimStats},
 };
 
 /// A handle that reads the current metrics of a [`Streams`](crate::Streams).

@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use super::{Cause, LaneId, LaneState};
+use super::{Cause, LaneId, LaneState, RequestTotals};
 use crate::{
     config::{ConsumerSettings, Delivery},
     wire::{Position, StreamId},
@@ -44,6 +44,8 @@ pub struct PartitionStatus {
     /// Whether 10 of the last 50 attempts have failed, the latest within 15 s. After 10 failures in a row with no success
     /// in any partition, that time is 10 minutes. Attempts that block do not count.
     pub(crate) is_failing: bool,
+    /// The consumer's recent requests in all partitions of this instance, if most have timed out or failed.
+    pub(crate) unanswered: Option<RequestTotals>,
     /// The time spent in the current state.
     pub in_state: Duration,
     /// The position up to which messages are processed. Always the default value for a

@@ -5,7 +5,10 @@ use std::{
     time::Duration,
 };
 
-use super::lane_stats::{DURATION_BOUNDS, Histogram, HistogramSnapshot};
+use super::{
+    answer_rate::{AnswerRate, RequestTotals},
+    lane_stats::{DURATION_BOUNDS, Histogram, HistogramSnapshot},
+};
 use crate::error::{Error, ErrorKind};
 
 /// Shared by all requesters of one topic in this process.
@@ -16,6 +19,11 @@ pub(crate) struct RequestCounts {
     timeouts: AtomicU64,
     rejected: AtomicU64,
     failed: AtomicU64,
+    /// Calls that have returned a reply.
+    replied: AtomicU64,
+    /// The `failed` calls whose handler has failed. Health reports the others as failed publishes.
+    handler_failures: AtomicU64,
+    rate: AnswerRate,
 }
 
 pub(crate) struct RequestSnapshot {
@@ -31,13 +39,30 @@ impl RequestCounts {
         self.durations
             .record_shared(&DURATION_BOUNDS, took.as_nanos() as u64);
 
-        let counter = match error.map(Error::kind) {
-            None => return,
+        let kind = error.map(Error::kind);
+        let counter = match kind {
+            None => &self.replied,
             Some(ErrorKind::Timeout) => &self.timeouts,
             Some(ErrorKind::Rejected) => &self.rejected,
             Some(_) => &self.failed,
         };
         counter.fetch_add(1, Relaxed);
+
+        if kind == Some(ErrorKind::Handler) {
+            self.handler_failures.fetch_add(1, Relaxed);
+        }
+        // A client without consumers has no sampler that would record the time.
+        if matches!(kind, Some(ErrorKind::Timeout | ErrorKind::Handler)) {
+            self.check_answers();
+        }
+    }
+
+    /// Returns the recent requests if most have timed out or failed.
+    pub(crate) fn check_answers(&self) -> Option<RequestTotals> {
+        self.rate.check(|| RequestTotals {
+            answered: self.replied.load(Relaxed) + self.rejected.load(Relaxed),
+            unanswered: self.timeouts.load(Relaxed) + self.handler_failures.load(Relaxed),
+        })
     }
 
     pub(crate) fn snapshot(&self) -> RequestSnapshot {

@@ -74,6 +74,12 @@ impl Streams {
                 let reason = format!("publishing to {topic} is failing: {error}");
                 problems.push(Problem::new(Status::Degraded, cause, reason).with_subject(topic));
             }
+
+            if let Some(requests) = counts.requests.get().and_then(RequestCounts::check_answers) {
+                let reason = format!("{topic}: {requests}");
+                let problem = Problem::new(Status::Degraded, Cause::Unanswered, reason);
+                problems.push(problem.with_subject(topic));
+            }
         }
 
         for refusal in self.context.durability.problems() {

@@ -39,6 +39,7 @@ mod tail;
 mod tls;
 mod topics;
 mod ui;
+mod unanswered;
 mod untrusted;
 mod waiting_work;
 

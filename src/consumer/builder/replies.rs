@@ -118,9 +118,12 @@ impl ConsumerBuilder {
     {
         let replier = self.add_replier();
         self.transactional_handler(move |message, transaction| {
-            replier.get().transact(message, transaction, |transaction| {
-                Ok(json_reply(message, &handle(message, transaction)?)?)
-            })
+            replier
+                .get()
+                .transactional()
+                .transact(message, transaction, |transaction| {
+                    Ok(json_reply(message, &handle(message, transaction)?)?)
+                })
         })
     }
 

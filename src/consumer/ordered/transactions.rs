@@ -329,7 +329,11 @@ impl Attempt<'_> {
     fn is_reply_due(&self, id: StreamId) -> bool {
         self.replies.is_some_and(|(since, deadline_us)| {
             let replier = self.control.resources().replier();
-            replier.is_some_and(|replier| replier.must_commit(id, deadline_us, since.elapsed()))
+            replier.is_some_and(|replier| {
+                replier
+                    .transactional()
+                    .must_commit(id, deadline_us, since.elapsed())
+            })
         })
     }
 
@@ -447,11 +451,11 @@ impl Attempt<'_> {
             replies.zip(self.control.resources().replier())
         {
             match result {
-                Ok(Some(_)) => replier.on_commit(count, started.elapsed()),
+                Ok(Some(_)) => replier.transactional().on_commit(count, started.elapsed()),
                 Ok(None) => {
                     let refused = self.find_refused(&fence);
                     is_late = !refused.is_empty();
-                    replier.on_refused_commit(&refused);
+                    replier.transactional().on_refused_commit(&refused);
                 }
                 Err(_) => {}
             }

@@ -26,6 +26,10 @@ groups:
         expr: streams_problems{cause=~"unreachable|migrating|unreplicated|refused|unassigned|conflict|blocked|stopped|stalled|failing|full"} > 0
         for: 2m
         labels: { severity: critical }
+      - alert: StreamlaneRequestsUnanswered
+        expr: streams_problems{cause="unanswered"} > 0
+        for: 1m
+        labels: { severity: critical }
       - alert: StreamlaneDegraded
         expr: streams_problems{cause=~"starting|paused|lagging|misconfigured|lost|dead_letters|idle"} > 0
         for: 5m

@@ -10,6 +10,7 @@ use proptest::prelude::*;
 
 use self::table::*;
 use super::*;
+use crate::metrics::RequestTotals;
 use crate::{
     config::{Assignment, settings_table},
     wire::{Position, StreamId},
@@ -163,6 +164,14 @@ fn priority_cases() -> Vec<Row> {
             one(),
             Degraded,
             Cause::Paused,
+        ),
+        (
+            vec![with(Running, |p| {
+                p.unanswered = Some(RequestTotals::default());
+            })],
+            one(),
+            Degraded,
+            Cause::Unanswered,
         ),
         (
             vec![idle_partition(0, 60_001), p(Running, 1)],

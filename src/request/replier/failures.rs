@@ -40,7 +40,9 @@ impl Failures<'_> {
             has_dead_letter: matches!(next, NextAction::DeadLetter(_)),
         };
         let _ = replier.with_entry(message, &request, ReplyStatus::Failed, &record, |reply| {
-            replier.send(message, &request, &reply, answer, None, time_left);
+            replier
+                .sending()
+                .send(message, &request, &reply, answer, None, time_left);
             Ok(())
         });
     }

@@ -126,8 +126,12 @@ impl Replier {
         }
 
         let is_answered = self.with_entry(message, &request, status, &record, |reply| {
-            Ok(self.write(message, &request, &reply, server, took)
-                || self.send(message, &request, &reply, Answer::Reply, server, time_left))
+            Ok(self
+                .sending()
+                .write(message, &request, &reply, server, took)
+                || self
+                    .sending()
+                    .send(message, &request, &reply, Answer::Reply, server, time_left))
         });
         if is_answered.map_err(|e| e.with_outcome(Outcome::Applied))? {
             Ok(())
@@ -161,7 +165,7 @@ impl Replier {
         struct Guard<'a>(&'a Replier);
         impl Drop for Guard<'_> {
             fn drop(&mut self) {
-                self.0.flush();
+                self.0.sending().flush();
             }
         }
         Guard(self)
@@ -172,6 +176,18 @@ impl Replier {
         if lane != LaneId::Retry && !self.env.target.is_cross_slot(stream) {
             *self.server.lock() = server;
         }
+    }
+
+    pub(crate) fn failures(&self) -> failures::Failures<'_> {
+        failures::Failures(self)
+    }
+
+    pub(crate) fn transactional(&self) -> transactions::Transactional<'_> {
+        transactions::Transactional(self)
+    }
+
+    fn sending(&self) -> sending::Sending<'_> {
+        sending::Sending(self)
     }
 
     /// Returns whether the handler will not be called for `message`.

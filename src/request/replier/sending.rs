@@ -15,10 +15,13 @@ use crate::{
         backend::Sent,
         burst::MAX_PAUSE,
     },
-    wire::{ReplyEntry, RequestHeader},
+    wire::{ReplyEntry, ReplyStatus, RequestHeader},
 };
 
-impl Replier {
+/// The part of a replier that sends.
+pub(super) struct Sending<'a>(pub(super) &'a Replier);
+
+impl Sending<'_> {
     /// Sends the reply to a call that `took` so little time that a round trip would delay the rest of its batch. Returns
     /// `false` if it has sent nothing.
     pub(super) fn write(
@@ -29,10 +32,10 @@ impl Replier {
         server: Option<RunId>,
         took: Duration,
     ) -> bool {
-        if !message.is_in_burst() || took > MAX_PAUSE {
+        if !message.is_in_burst() || took > MAX_PAUSE || reply.status == ReplyStatus::Failed {
             return false;
         }
-        let Some(time_left) = self.time_left(message, request) else {
+        let Some(time_left) = self.0.time_left(message, request) else {
             return false;
         };
 
@@ -40,24 +43,25 @@ impl Replier {
         let key = RequestKey::new(request, message.id());
         self.remember(key, Answer::Reply, time_left);
         let is_written = self
+            .0
             .backend
             .write(request.stream, reply, key, server, time_left);
         if is_written {
-            self.counts().answered.fetch_add(1, Relaxed);
+            self.0.counts().answered.fetch_add(1, Relaxed);
         } else {
-            self.answers.lock().remove(key);
+            self.0.answers.lock().remove(key);
         }
         is_written
     }
 
     /// Reads the acknowledgements that [`Self::write`] has left. Blocks for a round trip if there are any.
     pub(super) fn flush(&self) {
-        self.backend.flush(&mut |key, sent| {
+        self.0.backend.flush(&mut |key, sent| {
             let Err(e) = self.check_server(sent) else {
                 return;
             };
             if e.outcome() == Outcome::NotApplied {
-                self.answers.lock().remove(key); // The lane rereads the request after a failover.
+                self.0.answers.lock().remove(key); // The lane rereads the request after a failover.
             }
             self.report_unsent(&e);
         });
@@ -75,7 +79,10 @@ impl Replier {
         time_left: Duration,
     ) -> bool {
         self.flush();
-        let sent = self.backend.send(request.stream, reply, server, time_left);
+        let sent = self
+            .0
+            .backend
+            .send(request.stream, reply, server, time_left);
         let is_withheld = matches!(
             sent,
             Ok(Sent::Withheld {
@@ -99,9 +106,10 @@ impl Replier {
             return true;
         }
 
-        let counter = match self.time_left(message, request) {
-            Some(_) => &self.counts().answered,
-            None => &self.counts().late,
+        let counter = match self.0.time_left(message, request) {
+            Some(_) if reply.status == ReplyStatus::Failed => &self.0.counts().failed,
+            Some(_) => &self.0.counts().answered,
+            None => &self.0.counts().late,
         };
         counter.fetch_add(1, Relaxed);
         true
@@ -117,7 +125,7 @@ impl Replier {
             return Ok(());
         };
 
-        *self.server.lock() = Some(successor); // The lane may not notice before the end of its batch.
+        *self.0.server.lock() = Some(successor); // The lane may not notice before the end of its batch.
         let outcome = if may_be_stored {
             Outcome::Unknown
         } else {
@@ -129,16 +137,19 @@ impl Replier {
     pub(super) fn remember(&self, key: RequestKey, answer: Answer, time_left: Duration) {
         let now_ms = clock::coarse_ms();
         let expires_ms = now_ms.saturating_add(clock::ceil_ms(time_left + EXPIRY_MARGIN));
-        self.answers.lock().insert(key, answer, now_ms, expires_ms);
+        self.0
+            .answers
+            .lock()
+            .insert(key, answer, now_ms, expires_ms);
     }
 
     #[cold]
     fn report_unsent(&self, e: &Error) {
-        self.counts().unsent.fetch_add(1, Relaxed);
+        self.0.counts().unsent.fetch_add(1, Relaxed);
         log::error_throttled!(
-            self.failure_log.lock(),
+            self.0.failure_log.lock(),
             "cannot send a reply, so its caller times out: {e} (event=reply_failed {}){suppressed}",
-            self.env
+            self.0.env
         );
     }
 }

@@ -12,8 +12,11 @@ use crate::{
     wire::{ReplyStatus, StreamId},
 };
 
-impl Replier {
-    /// Like [`Self::handle`], but adds the reply to the transaction. A rejection replaces the effects of the call.
+/// The calls that a transactional lane makes.
+pub(crate) struct Transactional<'a>(pub(super) &'a Replier);
+
+impl Transactional<'_> {
+    /// Like [`Replier::handle`], but adds the reply to the transaction. A rejection replaces the effects of the call.
     ///
     /// Replies are not remembered. One is lost only together with its effects, and the request must then run again.
     pub(crate) fn transact<'r>(
@@ -26,56 +29,65 @@ impl Replier {
             message.set_time_left(None);
             return handle(transaction).map(drop);
         };
-        if self.admit(message, &request)? == ControlFlow::Break(()) {
+        if self.0.admit(message, &request)? == ControlFlow::Break(()) {
             return Ok(());
         }
 
-        let (result, _) = self.time_call(message.id(), || to_reply(handle(transaction)));
+        let (result, _) = self
+            .0
+            .time_call(message.id(), || to_reply(handle(transaction)));
         let (status, record) = result?;
 
         // The fence would refuse a late request too, but together with the other messages of its transaction.
-        let now = self.backend.now(message.id(), Duration::MAX)?;
+        let now = self.0.backend.now(message.id(), Duration::MAX)?;
         let deadline_us = now.deadline_us(&request, first_id(message, &request));
         let deadline_us = deadline_us.filter(|deadline_us| now.latest_us < *deadline_us);
         if status == ReplyStatus::Rejected || deadline_us.is_none() {
             transaction.backend().discard_writes()?;
         }
         let Some(deadline_us) = deadline_us else {
-            return self.skip(message);
+            return self.0.skip(message);
         };
 
         let terms = CommitTerms {
             request: RequestKey::new(&request, message.id()).0,
             deadline_us,
         };
-        let added = self.with_entry(message, &request, status, &record, |mut reply| {
-            reply.is_transactional = true;
-            self.backend.add(request.stream, &reply, terms, transaction)
-        });
+        let added = self
+            .0
+            .with_entry(message, &request, status, &record, |mut reply| {
+                reply.is_transactional = true;
+                self.0
+                    .backend
+                    .add(request.stream, &reply, terms, transaction)
+            });
         Ok(added?)
     }
 
     /// Returns whether a transaction must commit before its next call. `deadline_us` is the first deadline of its
     /// requests, and its first reply has `waited`.
     pub(crate) fn must_commit(&self, id: StreamId, deadline_us: u64, waited: Duration) -> bool {
-        let now = self.backend.now(id, Duration::MAX);
+        let now = self.0.backend.now(id, Duration::MAX);
         let left_us = now.map_or(0, |now| deadline_us.saturating_sub(now.latest_us));
-        self.pace
+        self.0
+            .pace
             .lock()
             .must_commit(Duration::from_micros(left_us), waited)
     }
 
     /// Records a commit of this many `replies`.
     pub(crate) fn on_commit(&self, replies: usize, took: Duration) {
-        self.counts().answered.fetch_add(replies as u64, Relaxed);
-        self.pace.lock().commits.record(took);
+        self.0.counts().answered.fetch_add(replies as u64, Relaxed);
+        self.0.pace.lock().commits.record(took);
     }
 
     /// Skips the `requests` of a refused commit from now on. A caller can cancel one before its deadline, and this
     /// client's reading of the clock can lag.
     pub(crate) fn on_refused_commit(&self, requests: &[u64]) {
         for request in requests {
-            self.remember(RequestKey(*request), Answer::Refused, MAX_CLOCK_AGE);
+            self.0
+                .sending()
+                .remember(RequestKey(*request), Answer::Refused, MAX_CLOCK_AGE);
         }
     }
 }

@@ -206,6 +206,19 @@ fn replica_that_is_not_in_sync_fires_but_a_reboot_does_not() {
 }
 
 #[test]
+fn unanswered_requests_fire_but_a_short_stall_does_not() {
+    let histories = [
+        ("an overload", "0+0x28 1+0x10 0+0x20", true),
+        ("a stall", "0+0x28 1 0+0x30", false),
+    ];
+    check(&histories.map(|(name, values, fires)| {
+        let series = r#"streams_problems{cause="unanswered"}"#;
+        let alert = fires.then_some("StreamlaneRequestsUnanswered");
+        case(name, [(series.into(), values.into())].into_iter(), alert)
+    }));
+}
+
+#[test]
 fn first_scrape_of_a_consumer_fires_for_dead_letters_but_not_for_a_trimmed_topic() {
     for (max_len, counter, alert) in [
         ("205", "streams_dead_total", Some("StreamlaneDeadLetters")),

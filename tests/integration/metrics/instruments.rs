@@ -553,13 +553,19 @@ fn requests(peaks: &mut Peaks) {
         |m| match m.body() {
             b"reject" => Err(Failure::reject("no funds")),
             b"park" => Err(LedgerDown).or_dead_letter(),
+            b"slow" => {
+                std::thread::sleep(2 * SECOND);
+                Ok(Record::new("T", ""))
+            }
             _ => Ok(Record::new("T", "")),
         }
     });
-    let _consumer = builder.start().unwrap();
+    let _consumer = builder.dead_letters_max_len(1).start().unwrap();
     for body in ["reject", "park"] {
         ask(body, WAIT_TIMEOUT).unwrap_err();
     }
+    let _ = ask("slow", SECOND);
+    ask("", WAIT_TIMEOUT).unwrap();
     peaks.observe(&streams.metrics());
 }
 

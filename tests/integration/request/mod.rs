@@ -3,6 +3,7 @@
 mod blocking;
 mod deadlines;
 mod faults;
+mod health;
 mod late_commits;
 mod outcomes;
 mod replies;
