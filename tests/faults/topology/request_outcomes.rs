@@ -146,7 +146,7 @@ fn outcomes_match_the_ledger_across_takeovers_crashes_and_a_failover() {
         let allowed = match outcome {
             Outcome::Applied => 1..=1,
             Outcome::NotApplied => 0..=0,
-            _ => 0..=1,
+            Outcome::Unknown => 0..=1,
         };
         assert!(
             allowed.contains(&executions),

@@ -81,15 +81,10 @@ fn retry_and_replay_after_the_deadline_do_not_run() {
                 let letter = wait_for_dead_letters(&streams, topic, 2)[0].id;
                 thread::sleep(2 * SECOND);
 
-                assert_eq!(
-                    dead_letter_admin(&streams, topic)
-                        .replay(&[letter])
-                        .unwrap()
-                        .replayed,
-                    1
-                );
-                let expired = || metric(&streams, "streams.requests.expired");
-                wait_until("the replay", || expired() == 1);
+                let summary = dead_letter_admin(&streams, topic)
+                    .replay(&[letter])
+                    .unwrap();
+                assert_eq!((summary.replayed, summary.expired), (0, 1));
                 assert_eq!(seen.all(), ["replayed", "retried"], "{kind:?}");
             });
         }
