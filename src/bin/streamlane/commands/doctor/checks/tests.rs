@@ -77,7 +77,10 @@ fn checks_persistence_settings() {
     }
 
     let without_config = facts(&[("aof_enabled", "0")], &[]);
-    assert_eq!(status(&persistence(&without_config), "persistence"), Warn);
+    assert_eq!(
+        status(&persistence(&without_config), "persistence"),
+        Unknown
+    );
     for field in [
         "rdb_last_bgsave_status",
         "aof_last_write_status",
