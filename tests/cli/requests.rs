@@ -91,6 +91,50 @@ fn each_failure_has_its_own_exit_status() {
 }
 
 #[test]
+fn transactional_request_is_safe_to_repeat_after_a_failure_or_timeout() {
+    let server = server();
+    let streams = seed_topic(&server, "t", 1, 0);
+    let engine = streams.consumer("t").name("c");
+    let engine = engine
+        .transactional_reply_handler(|m, _| respond(m).map(|_| 7))
+        .start()
+        .unwrap();
+
+    // The documented roles suffice for the cancellation.
+    let commands = [AclRole::Admin, AclRole::Publisher, AclRole::Requester].map(AclRole::commands);
+    let rules: Vec<_> = commands
+        .into_iter()
+        .flatten()
+        .map(|name| format!("+{name}"))
+        .collect();
+    query(
+        &server,
+        &format!("ACL SETUSER tool on >secret ~re:* {}", rules.join(" ")),
+    );
+    let url = format!("{}?user=tool&pass=secret", server.url());
+    let run = |message_type, timeout| {
+        let args = [
+            "request",
+            "t",
+            "x",
+            "--transactional",
+            "--type",
+            message_type,
+            "--timeout",
+            timeout,
+            "--url",
+            &url,
+        ];
+        CliOutput::of(&program(&args).output().unwrap())
+    };
+
+    assert_eq!(run("Echo", "30s").stdout(0), "7\n");
+    assert!(run("Fail", "30s").stderr(2).contains("is down"));
+    drop(engine);
+    assert!(run("Echo", "1s").stderr(2).contains("within 1000 ms"));
+}
+
+#[test]
 fn timeout_applies_before_and_after_the_command_name() {
     let server = server();
     let cases = [

@@ -241,7 +241,8 @@ pub(crate) struct Show {
 ///
 /// An expired request stays unreplayed, because a reply handler would skip it.
 /// The other dead letters are replayed, and the exit status is not 0. Before you
-/// pass --without-deadline, check that its caller has not sent it again.
+/// pass --without-deadline, check that its caller has not sent it again, or
+/// reported it as not executed.
 ///
 /// JSON output: one object with "replayed", "already_replayed", "malformed",
 /// "payload_missing", "expired", "not_found", "applied". A dry run has "count",
@@ -501,7 +502,8 @@ impl ReplayArgs {
 
         if self.without_deadline && preview.requests > 0 {
             sentences.push(format!(
-                "Reply handlers execute the {} request(s) among them, and no caller receives a reply.",
+                "Reply handlers execute the {} request(s) among them, also if they have already done so, and no \
+                 caller receives a reply.",
                 preview.requests
             ));
         }
@@ -593,7 +595,8 @@ impl Delete {
 /// Names the skipped requests and the remedy.
 fn describe_expired(count: u64) -> String {
     format!(
-        "{count} expired request(s); if their callers have not sent them again, pass --without-deadline to execute them"
+        "{count} expired request(s); if this consumer must still handle them, and their callers have neither sent them \
+         again nor reported them as not executed, pass --without-deadline, and not --to everyone"
     )
 }
 

@@ -27,7 +27,7 @@ use crate::{
 /// Without a reply, the reason is printed to standard error. The exit status is:
 ///
 ///   1  the topic does not exist
-///   2  the request was not stored, so it is safe to repeat
+///   2  the request has had no effect, so it is safe to repeat
 ///   4  the handler rejected the request
 ///   5  the handler failed, and may have executed a part of the request
 ///   6  no reply arrived in time, but the request may have been executed
@@ -52,6 +52,10 @@ pub(crate) struct Request {
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_timeout)]
     timeout: Duration,
 
+    /// Find out after a timeout or failure whether the request was executed; needs a transactional reply handler
+    #[arg(long)]
+    transactional: bool,
+
     /// Print the exact bytes of the reply's body, without a newline
     #[arg(long, conflicts_with = "json")]
     raw: bool,
@@ -63,7 +67,11 @@ pub(crate) struct Request {
 impl Request {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let streams = self.topic.open(global)?;
-        let requester = streams.requester(&self.topic.name)?;
+        let requester = if self.transactional {
+            streams.transactional_requester(&self.topic.name)?
+        } else {
+            streams.requester(&self.topic.name)?
+        };
 
         let max_bytes = streams.settings().max_message_bytes;
         let body = self.message.read_body(max_bytes, RAISE_LIMIT)?;
@@ -96,8 +104,8 @@ fn classify(e: streamlane::Error) -> CliError {
     let text = Escaped(&e).to_string();
     match e.kind() {
         ErrorKind::Rejected => CliError::Rejected(text),
-        ErrorKind::Handler => CliError::HandlerFailed(text),
         _ if e.outcome() == Outcome::NotApplied => CliError::from_argument(e),
+        ErrorKind::Handler => CliError::HandlerFailed(text),
         _ => CliError::NoReply(text),
     }
 }
