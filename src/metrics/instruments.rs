@@ -182,7 +182,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     ),
     Metric::new(
         Counter.named("streams.requests.expired", REQUESTS),
-        "Deliveries that a reply handler skipped because the caller had timed out. They also count as consumed.",
+        "Deliveries that a reply handler skipped because they could not be answered in time. They also count as consumed.",
         Consumer(|c| Some(c.replies?.expired)),
     ),
     Metric::new(

@@ -58,7 +58,10 @@ pub(crate) trait ReplyBackend: Send + Sync {
     }
 
     /// Reads the outstanding acknowledgements. Sends each reply without one again, and reports the result of that.
-    fn flush(&self, _: &mut dyn FnMut(RequestKey, Result<Sent>)) {}
+    /// Returns the number of the other replies.
+    fn flush(&self, _: &mut dyn FnMut(RequestKey, Result<Sent>)) -> usize {
+        0
+    }
 
     /// Like [`Self::send`], as the last effect of a message's transaction.
     fn add(
@@ -238,12 +241,14 @@ impl ReplyBackend for RedisBackend {
         is_written
     }
 
-    fn flush(&self, on_failure: &mut dyn FnMut(RequestKey, Result<Sent>)) {
+    fn flush(&self, on_failure: &mut dyn FnMut(RequestKey, Result<Sent>)) -> usize {
+        let mut stored = 0;
         // Other lanes can keep opening bursts.
         let count = self.bursts.lock().len();
         for mut burst in (0..count).map_while(|_| self.take_burst(true)) {
-            let time_left = burst.time_left;
+            let (time_left, written) = (burst.time_left, burst.len());
             let (connection, failed) = burst.finish();
+            stored += written - failed.len();
             if let Some(connection) = connection {
                 self.client.give_back(connection);
             }
@@ -259,6 +264,7 @@ impl ReplyBackend for RedisBackend {
             }
             self.bursts.lock().push(burst);
         }
+        stored
     }
 
     fn add(

@@ -44,6 +44,10 @@ impl Burst {
         self.connection.is_some()
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.requests.len()
+    }
+
     /// `connection` must lead to `server`.
     pub(super) fn open(&mut self, connection: Connection, server: Option<RunId>) {
         self.connection = Some(connection);

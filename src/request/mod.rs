@@ -21,6 +21,7 @@ mod link;
 mod outcome;
 mod pace;
 mod reader;
+mod replaced_handler;
 mod replier;
 mod reply;
 mod requester;
@@ -30,6 +31,7 @@ mod server_clock;
 pub(crate) use self::server_clock::TimeRange;
 pub(crate) use self::{
     backend::RedisBackend,
+    replaced_handler::check_replaced_handler,
     replier::{Replier, ReplierSlot},
 };
 #[cfg(feature = "testing")]

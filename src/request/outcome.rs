@@ -114,7 +114,7 @@ impl Canceller {
             CANCEL_REQUEST.begin(out, mode, 3, 3);
             resp::arg(out, &self.keys.stream(self.stream));
             resp::arg(out, &self.keys.epoch(self.stream));
-            resp::arg(out, &self.keys.cancellation(self.stream, call));
+            resp::arg(out, &self.keys.seal(self.stream, call));
             for number in [call, epoch, clock::ceil_ms(ttl)] {
                 resp::arg_number(out, number);
             }

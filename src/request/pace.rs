@@ -9,6 +9,10 @@ const WINDOW: usize = 16;
 /// This many of the longest are ignored.
 const OUTLIERS: usize = 2;
 
+/// Requests are skipped only for this many calls after one has missed its deadline. The usual call says little about a
+/// request of a quicker kind, so it counts only under overload.
+const CALLS_AFTER_MISS: u32 = 200;
+
 /// For the way of a reply to its caller, and the millisecond that a commit's fence rounds off.
 const REPLY_TIME: Duration = Duration::from_millis(2);
 /// Replies wait for further calls for up to this many times the duration of a commit, which limits its share of the time.
@@ -35,12 +39,24 @@ impl Durations {
 /// The recent durations of one consumer.
 #[derive(Default)]
 pub(super) struct Pace {
-    pub(super) calls: Durations,
+    calls: Durations,
+    /// The number of further calls for which the consumer counts as overloaded.
+    overloaded_for: u32,
     /// Empty for a plain handler.
     pub(super) commits: Durations,
 }
 
 impl Pace {
+    pub(super) fn record_call(&mut self, took: Duration) {
+        self.calls.record(took);
+        self.overloaded_for = self.overloaded_for.saturating_sub(1);
+    }
+
+    /// Records a request whose deadline has passed before its reply.
+    pub(super) fn record_miss(&mut self) {
+        self.overloaded_for = CALLS_AFTER_MISS;
+    }
+
     /// Returns the time that the next call needs to be confirmed.
     fn needed(&self) -> Duration {
         let work = self.calls.usual() + self.commits.usual();
@@ -50,14 +66,13 @@ impl Pace {
         work + work / 4 + REPLY_TIME
     }
 
-    /// Returns whether a request must start however slow the recent calls were. Its call then corrects the estimate.
-    pub(super) fn is_fresh(left: Duration, timeout: Duration) -> bool {
-        left >= timeout / 2
-    }
-
-    /// Returns whether a request that is not fresh should start. Some time is left for others to share its commit.
-    pub(super) fn may_start(&self, left: Duration) -> bool {
-        left >= self.needed() + self.commits.usual() * (MAX_WAIT_IN_COMMITS / 2)
+    /// Returns whether a request should start. Some time is left for others to share its commit.
+    ///
+    /// One that has half of its timeout starts however slow the recent calls were. Its call then corrects the estimate.
+    pub(super) fn may_start(&self, left: Duration, timeout: Duration) -> bool {
+        self.overloaded_for == 0
+            || left >= timeout / 2
+            || left >= self.needed() + self.commits.usual() * (MAX_WAIT_IN_COMMITS / 2)
     }
 
     /// Returns whether a transaction must commit before the next call. Its first deadline is in `left`, and its first reply
@@ -75,7 +90,8 @@ mod tests {
     fn pace(calls_us: &[u64], commit_us: u64) -> Pace {
         let mut pace = Pace::default();
         for us in calls_us {
-            pace.calls.record(Duration::from_micros(*us));
+            pace.record_call(Duration::from_micros(*us));
+            pace.record_miss();
             pace.commits.record(Duration::from_micros(commit_us));
         }
         pace
@@ -92,15 +108,26 @@ mod tests {
             (&[2000; 16], 400, 7, true),
             (&[2000, 2000, 900_000, 900_000], 0, 5, true),
             (&[900_000; 3], 0, 1000, false),
+            (&[9_000_000; 3], 0, 2500, true),
             (&recovered, 0, 5, true),
         ] {
             let left = Duration::from_millis(left_ms);
             assert_eq!(
-                pace(calls_us, commit_us).may_start(left),
+                pace(calls_us, commit_us).may_start(left, Duration::from_secs(5)),
                 starts,
                 "{calls_us:?} {commit_us} {left_ms}"
             );
         }
+    }
+
+    #[test]
+    fn requests_are_skipped_only_for_a_while_after_a_miss() {
+        let mut pace = pace(&[2000; 16], 0);
+        for _ in 0..CALLS_AFTER_MISS {
+            assert!(!pace.may_start(REPLY_TIME, Duration::MAX));
+            pace.record_call(REPLY_TIME);
+        }
+        assert!(pace.may_start(REPLY_TIME, Duration::MAX));
     }
 
     #[test]

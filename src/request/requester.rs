@@ -177,7 +177,9 @@ impl Requester {
             Err(e) if e.outcome() == Outcome::NotApplied => return Err(e),
             // The request may be stored, and a reply would show that.
             Err(e) => {
-                self.0.inbox.suspect_stall();
+                self.0
+                    .inbox
+                    .suspect_stall(deadline.timeout().saturating_sub(deadline.remaining()));
                 Some(e)
             }
         };

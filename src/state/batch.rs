@@ -327,7 +327,12 @@ impl BatchTransaction {
 
     pub(crate) fn add_reply(&mut self, reply: PendingReply) -> Result<()> {
         self.check_slot(&reply.stream)?;
-        self.current.replies.push(reply);
+        let is_same = |earlier: &PendingReply| earlier.seal_key == reply.seal_key;
+        if reply.seal_key.is_some() && self.completed.replies.iter().any(is_same) {
+            self.complete(None); // The fence finds only the copies of earlier commits.
+        } else {
+            self.current.replies.push(reply);
+        }
         Ok(())
     }
 

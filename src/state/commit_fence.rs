@@ -1,6 +1,6 @@
-//! Makes Redis refuse a commit after the deadline of one of its requests, or after their callers have cancelled one.
+//! Makes Redis refuse a commit after the deadline of one of its requests, or after one of them was cancelled or committed.
 //!
-//! The commit watches a key that expires at the first deadline, and the keys that cancellations create. Redis checks
+//! The commit watches a key that expires at the first deadline, and the seals of the fenced requests. Redis checks
 //! them during `EXEC`, so no pause of the client, the network or the server can let a late commit through.
 
 use super::{
@@ -11,7 +11,7 @@ use super::{
 
 /// The fence of one commit.
 pub(crate) struct CommitFence {
-    /// Reads the expiring key, and then the cancellations.
+    /// Reads the expiring key, and then the seals.
     read: Command,
     /// The request with the first deadline, and then the fenced ones.
     requests: Vec<CommitTerms>,
@@ -24,7 +24,7 @@ impl CommitFence {
         let mut requests = vec![terms.min_by_key(|terms| terms.deadline_us)?];
         let mut read = Command::new("MGET").key(key);
         for reply in replies {
-            if let Some(key) = &reply.cancellation_key {
+            if let Some(key) = &reply.seal_key {
                 read = read.key(key);
                 requests.push(reply.terms);
             }

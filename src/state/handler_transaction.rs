@@ -37,6 +37,11 @@ pub(crate) trait TransactionBackend {
         Ok(())
     }
 
+    /// Commits the earlier messages if they have replies.
+    fn commit_replies(&mut self) -> Result<()> {
+        Ok(())
+    }
+
     /// Discards the effects of the current message so far. Its reads remain conditions of the commit.
     fn discard_writes(&mut self) -> Result<()>;
 }

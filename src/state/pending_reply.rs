@@ -13,6 +13,9 @@ scripts! {
 const PARTLY_APPLIED: &[u8] =
     b"Redis rejected a command of the request and applied its other effects; check the consumer's status";
 
+/// The seal of a commit outlives the deadline by this time, in case the clock steps back.
+const SEAL_MARGIN_MS: u64 = 5000;
+
 /// A reply that must not confirm a message whose commands Redis has rejected.
 pub(crate) struct PendingReply {
     /// The request. Set when it is completed.
@@ -23,7 +26,7 @@ pub(crate) struct PendingReply {
     pub(super) terms: CommitTerms,
     /// Set for a fenced request.
     epoch_key: Option<Vec<u8>>,
-    pub(super) cancellation_key: Option<Vec<u8>>,
+    pub(super) seal_key: Option<Vec<u8>>,
 }
 
 /// Until when a request may commit.
@@ -50,7 +53,7 @@ impl PendingReply {
             call: reply.call,
             terms,
             epoch_key: reply.is_fenced.then(|| keys.epoch(to)),
-            cancellation_key: reply.is_fenced.then(|| keys.cancellation(to, reply.call)),
+            seal_key: reply.is_fenced.then(|| keys.seal(to, reply.call)),
         }
     }
 
@@ -60,6 +63,15 @@ impl PendingReply {
 
     pub(super) fn size(&self) -> usize {
         ADD_REPLY.text.len() + self.append.args().map(<[u8]>::len).sum::<usize>()
+    }
+
+    /// Builds the command that seals a fenced request. A resend can store a request twice.
+    pub(crate) fn seal(&self) -> Option<Command> {
+        let set = Command::new("SET").key(self.seal_key.as_ref()?).arg("");
+        Some(
+            set.arg("PXAT")
+                .arg(self.terms.deadline_us / 1000 + SEAL_MARGIN_MS),
+        )
     }
 
     /// Returns the command for a transaction in which no command of a message can fail.

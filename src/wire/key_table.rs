@@ -144,8 +144,8 @@ key_table! {
          message is due soon.";
     Replies: "rp:{T}:ID", "any", Expires, Topic,
         "If `ID` is the random name of a requester, the stream of its replies. The requester creates, renews and trims \
-         it, and reply handlers append to it. Expires 30 s after the last renewal. The other keys are those of fenced \
-         requests, of which only `served` is persistent.";
+         it, and reply handlers append to it. Expires 30 s after the last renewal. The other keys are those of \
+         transactional reply handlers and requesters, of which only `served` is persistent.";
     KeyedState: "kv:{STATE}:ID", "string", Persistent, User,
         "A value of the `KeyedState` named `STATE`, as JSON. `ID` is usually a message's key. \
          Written by transactional handlers. Expires if the state has a `ttl`.";

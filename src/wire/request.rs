@@ -66,12 +66,13 @@ impl ReplyKeys {
         self.of_requester(name, b":epoch")
     }
 
-    /// Exists after the caller has cancelled a fenced request.
-    pub(crate) fn cancellation(&self, name: ReplyStreamName, call: u64) -> Vec<u8> {
+    /// Exists once a fenced request is committed or cancelled, and then keeps every copy of it from committing.
+    pub(crate) fn seal(&self, name: ReplyStreamName, call: u64) -> Vec<u8> {
         self.of_requester(name, format!(":{call}").as_bytes())
     }
 
-    /// Exists once a transactional reply handler has served the topic.
+    /// The hash of the consumers that have served the topic with a transactional reply handler. A transactional requester
+    /// adds the empty field.
     pub(crate) fn served(&self) -> String {
         format!("{}served", self.0)
     }

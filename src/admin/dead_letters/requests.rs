@@ -50,7 +50,8 @@ impl DeadLetters {
     /// `streamlane-request`. By default, a replay skips the [expired](DeadLetter::is_expired_request) ones.
     ///
     /// A reply handler then executes each of them, and no caller receives the reply. **The caller has had a failure or a
-    /// timeout, and may already have sent the request again.**
+    /// timeout, and may have sent the request again, or reported it as not executed.** A replay to all consumers also
+    /// reaches those that have already executed it.
     pub fn without_deadline(mut self) -> Self {
         self.removes_deadlines = true;
         self

@@ -244,7 +244,7 @@ impl MarkStore {
         let env = control.env();
         let served = control.resources().replier().map(|_| {
             let key = env.key_names.replies(&env.topic).served();
-            Command::new("SET").key(key).arg("")
+            Command::new("HSET").key(key).arg(&*env.name).arg("")
         });
         let commands: Vec<_> = served.into_iter().chain([self.clear_command()]).collect();
         self.write(mark, &commands)?;
@@ -427,8 +427,9 @@ impl MarkStore {
         conditions: Vec<Condition>,
     ) -> Result<Result<Option<Reply>>> {
         let replies = self.transaction()?.take_replies();
+        let seals: Vec<_> = replies.iter().filter_map(PendingReply::seal).collect();
         let appends = replies.into_iter().map(PendingReply::into_append).collect();
-        match self.execute(mark, conditions, &[], appends) {
+        match self.execute(mark, conditions, &seals, appends) {
             Ok(BatchResult::Conflict) => Ok(self.check().map(|()| None)),
             Ok(_) => Ok(self
                 .finish(&Reply::Nil, Vec::new())
@@ -457,7 +458,10 @@ impl MarkStore {
             .chain(withheld.iter().map(|reply| reply.in_commit(&self.key)))
             .collect();
 
-        let mut result = self.execute(mark, conditions, &[detect], after);
+        let seals = withheld.iter().filter_map(PendingReply::seal);
+        let before: Vec<_> = seals.chain([detect]).collect();
+
+        let mut result = self.execute(mark, conditions, &before, after);
         if !withheld.is_empty()
             && let Ok(BatchResult::Committed(replies) | BatchResult::PartlyFailed(replies, ..)) =
                 &mut result

@@ -591,6 +591,10 @@ impl TransactionBackend for Attempt<'_> {
         Ok(())
     }
 
+    fn commit_replies(&mut self) -> Result<()> {
+        self.replies.map_or(Ok(()), |_| self.commit())
+    }
+
     fn discard_writes(&mut self) -> Result<()> {
         self.with_transaction(|t| {
             t.complete(None);

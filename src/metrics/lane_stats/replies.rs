@@ -13,6 +13,8 @@ pub(crate) struct ReplyCounts {
     /// Requests that were answered, or have failed, after it.
     pub(crate) late: AtomicU64,
     pub(crate) expired: AtomicU64,
+    /// Skipped requests that do not count towards health, because lag shows a consumer that is so far behind.
+    pub(crate) long_expired: AtomicU64,
     pub(crate) unsent: AtomicU64,
     /// Failed requests that have no dead letter.
     pub(crate) dropped: AtomicU64,
@@ -42,7 +44,7 @@ impl ReplyCounts {
         ReplySnapshot {
             answered: self.answered.load(Relaxed),
             late: self.late.load(Relaxed),
-            expired: self.expired.load(Relaxed),
+            expired: self.expired.load(Relaxed) + self.long_expired.load(Relaxed),
             unsent: self.unsent.load(Relaxed),
             dropped: self.dropped.load(Relaxed),
         }

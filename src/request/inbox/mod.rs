@@ -26,6 +26,9 @@ use crate::{
 /// After this time without a renewal, a request waits for one. A read and a wait can each delay it for a few seconds.
 const MAX_RENEWAL_AGE: Duration = Duration::from_secs(5);
 
+/// A shorter stall holds back no request. Finding its end can take a second, while a read blocks the connection.
+const MIN_STALL: Duration = Duration::from_millis(100);
+
 /// The backoff between failed connections.
 pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(5);
 pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(250);
@@ -67,6 +70,10 @@ struct State<L> {
     /// Set when a wait for durability may have failed, until one succeeds. A new request would then be executed, but could
     /// not be confirmed.
     is_stalled: bool,
+    /// Since when publishes have not been confirmed, on the boot clock.
+    suspect_us: Option<u64>,
+    /// Whether a reply counted only after a wait, at the last step.
+    needs_wait: bool,
     /// The last failure of the connection, until the next renewal.
     error: Option<Error>,
 }
@@ -101,6 +108,8 @@ impl<L: Link> Inbox<L> {
                 clock: None,
                 epoch: None,
                 is_stalled: false,
+                suspect_us: None,
+                needs_wait: false,
                 error: None,
             }),
         }
@@ -111,10 +120,18 @@ impl<L: Link> Inbox<L> {
         Call { inbox: self, id }
     }
 
-    /// Holds back new requests until a wait succeeds, if they need one.
+    /// Records a publish that was not confirmed in the time that it has `waited`. If that continues, new requests are held
+    /// back until a wait succeeds.
     #[cold]
-    pub(super) fn suspect_stall(&self) {
-        self.state.lock().is_stalled = true;
+    pub(super) fn suspect_stall(&self, waited: Duration) {
+        let mut state = self.state.lock();
+        if state.needs_wait {
+            let now_us = clock::boot_us();
+            let since_us = *state
+                .suspect_us
+                .get_or_insert(now_us.saturating_sub(waited.as_micros() as u64));
+            state.is_stalled |= Duration::from_micros(now_us - since_us) >= MIN_STALL;
+        }
     }
 
     /// The work of the background thread.
@@ -179,6 +196,7 @@ impl<L: Link> Inbox<L> {
 
         state = self.state.lock();
         let result = exchanged.and_then(|()| link.dispatch(&mut Dispatch(&mut state, wake)));
+        state.needs_wait = link.needs_wait();
         let result = result.map_err(|e| {
             let (e, is_connecting) = link.explain(e);
             state.calls.discard_unconfirmed();
@@ -270,6 +288,7 @@ impl<L> Events for Dispatch<'_, L> {
 
     fn on_confirmation(&mut self) {
         self.0.calls.confirm(self.1);
+        self.0.suspect_us = None;
         self.0.end_stall(self.1);
     }
 }

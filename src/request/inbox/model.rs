@@ -154,9 +154,7 @@ fn run(actors: &'static [Actor], server: fn() -> Server, is_stalled: bool) {
         let server = server();
         let (stream, has_replica) = (Arc::clone(&server.stream), server.has_replica);
         let inbox = Arc::new(Inbox::new(server, false));
-        if is_stalled {
-            inbox.suspect_stall();
-        }
+        inbox.state.lock().is_stalled = is_stalled;
 
         let spawn = |&actor| {
             let (inbox, stream) = (Arc::clone(&inbox), Arc::clone(&stream));

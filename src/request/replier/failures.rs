@@ -15,11 +15,11 @@ use crate::{
 pub(crate) struct Failures<'a>(pub(super) &'a Replier);
 
 impl Failures<'_> {
-    /// Returns `true` if `message` is a request whose deadline passes within `delay`.
+    /// Returns `true` if `message` is a request that would be skipped after `delay`.
     #[cold]
     pub(crate) fn expires_within(&self, message: &Message<'_>, delay: Duration) -> bool {
         let found = self.estimate_time_left(message, delay);
-        found.is_some_and(|(_, time_left)| time_left <= delay)
+        found.is_some_and(|(request, left)| !self.0.may_start(&request, left.saturating_sub(delay)))
     }
 
     /// Sends a failure that is not retried to the caller, if `message` is a request that has not expired.

@@ -37,6 +37,9 @@ const MAX_CLOCK_AGE_TO_EXPIRE: Duration = Duration::from_millis(100);
 /// Exceeds the time by which a new reading of the clock can postpone an expiry.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(20);
 
+/// A request that expired this long ago belongs to a backlog, and says nothing about the current callers.
+const OLD_AFTER_MS: u64 = 60_000;
+
 const NEEDS_TRANSACTION: &str =
     "the request needs a transactional reply handler, and has reached a plain one";
 
@@ -109,7 +112,7 @@ impl Replier {
         }
 
         let server = *self.server.lock();
-        let (result, took) = self.time_call(message.id(), || {
+        let (result, took) = self.time_call(message.id(), time_left, || {
             if request.is_fenced {
                 return Ok((ReplyStatus::Failed, reason_record(NEEDS_TRANSACTION.into())));
             }
@@ -202,17 +205,26 @@ impl Replier {
         message: &Message<'_>,
         request: &RequestHeader,
     ) -> HandlerResult<Option<Duration>> {
+        let mut left = None;
         for max_age in [MAX_CLOCK_AGE, MAX_CLOCK_AGE_TO_EXPIRE] {
             let now = self.backend.now(message.id(), max_age);
-            let now = now.map_err(Failure::of_library)?;
-            if let Some(left) = now.time_left(request, first_id(message, request))
-                && (Pace::is_fresh(left, Duration::from_micros(request.timeout_us))
-                    || self.pace.lock().may_start(left))
-            {
-                return Ok(Some(left));
+            left = now
+                .map_err(Failure::of_library)?
+                .time_left(request, first_id(message, request));
+            if left.is_some_and(|left| self.may_start(request, left)) {
+                return Ok(left);
             }
         }
+
+        if left.is_none() {
+            self.pace.lock().record_miss();
+        }
         Ok(None)
+    }
+
+    fn may_start(&self, request: &RequestHeader, left: Duration) -> bool {
+        let timeout = Duration::from_micros(request.timeout_us);
+        !left.is_zero() && self.pace.lock().may_start(left, timeout)
     }
 
     /// Returns the time that a request has left on the last reading of the clock. Does not block after
@@ -223,7 +235,12 @@ impl Replier {
     }
 
     /// Runs a call of the handler, and returns its duration too.
-    fn time_call<T>(&self, id: StreamId, call: impl FnOnce() -> T) -> (T, Duration) {
+    fn time_call<T>(
+        &self,
+        id: StreamId,
+        time_left: Duration,
+        call: impl FnOnce() -> T,
+    ) -> (T, Duration) {
         // The test consumer's clock stands still, so that its results do not depend on the machine.
         let now_us = || {
             self.backend
@@ -233,7 +250,12 @@ impl Replier {
         let started_us = now_us();
         let result = call();
         let took = Duration::from_micros(now_us().saturating_sub(started_us));
-        self.pace.lock().calls.record(took);
+
+        let mut pace = self.pace.lock();
+        pace.record_call(took);
+        if took >= time_left {
+            pace.record_miss();
+        }
         (result, took)
     }
 
@@ -258,7 +280,22 @@ impl Replier {
     #[cold]
     #[expect(clippy::unnecessary_wraps, reason = "the result of the skipped call")]
     fn skip(&self, message: &Message<'_>) -> HandlerResult {
-        self.counts().expired.fetch_add(1, Relaxed);
+        let now_ms = self
+            .backend
+            .now(message.id(), Duration::MAX)
+            .map_or(0, |now| now.latest_us / 1000);
+        let request = find_request(message).ok().flatten();
+        let timeout_ms = request.map_or(0, |request| request.timeout_us / 1000);
+        let is_old =
+            now_ms.saturating_sub(message.id().ms()) > timeout_ms.saturating_add(OLD_AFTER_MS);
+        let counts = self.counts();
+        let counter = if is_old {
+            &counts.long_expired
+        } else {
+            &counts.expired
+        };
+        counter.fetch_add(1, Relaxed);
+
         self.backend.on_expired(message.id());
         log::warn_throttled!(
             self.expiry_log.lock(),

@@ -46,9 +46,7 @@ impl Sending<'_> {
             .0
             .backend
             .write(request.stream, reply, key, server, time_left);
-        if is_written {
-            self.0.counts().answered.fetch_add(1, Relaxed);
-        } else {
+        if !is_written {
             self.0.answers.lock().remove(key);
         }
         is_written
@@ -56,8 +54,10 @@ impl Sending<'_> {
 
     /// Reads the acknowledgements that [`Self::write`] has left. Blocks for a round trip if there are any.
     pub(super) fn flush(&self) {
-        self.0.backend.flush(&mut |key, sent| {
+        let answered = &self.0.counts().answered;
+        let stored = self.0.backend.flush(&mut |key, sent| {
             let Err(e) = self.check_server(sent) else {
+                answered.fetch_add(1, Relaxed);
                 return;
             };
             if e.outcome() == Outcome::NotApplied {
@@ -65,6 +65,7 @@ impl Sending<'_> {
             }
             self.report_unsent(&e);
         });
+        answered.fetch_add(stored as u64, Relaxed);
     }
 
     /// Sends `reply`, and remembers it if the caller may receive it. Returns `false` if the request must run again,

@@ -26,16 +26,18 @@ impl Transactional<'_> {
         handle: impl FnOnce(&mut HandlerTransaction<'_>) -> HandlerResult<Record<'r>>,
     ) -> HandlerResult {
         let Some(request) = find_request(message)? else {
+            // Nothing shows how long this call takes.
+            transaction.backend().commit_replies()?;
             message.set_time_left(None);
             return handle(transaction).map(drop);
         };
-        if self.0.admit(message, &request)? == ControlFlow::Break(()) {
+        let ControlFlow::Continue(time_left) = self.0.admit(message, &request)? else {
             return Ok(());
-        }
+        };
 
         let (result, _) = self
             .0
-            .time_call(message.id(), || to_reply(handle(transaction)));
+            .time_call(message.id(), time_left, || to_reply(handle(transaction)));
         let (status, record) = result?;
 
         // The fence would refuse a late request too, but together with the other messages of its transaction.
@@ -85,6 +87,7 @@ impl Transactional<'_> {
     /// client's reading of the clock can lag.
     pub(crate) fn on_refused_commit(&self, requests: &[u64]) {
         for request in requests {
+            self.0.pace.lock().record_miss();
             self.0
                 .sending()
                 .remember(RequestKey(*request), Answer::Refused, MAX_CLOCK_AGE);

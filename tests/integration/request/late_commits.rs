@@ -95,14 +95,24 @@ fn request_is_skipped_only_if_it_has_waited_and_the_usual_call_would_be_late() {
                     ask(requester, "800").unwrap();
                 }
 
+                // Before a request has missed its deadline, nothing shows an overload.
+                thread::scope(|s| {
+                    s.spawn(|| ask(requester, "2000").unwrap());
+                    seen.wait_for(4);
+                    ask_within(requester, "quick", ms(2950)).unwrap();
+                });
+                ask_within(requester, "800", ms(700)).unwrap_err();
+                ask(requester, "").unwrap();
+                let earlier = seen.len();
+
                 // Each of the two waits for more than half of its timeout.
                 thread::scope(|s| {
                     s.spawn(|| ask(requester, "4500").unwrap());
-                    seen.wait_for(4);
+                    seen.wait_for(earlier + 1);
                     s.spawn(|| ask_within(requester, "hopeless", ms(5000)).unwrap_err());
-                    ask_within(requester, "in time", ms(8500)).unwrap();
+                    ask_within(requester, "in time", ms(8900)).unwrap();
                 });
-                assert_eq!(seen.all()[4..], ["in time"], "{kind:?}");
+                assert_eq!(seen.all()[earlier + 1..], ["in time"], "{kind:?}");
                 assert!(metric(&streams, "streams.requests.expired") >= 1);
 
                 wait_until("a fresh request to run", || {
@@ -110,6 +120,27 @@ fn request_is_skipped_only_if_it_has_waited_and_the_usual_call_would_be_late() {
                 });
             });
         }
+    });
+}
+
+#[test]
+fn reply_is_committed_before_the_call_for_an_ordinary_message() {
+    let server = server();
+    let (streams, gate) = (open(&server.url(), "t", 1), HandlerGate::default());
+    let requester = streams.requester("t").unwrap();
+    thread::scope(|s| {
+        let call = s.spawn(|| ask(&requester, "request"));
+        wait_until("the request", || stream_len(&server, "t", 0) == 1);
+        publish_to(&streams, "t", 0, &["ordinary"]);
+
+        let entry = gate.clone();
+        let engine = ledger_engine(&streams, move |m| {
+            m.time_left().map_or_else(|| entry.enter(m), |_| Ok(()))
+        });
+        let _engine = engine.start().unwrap();
+        call.join().unwrap().unwrap();
+        gate.open();
+        wait_until("both", || ledger(&server) == ["request", "ordinary"]);
     });
 }
 

@@ -1,6 +1,7 @@
 //! Requests and their replies. The helpers run one handler as each kind of consumer.
 
 mod blocking;
+mod bursts;
 mod deadlines;
 mod faults;
 mod health;

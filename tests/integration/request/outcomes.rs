@@ -70,9 +70,101 @@ fn failed_request_does_not_commit_when_it_is_repeated_before_its_deadline() {
     let engine = ledger_engine(&streams, |_| Ok(())).name("other");
     let _engine = engine.start().unwrap();
     ask(&requester, "last").unwrap();
-    let mut executed = ledger(&server);
-    executed.retain(|body| body != "first");
-    assert_eq!(executed, ["last"]);
+    assert_eq!(ledger(&server), ["first", "last"]);
+}
+
+#[test]
+fn only_the_first_copy_of_a_request_counts() {
+    let server = server();
+    let streams = open(&server.url(), "t", 1);
+    let requester = &without_engine(&streams);
+    let copy_last = || {
+        let (_, fields) = entries(&server, "t", 0).pop().unwrap();
+        let key = stream_key("t", 0);
+        let args = ["XADD", &key, "*"]
+            .into_iter()
+            .chain(fields.iter().map(String::as_str));
+        run_command(&server, &args.collect::<Vec<_>>());
+    };
+
+    let is_accepting = Switch::default();
+    let accepts = is_accepting.clone();
+    let engine = ledger_engine(&streams, move |m| match m.body() {
+        b"rejected" if !accepts.is_on() => Err(Failure::reject("no")),
+        _ => Ok(()),
+    });
+    let _engine = thread::scope(|s| {
+        let call = s.spawn(|| ask(requester, "same commit"));
+        wait_until("the request", || stream_len(&server, "t", 0) == 2);
+        copy_last();
+        let engine = engine.start().unwrap();
+        call.join().unwrap().unwrap();
+        engine
+    });
+
+    ask(requester, "later commit").unwrap();
+    copy_last();
+    assert_fails(
+        ask(requester, "rejected"),
+        ErrorKind::Rejected,
+        Outcome::NotApplied,
+    );
+    is_accepting.turn_on();
+    copy_last();
+
+    ask(requester, "last").unwrap();
+    assert_eq!(
+        ledger(&server),
+        ["first", "same commit", "later commit", "last"]
+    );
+}
+
+#[test]
+fn consumer_does_not_continue_without_a_reply_handler_after_fenced_requests() {
+    for (is_fenced, is_transactional) in
+        [(true, true), (true, false), (false, true), (false, false)]
+    {
+        let server = server();
+        let (streams, seen) = (open(&server.url(), "t", 1), Seen::default());
+        let requester = if is_fenced {
+            streams.transactional_requester("t")
+        } else {
+            streams.requester("t")
+        };
+        let requester = requester.unwrap();
+        let engine = ledger_engine(&streams, |_| Ok(())).start().unwrap();
+        ask(&requester, "first").unwrap();
+        engine.drain(WAIT_TIMEOUT).unwrap();
+        drop(engine);
+        publish_to(&streams, "t", 0, &["next"]);
+
+        let (builder, record) = (streams.consumer("t").name("c"), echo(&seen));
+        let builder = if is_transactional {
+            builder.transactional_handler(move |m, _| record(m).map(drop))
+        } else {
+            recording(builder, &seen)
+        };
+        let successor = builder.start().unwrap();
+        if is_fenced {
+            wait_until("the refusal", || {
+                successor
+                    .partitions()
+                    .iter()
+                    .any(|p| p.reason.contains("HDEL"))
+            });
+            assert!(seen.all().is_empty());
+            run_command(&server, &["HDEL", "re:rp:{t}:served", "c"]);
+        }
+        assert_eq!(seen.wait_for(1), ["next"]);
+
+        let later = streams.transactional_requester("t").unwrap();
+        assert_fails(
+            ask_within(&later, "x", ms(200)),
+            ErrorKind::Timeout,
+            Outcome::NotApplied,
+        );
+        assert_eq!(stream_len(&server, "t", 0), 2);
+    }
 }
 
 #[test]
