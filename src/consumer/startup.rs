@@ -30,7 +30,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     message::SourceId,
     net::{Connection, commands::Pipeline},
-    request::RedisBackend,
+    request::{RedisBackend, check_replaced_handler},
     services::{ConsumerEnv, Context, instance_name},
     topic::{
         ClientRole, CommitMode, Pauses, Topic, count_streams, ensure_topic, has_more_streams,
@@ -169,6 +169,9 @@ fn join(
         }
         if let Some(scope) = &hooks.transactions {
             scope.check_source()?;
+            if hooks.replier.is_none() {
+                check_replaced_handler(env, c)?;
+            }
         }
 
         let JoinedTopic {

@@ -11,8 +11,7 @@ use crate::{
     state::{Command, Reply},
 };
 
-/// Call for a consumer without a reply handler whose partition has had a transactional one. Blocks for up to two round
-/// trips.
+/// Call for a consumer without a reply handler that is or has been transactional. Blocks for up to two round trips.
 pub(crate) fn check_replaced_handler(env: &ConsumerEnv, c: &mut Connection) -> Result<()> {
     let key = env.key_names.replies(&env.topic).served();
     let deadline = Deadline::after(env.timeout);

@@ -138,23 +138,30 @@ fn consumer_does_not_continue_without_a_reply_handler_after_fenced_requests() {
         drop(engine);
         publish_to(&streams, "t", 0, &["next"]);
 
-        let (builder, record) = (streams.consumer("t").name("c"), echo(&seen));
-        let builder = if is_transactional {
-            builder.transactional_handler(move |m, _| record(m).map(drop))
-        } else {
-            recording(builder, &seen)
+        let start = || {
+            let (builder, record) = (streams.consumer("t").name("c"), echo(&seen));
+            if is_transactional {
+                builder
+                    .transactional_handler(move |m, _| record(m).map(drop))
+                    .start()
+            } else {
+                recording(builder, &seen).start()
+            }
         };
-        let successor = builder.start().unwrap();
         if is_fenced {
-            wait_until("the refusal", || {
-                successor
-                    .partitions()
-                    .iter()
-                    .any(|p| p.reason.contains("HDEL"))
-            });
+            match start() {
+                Err(e) => case::assert_contains(&e.to_string(), &["HDEL"]),
+                Ok(refused) => wait_until("the refusal", || {
+                    refused
+                        .partitions()
+                        .iter()
+                        .any(|p| p.reason.contains("HDEL"))
+                }),
+            }
             assert!(seen.all().is_empty());
             run_command(&server, &["HDEL", "re:rp:{t}:served", "c"]);
         }
+        let _successor = start().unwrap();
         assert_eq!(seen.wait_for(1), ["next"]);
 
         let later = streams.transactional_requester("t").unwrap();
