@@ -19,7 +19,7 @@ fn no_reply_waits_for_a_later_call_or_is_lost_with_its_connection() {
             let is_reply = is_command(args, "XADD") && has_arg(args, "\"b\"");
             (is_reply && std::mem::take(&mut is_armed)).then(|| match fault {
                 "close" => StubResponse::Close,
-                _ => StubResponse::Reply(testing::Reply::Error("LOADING the dataset".into())),
+                _ => StubResponse::Reply(testing::Reply::Error("NOREPLICAS for now".into())),
             })
         });
         let requester = &open(&server.url(), "t", 1).requester("t").unwrap();
