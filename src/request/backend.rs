@@ -17,6 +17,9 @@ use crate::{
     wire::{ReplyEntry, ReplyKeys, ReplyStreamName, StreamId, resp},
 };
 
+/// Further ones are allocated when more lanes than this write replies at the same moment.
+const RESERVED_BURSTS: usize = 4;
+
 /// The result of [`ReplyBackend::send`].
 pub(crate) enum Sent {
     Stored,
@@ -109,7 +112,7 @@ impl RedisBackend {
                 Vec::new(),
             ),
             keys,
-            bursts: Mutex::default(),
+            bursts: Mutex::new((0..RESERVED_BURSTS).map(|_| Box::default()).collect()),
             clock: Mutex::default(),
         };
 

@@ -17,7 +17,6 @@ pub(super) const MAX_PAUSE: Duration = Duration::from_millis(1);
 /// Keeps the replies and their acknowledgements within the buffers of a socket.
 const MAX_BYTES: usize = 64 * 1024;
 
-#[derive(Default)]
 pub(super) struct Burst {
     /// `None` while no acknowledgement is outstanding.
     connection: Option<Connection>,
@@ -37,6 +36,20 @@ pub(super) struct Unacknowledged<'a> {
     pub(super) command: &'a [u8],
     pub(super) server: Option<RunId>,
     pub(super) may_be_stored: bool,
+}
+
+impl Default for Burst {
+    /// Reserves room for a usual batch, because the first one can come at any time.
+    fn default() -> Self {
+        Self {
+            connection: None,
+            server: None,
+            commands: Vec::with_capacity(MAX_BYTES / 4),
+            requests: Vec::with_capacity(100),
+            written_us: 0,
+            time_left: Duration::ZERO,
+        }
+    }
 }
 
 impl Burst {
