@@ -13,9 +13,9 @@ const OUTLIERS: usize = 2;
 /// request of a quicker kind, so it counts only under overload.
 const CALLS_AFTER_MISS: u32 = 200;
 
-/// For the way of a reply to its caller, and the millisecond that a commit's fence rounds off.
+/// Covers the delivery of a reply, and the rounding of a commit's deadline to a millisecond.
 const REPLY_TIME: Duration = Duration::from_millis(2);
-/// Replies wait for further calls for up to this many times the duration of a commit, which limits its share of the time.
+/// A transaction with replies stays open for at most this multiple of a commit's duration.
 const MAX_WAIT_IN_COMMITS: u32 = 10;
 
 #[derive(Default)]

@@ -28,8 +28,9 @@ const MAX_TIMEOUT: Duration = Duration::from_hours(1);
 /// Publishes requests to one topic, and waits for their replies. See [requests](crate::guide::work_queues#requests).
 ///
 /// Created by [`Streams::requester`](crate::Streams::requester) or
-/// [`Streams::transactional_requester`](crate::Streams::transactional_requester). Create it once and share it between threads. Cloning is
-/// cheap. A requester and its clones have one reply stream, one connection that reads it, and one background thread.
+/// [`Streams::transactional_requester`](crate::Streams::transactional_requester). Create it once and share it between
+/// threads. Cloning is cheap. A requester and its clones have one reply stream, one connection that reads it, and one
+/// background thread. A transactional requester also has a connection for each concurrent cancellation, and at least one.
 /// Dropping the last clone releases them.
 ///
 /// ```no_run

@@ -103,8 +103,12 @@ impl ConsumerBuilder {
     /// Like [`transactional_handler`](Self::transactional_handler), but commits the returned value as the JSON reply,
     /// together with the other effects.
     ///
-    /// A request then takes effect at most once, and **never after its deadline**. Its caller receives the reply only when the commit is as durable as
-    /// a message of the topic. A [rejection](crate::Failure::reject) discards the effects of the call, and is committed
+    /// Each stored request then takes effect at most once, and **never after its deadline**. A resend can store a request
+    /// twice, and both copies count unless they come from a
+    /// [transactional requester](crate::Streams::transactional_requester).
+    ///
+    /// The caller receives the reply only when the commit is as durable as a message of the topic.
+    /// A [rejection](crate::Failure::reject) discards the effects of the call, and is committed
     /// in their place. Deadlines and other failures are handled as in [`reply_handler`](Self::reply_handler).
     ///
     /// See [requests](crate::guide::work_queues#executing-an-order-once) for an example.
