@@ -194,7 +194,7 @@ impl Replier {
     }
 
     /// Returns whether the handler will not be called for `message`.
-    pub(crate) fn has_expired(&self, message: &Message<'_>) -> bool {
+    pub(crate) fn will_skip(&self, message: &Message<'_>) -> bool {
         let request = find_request(message).ok().flatten();
         request.is_some_and(|request| matches!(self.time_to_start(message, &request), Ok(None)))
     }

@@ -127,13 +127,13 @@ impl Gates {
         }
         if applies!(self.has_limits)
             && let Some(tokens) = &mut self.tokens
-            && !has_expired(d, caller)
+            && !is_skipped_request(d, caller)
         {
             d.stop_timer();
             tokens.take(d.tracker, d.io, d.control)?;
 
             // Under overload, the oldest request always expires during the wait, and would waste every token.
-            if has_expired(d, caller) {
+            if is_skipped_request(d, caller) {
                 tokens.put_back();
             }
         }
@@ -250,10 +250,10 @@ fn is_running(control: &Control, now_ms: u64) -> bool {
 
 /// Returns `true` if the next message is a request that the handler skips. If those took tokens, a backlog would
 /// never end.
-fn has_expired(d: &Delivery<'_, impl Tracker>, caller: &Caller) -> bool {
+fn is_skipped_request(d: &Delivery<'_, impl Tracker>, caller: &Caller) -> bool {
     let message = Message::new(d.batch.bytes(), &d.remaining()[0], &caller.context);
     let replier = d.control.resources().replier();
-    replier.is_some_and(|replier| replier.has_expired(&message))
+    replier.is_some_and(|replier| replier.will_skip(&message))
 }
 
 /// If an operator has asked to skip a message of the planned call, returns the number of messages before it.
