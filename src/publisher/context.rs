@@ -5,7 +5,7 @@ use std::{iter, sync::Arc, time::Duration};
 use super::{
     marker::{Dedupe, check_marker},
     record::Record,
-    routing::{check_partition, check_routing, missing_key_error},
+    routing::{check_latest, check_partition, check_routing},
 };
 use crate::{
     background::ServiceHandle,
@@ -194,8 +194,8 @@ impl PublishContext {
             .to_entry(&mut encode_buffers.headers, current, self.max_message_bytes)
             .map_err(|e| self.add_context(e))?;
 
-        if record.key.is_empty() && self.topic.limits.needs_keys() {
-            return Err(self.add_context(missing_key_error()));
+        if (record.key.is_empty() || record.partition.is_some()) && self.topic.limits.needs_keys() {
+            check_latest(record).map_err(|e| self.add_context(e))?;
         }
         match record.partition {
             // While the count is unknown, routing makes this check.

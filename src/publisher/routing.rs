@@ -47,10 +47,26 @@ fn unknown_partitioner(name: &str) -> Error {
     Error::new(ErrorKind::Config, "publish", reason)
 }
 
+/// Fails unless a topic with `keep_latest` accepts the message. The IDs of two partitions do not show which of a key's
+/// messages is the later one, so its key must select the partition.
+#[inline]
+pub(crate) fn check_latest(m: &Record<'_>) -> Result<()> {
+    match m.partition {
+        _ if m.key.is_empty() => Err(latest_error("needs a key")),
+        Some(_) => Err(named_partition_error()),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn named_partition_error() -> Error {
+    latest_error("cannot name its partition; let its key select one")
+}
+
 #[cold]
-pub(crate) fn missing_key_error() -> Error {
-    let reason =
-        "the topic keeps the latest message of each key (keep_latest), so a message needs a key";
+fn latest_error(rule: &str) -> Error {
+    let reason = format!(
+        "the topic keeps the latest message of each key (keep_latest), so a message {rule}"
+    );
     Error::new(ErrorKind::Argument, "publish", reason)
 }
 

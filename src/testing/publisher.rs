@@ -20,7 +20,7 @@ use crate::{
         check_marker,
         delayed::{check_name, check_named_record},
         not_sent_error,
-        routing::{check_partition, check_routing, missing_key_error, route},
+        routing::{check_latest, check_partition, check_routing, route},
     },
     wire::{
         RoundRobin, StreamId,
@@ -307,8 +307,8 @@ impl MemoryTopic {
             check_marker("publish", dedupe.id, dedupe.ttl)?;
             self.require_plain("dedupe ids")?;
         }
-        if self.settings.keep_latest && record.key.is_empty() {
-            return Err(missing_key_error());
+        if self.settings.keep_latest {
+            check_latest(record)?;
         }
 
         let mut headers = Vec::new();

@@ -13,6 +13,10 @@
 //! | `starts_until` | Until this time, `keep_latest` was being turned on. A missed entry from then restarts the index |
 //! | `epoch` | A multiple of 1,024 that the first entry's time selects, plus the number of restarts. 0 before that entry |
 //! | `deletions`, `cursor` | The deletions since the last search for them began, and the progress of that search |
+//! | `partitions` | The topic's partition count, or 0. An append that was routed with a lower one is refused |
+//! | `floor` | After a growth, the lowest millisecond for the next ID. Otherwise empty |
+//! | `routes` | The partition counts with which its messages were routed, or `?` if any may be in another partition |
+//! | `removals` | Changes when a value is removed because of a deletion in another partition |
 //!
 //! A key can be in several indexes, for example after the topic has grown. The value with the highest ID wins. A deletion
 //! is therefore stored like any other value, and `upkeep` removes it unless it hides one in another partition.
@@ -36,7 +40,7 @@ use crate::{
         scripts::{EvalMode, NO_ARGS, scripts, write_despite_oom},
     },
     wire::{
-        Keys, StreamId,
+        Keys, StreamId, partition_of,
         topic::{LATEST_VERSION, field},
     },
 };
@@ -84,13 +88,43 @@ pub(crate) struct IndexHead {
     pub(crate) missed: u64,
     /// If `false`, the index is about to restart. The head describes the result, and the values must be ignored.
     pub(crate) has_values: bool,
+    /// Whether the stream has no entry after `last`.
+    pub(crate) is_current: bool,
+    /// The topic's partition count, or 0 if the index does not know it.
+    pub(crate) partitions: u32,
+    /// Changes when a value is removed because of a deletion in another partition. Compare it only for equality.
+    pub(crate) removals: u64,
+    routes: Option<Routes>,
 }
+
+/// The partition counts with which the messages of an index were routed. Unused places are 0.
+type Routes = [u32; 8];
+
+/// Returns `None` if the counts are unknown, or too many.
+fn parse_routes(text: &str) -> Option<Routes> {
+    let mut routes = Routes::default();
+    for (i, count) in text.split_whitespace().enumerate() {
+        *routes.get_mut(i)? = count.parse().ok()?;
+    }
+    Some(routes)
+}
+
+type HeadReply = (u64, String, u64, u64, bool, bool, u32, u64, String);
 
 impl IndexHead {
     /// Returns whether the index was emptied or replaced since the `earlier` head was read.
     pub(crate) fn has_restarted_since(self, earlier: Self) -> bool {
         let is_first_epoch = earlier.epoch == 0 && self.epoch.is_multiple_of(1024);
         self.epoch != earlier.epoch && !is_first_epoch
+    }
+
+    /// Returns `false` if the index of this `partition` has never stored `key`. That does not cover the entries that it
+    /// lacks. `is_hashed` is whether the topic has the default partitioner.
+    pub(crate) fn may_hold(&self, key: &[u8], partition: u32, is_hashed: bool) -> bool {
+        let leads_here =
+            |&count: &u32| count > 0 && (!is_hashed || partition_of(key, count) == partition);
+        self.routes
+            .is_none_or(|routes| routes.iter().any(leads_here))
     }
 
     /// Blocks for one round trip.
@@ -105,20 +139,24 @@ impl IndexHead {
         Self::parse(c.query(&script, timeout)?)
     }
 
-    fn parse(reply: (u64, String, u64, u64, bool)) -> Result<Self> {
-        let (epoch, last, ordinal, missed, has_values) = reply;
+    fn parse(reply: HeadReply) -> Result<Self> {
+        let (epoch, last, ordinal, missed, has_values, is_current, partitions, removals, routes) =
+            reply;
         Ok(Self {
             epoch,
             last: last.parse()?,
             ordinal,
             missed,
             has_values,
+            is_current,
+            partitions,
+            removals,
+            routes: parse_routes(&routes),
         })
     }
 }
 
 /// Like [`IndexHead::read`] for all partitions, in pipelines.
-#[cfg(feature = "admin")]
 pub(crate) fn read_heads(
     c: &mut Connection,
     topic: TopicRef<'_>,

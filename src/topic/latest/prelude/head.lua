@@ -1,10 +1,13 @@
 -- Reads the head of a partition's index. Requires `map`. See `topic::latest` for the meaning of its values.
 
 local function read_index(stream, key)
-  local head = redis.call('HGET', key, '') or cmsgpack.pack(0, '0-0', 0, 0, 0, 0, '0')
-  local epoch, last, count, missed, starts_until, deletions, cursor = cmsgpack.unpack(head)
+  local head = redis.call('HGET', key, '') or cmsgpack.pack(0, '0-0', 0, 0, 0, 0, '0', 0, '', '', 0)
+  -- The scripts of releases before 0.6 write only the first seven values.
+  local epoch, last, count, missed, starts_until, deletions, cursor, partitions, floor, routes, removals =
+    cmsgpack.unpack(head)
   return {stream = stream, key = key, epoch = epoch, last = last, count = count, missed = missed,
-    starts_until = starts_until, deletions = deletions, cursor = cursor}
+    starts_until = starts_until, deletions = deletions, cursor = cursor, partitions = partitions or 0,
+    floor = floor or '', routes = routes or '?', removals = removals or 2 * count}
 end
 
 -- Returns whether the stream has no entry that the index lacks.

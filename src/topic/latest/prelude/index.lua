@@ -2,7 +2,7 @@
 
 local function pack_head(index)
   return cmsgpack.pack(index.epoch, index.last, index.count, index.missed, index.starts_until, index.deletions,
-    index.cursor)
+    index.cursor, index.partitions, index.floor, index.routes, index.removals)
 end
 
 -- Empties the index. It then lacks all entries that the stream still has.
@@ -16,6 +16,7 @@ end
 
 -- Adds the next entry of the stream, whose fields are `fields[first]` to `fields[last]`.
 local function store_latest(index, id, fields, first, last)
+  index.routes = '?'
   if fields[last - 1] == 'u' then last = last - 2 end
   local key = ''
   for i = first, last, 2 do
@@ -36,6 +37,7 @@ end
 local function catch_up(index, limit)
   if is_current(index) then return true end
   if not count_missed(index, false) then restart_index(index) end
+  index.routes = '?'
 
   local bytes = 0
   for _ = 1, limit do
