@@ -117,7 +117,7 @@ pub enum Outcome {
 #[non_exhaustive]
 pub enum ServerErrorKind {
     /// A temporary condition: `MASTERDOWN`, `CLUSTERDOWN`, `BUSY`, `NOTBUSY`,
-    /// `UNBLOCKED`, `MISCONF`, `NOREPLICAS`, `NOSCRIPT` or `max number of clients`.
+    /// `UNBLOCKED`, `MISCONF`, `NOREPLICAS`, `NOSCRIPT`, `max number of clients`, or `GROWN` while a topic with `keep_latest` grows.
     Transient,
     /// The server is a replica (`READONLY`, or its refusal of `WAIT`). The primary must be looked up again.
     ReadOnly,
@@ -150,7 +150,7 @@ impl ServerErrorKind {
             b"LOADING" => Self::Loading,
             b"READONLY" => Self::ReadOnly,
             b"MASTERDOWN" | b"CLUSTERDOWN" | b"BUSY" | b"UNBLOCKED" | b"MISCONF"
-            | b"NOREPLICAS" | b"NOTBUSY" | b"NOSCRIPT" => Self::Transient,
+            | b"NOREPLICAS" | b"NOTBUSY" | b"NOSCRIPT" | b"GROWN" => Self::Transient,
             b"NOAUTH" | b"WRONGPASS" => Self::Auth,
             b"NOPERM" => Self::NoPermission,
             b"OOM" => Self::OutOfMemory,
@@ -398,7 +398,7 @@ impl Error {
 
     /// Returns `true` if the error ends by itself when a restart, failover or network outage is over.
     pub(crate) fn is_outage(&self) -> bool {
-        const CODES: [&str; 8] = [
+        const CODES: [&str; 9] = [
             "MOVED",
             "ASK",
             "TRYAGAIN",
@@ -407,6 +407,7 @@ impl Error {
             "LOADING",
             "MASTERDOWN",
             "NOREPLICAS",
+            "GROWN",
         ];
 
         match self.kind() {
@@ -513,6 +514,11 @@ impl Error {
 
     pub(crate) fn is_migrating(&self) -> bool {
         self.server_error_kind() == Some(ServerErrorKind::Migrating)
+    }
+
+    /// Returns whether a topic with `keep_latest` has refused a message that was routed with too few partitions.
+    pub(crate) fn is_outgrown(&self) -> bool {
+        self.server_code() == Some("GROWN")
     }
 
     pub(crate) fn is_wrong_type(&self) -> bool {

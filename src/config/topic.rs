@@ -293,3 +293,14 @@ choices! {
         None = "none",
     }
 }
+
+impl Trim {
+    /// Returns the operator of `MAXLEN`, or an empty string if nothing is trimmed.
+    pub(crate) fn operator(self) -> &'static str {
+        match self {
+            Self::Approx => "~",
+            Self::Exact => "=",
+            Self::None => "",
+        }
+    }
+}

@@ -18,9 +18,10 @@ use crate::{
         scripts::{EvalMode, with_eval_fallback},
     },
     publisher::{
-        CallSlot, CallSlots, EncodeBuffers, Encoder, FORWARD, FirstWait, MAX_CONCURRENT_CALLS,
-        PublishContext, Record, SlotGuard, TopicConnection, check_marker, check_ttl,
-        exchange_write, not_durable, protocol_error, release_if_large,
+        APPEND_ARGS, CallSlot, CallSlots, EncodeBuffers, Encoder, FORWARD, FirstWait,
+        MAX_CONCURRENT_CALLS, PublishContext, Record, SlotGuard, TopicConnection, check_marker,
+        check_ttl, encode_script_entry, exchange_write, not_durable, protocol_error,
+        release_if_large,
     },
     services::{Context, SetUp},
     state::Reply,
@@ -446,6 +447,7 @@ impl ForwardState {
         });
         encoder.debit_all(&partitions, messages);
 
+        let reply = reply.inspect_err(|e| encoder.follow_growth(e));
         let result = match parse_reply(reply?, messages.len())? {
             ScriptReply::Done(result) => result,
             ScriptReply::Behind { mark } => forwarder.resolve_behind(source, mark)?,
@@ -487,22 +489,23 @@ impl ForwardState {
         let context = &forwarder.shared.context;
         let mut appends = Vec::new();
         let mut payloads = Vec::new();
-        let mut args = 9;
         for (number, (m, p)) in (1..).zip(messages.iter().zip(partitions)) {
             let entry = context.entry(m, &mut self.encode_buffers)?;
             let payload = encoder.claim_check().payload(entry.body, *p);
-            let count = encoder.script_arg_count(&entry);
-            resp::arg_number(&mut appends, count as u64);
-            encoder.script_args(&mut appends, &entry, payload.as_ref());
+            encode_script_entry(&mut appends, &entry, payload.as_ref());
             payloads.extend(payload.map(|payload| (payload, number, m.body())));
-            args += 1 + count;
         }
 
         let out = &mut self.out;
         out.clear();
         let indexes = partitions.iter().filter_map(|p| encoder.latest_index(*p));
         let keys = 4 + 2 * payloads.len() + messages.len() + indexes.clone().count();
-        FORWARD.begin(out, mode, keys, args + 2 * payloads.len());
+        FORWARD.begin(
+            out,
+            mode,
+            keys,
+            APPEND_ARGS + 8 + 2 * payloads.len() + messages.len(),
+        );
 
         // The keys of the script.
         resp::arg(out, forwarder.marks_key.as_bytes());
@@ -521,11 +524,13 @@ impl ForwardState {
         }
 
         // Its other arguments.
+        encoder.append_args(out);
         resp::arg(out, source.name.as_bytes());
         resp::arg(out, source.position.to_string().as_bytes());
         resp::arg(out, source.first_id_field.as_bytes());
         resp::arg_number(out, source.source_id);
         resp::arg_number(out, clock::ceil_ms(forwarder.marker_ttl));
+        resp::arg(out, source.consumer_field.as_bytes());
         resp::arg_number(out, payloads.len() as u64);
         resp::arg_number(out, encoder.claim_check().ttl_ms());
         for (_, number, body) in payloads {
@@ -533,8 +538,6 @@ impl ForwardState {
             resp::arg(out, body);
         }
         out.extend_from_slice(&appends);
-        resp::arg_number(out, messages.len() as u64);
-        resp::arg(out, source.consumer_field.as_bytes());
         Ok(())
     }
 

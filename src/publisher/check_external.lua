@@ -1,4 +1,4 @@
--- Fails if publish_external.lua would fail, because of a permission or the type of the index. Writes nothing.
+-- Fails if append.lua would fail, because of a permission or the type of the index. Writes nothing.
 --
 -- KEYS: 1 stream, 2 the prefix of its payloads, 3 payload index.
 -- Reply: 1.

@@ -17,8 +17,8 @@ use crate::{
 /// A batch is sent in chunks, each after the replies to the previous one, to bound memory on the client and server.
 pub(super) const CHUNK_BYTES: usize = 128 * 1024;
 const CHUNK_MESSAGES: usize = 512;
-/// With `keep_latest`, each message runs a script, and a chunk must not hold the server for longer.
-const LATEST_CHUNK_MESSAGES: usize = 48;
+/// With `keep_latest`, a message takes twice the time, and a chunk must not hold the server for longer.
+const LATEST_CHUNK_MESSAGES: usize = 256;
 
 /// Under a backlog, a chunk of a packed topic can be this many times as large. That spreads the cost of its scripts,
 /// and holds the server about as long as a plain chunk.
@@ -44,7 +44,7 @@ pub(super) struct Command {
     pub(super) partition: u32,
     pub(super) kind: CommandKind,
     pub(super) args: Range<usize>,
-    /// The number of messages, which is 1 unless the topic is packed.
+    /// The number of messages, which is 1 for `XADD`.
     pub(super) messages: u32,
     pub(super) place: Place,
     /// The reply. If there is an error too, the wait for durability has failed.
@@ -128,10 +128,13 @@ impl Chunk {
         entry: &Entry<'_>,
         dedupe: Option<Dedupe<'_>>,
     ) {
-        if encoder.kind() == AppendKind::Packed {
-            let slot = self.packer.push(partition, entry);
-            self.messages.push((partition, Ok(slot)));
-            return;
+        if encoder.kind() != AppendKind::Xadd {
+            if dedupe.is_none() {
+                let slot = self.packer.push(partition, entry);
+                self.push_grouped(partition, slot);
+                return;
+            }
+            self.seal(encoder); // The earlier messages must precede its command.
         }
 
         let start = self.args.len();
@@ -140,11 +143,10 @@ impl Chunk {
             CommandKind::Script(dedupe::encode(encoder, args, entry, dedupe, partition))
         } else if encoder.claim_check().is_external(entry.body.len()) {
             encoder.external_args(args, entry, partition);
-            CommandKind::Script(encoder.external_call(entry))
+            CommandKind::Script(ScriptCall::EXTERNAL)
         } else {
-            let kind = begin_inline(encoder, args, partition, entry.pair_count());
             encode_fields(args, entry);
-            kind
+            CommandKind::Xadd(entry.pair_count())
         };
         self.push_message(partition, kind, start);
     }
@@ -158,15 +160,21 @@ impl Chunk {
         pairs: usize,
         fields: &[u8],
     ) {
-        if encoder.kind() == AppendKind::Packed {
+        if encoder.kind() != AppendKind::Xadd {
             let slot = self.packer.push_encoded(partition, pairs, fields);
-            self.messages.push((partition, Ok(slot)));
+            self.push_grouped(partition, slot);
             return;
         }
         let start = self.args.len();
-        let kind = begin_inline(encoder, &mut self.args, partition, pairs);
         self.args.extend_from_slice(fields);
-        self.push_message(partition, kind, start);
+        self.push_message(partition, CommandKind::Xadd(pairs), start);
+    }
+
+    /// Adds a message whose command [`Self::seal`] will add.
+    #[inline(always)]
+    fn push_grouped(&mut self, partition: u32, mut slot: Slot) {
+        slot.command += self.commands.len();
+        self.messages.push((partition, Ok(slot)));
     }
 
     /// Adds a message that has its own command, whose arguments begin at `start`.
@@ -190,7 +198,7 @@ impl Chunk {
         self.messages.push((partition, Err(e)));
     }
 
-    /// Compresses the messages of a packed topic, and adds their commands. No message may follow.
+    /// Adds the commands for the messages that share one, which is in a packed topic or with `keep_latest`.
     pub(super) fn seal(&mut self, encoder: &Encoder) {
         self.packer.finish(
             encoder,
@@ -205,21 +213,6 @@ impl Chunk {
             },
         );
     }
-}
-
-/// Returns the command for a plain entry of `pairs` fields, and encodes its arguments before them.
-#[inline(always)]
-fn begin_inline(
-    encoder: &Encoder,
-    args: &mut Vec<u8>,
-    partition: u32,
-    pairs: usize,
-) -> CommandKind {
-    if encoder.kind() == AppendKind::Latest {
-        encoder.latest_args(args, partition);
-        return CommandKind::Script(encoder.latest_call(pairs));
-    }
-    CommandKind::Xadd(pairs)
 }
 
 #[inline(always)]

@@ -10,7 +10,7 @@ use crate::{
     base::clock,
     config::Trim,
     topic::{RetentionLimits, Topic},
-    wire::{MAX_REFERENCE_BYTES, PayloadKeys, PayloadRef, REFERENCE, resp},
+    wire::{PayloadKeys, PayloadRef, resp},
 };
 
 /// If appends trim a partition, its unused payloads are deleted each time that this much was stored.
@@ -112,9 +112,7 @@ impl ExternalPayload<'_> {
         resp::arg(out, self.keys.index.as_bytes());
     }
 
-    /// Encodes the entry field that references the payload.
-    pub(super) fn encode_reference(&self, out: &mut Vec<u8>) {
-        let mut buf = [0; MAX_REFERENCE_BYTES];
-        resp::pair(out, *REFERENCE, self.reference.encode(&mut buf));
+    pub(super) fn reference(&self) -> &PayloadRef {
+        &self.reference
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     delayed::ScheduledMessage,
-    encoder::{Encoder, ScriptCall},
+    encoder::{APPEND_ARGS, Encoder, ScriptCall, encode_script_entry},
     marker::{Dedupe, invalid_marker},
 };
 use crate::{
@@ -20,7 +20,8 @@ scripts! {
     // `admin/dead_letters/replay.rs` builds its own call, because a dead letter has arbitrary fields and no encoder.
     PUBLISH_DEDUPED = "publish_deduped", [
         clock, map, "../net/commands/prelude/packed", "prelude/packed_id", "prelude/entry_id", permission,
-        "prelude/payload", work, "../topic/latest/prelude/head", "../topic/latest/prelude/index"
+        "prelude/payload", work, "../topic/latest/prelude/head", "../topic/latest/prelude/index",
+        "../topic/prelude/append", "prelude/entries"
     ];
 }
 
@@ -64,8 +65,8 @@ pub(super) fn encode(
     let payload = encoder.claim_check().payload(entry.body, partition);
     let index = encoder.latest_index(partition);
     let (keys, args) = match payload {
-        Some(_) => (4, 3),
-        None => (2 + u8::from(index.is_some()), 1),
+        Some(_) => (4, 5),
+        None => (2 + u8::from(index.is_some()), 3),
     };
     resp::arg(out, encoder.stream(partition));
     encoder.encode_marker_key(out, dedupe.id, partition);
@@ -75,17 +76,19 @@ pub(super) fn encode(
         resp::arg(out, index);
     }
 
+    encoder.append_args(out);
     resp::arg_number(out, clock::ceil_ms(dedupe.ttl));
+    resp::arg(out, b"*");
     if payload.is_some() {
         resp::arg_number(out, encoder.claim_check().ttl_ms());
         resp::arg(out, entry.body);
     }
 
-    encoder.script_args(out, entry, payload.as_ref());
+    encode_script_entry(out, entry, payload.as_ref());
     ScriptCall {
         script: &PUBLISH_DEDUPED,
         keys,
-        args: args + encoder.script_arg_count(entry) as u8,
+        args: APPEND_ARGS as u16 + args,
     }
 }
 

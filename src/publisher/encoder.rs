@@ -8,11 +8,13 @@ use std::{
     },
 };
 
+use smallvec::SmallVec;
+
 use super::{
     claim_check::{ClaimCheck, ExternalPayload},
     context::PublishContext,
     record::Record,
-    routing::route,
+    routing::{check_latest, named_partition_error, route},
 };
 use crate::{
     base::Deadline,
@@ -26,18 +28,18 @@ use crate::{
     services::{ServerWatch, WriteKind},
     topic::{PartitionCredit, PartitionTail, RetentionLimits, Size, StreamKeys, retention},
     wire::{
-        Entry, StreamId, TOKEN, packed,
+        Entry, MAX_REFERENCE_BYTES, REFERENCE, StreamId, TOKEN, entry_arg, packed,
         resp::{self, Head},
         slot_of,
     },
 };
 
 scripts! {
-    PUBLISH_EXTERNAL = "publish_external", [permission, "prelude/payload"];
-    CHECK_EXTERNAL = "check_external", "allow-oom", [permission, "prelude/payload"];
-    PUBLISH_LATEST = "publish_latest", [
-        map, permission, work, "../topic/latest/prelude/head", "../topic/latest/prelude/index"
+    APPEND = "append", [
+        map, permission, work, "../topic/latest/prelude/head", "../topic/latest/prelude/index",
+        "../topic/prelude/append", "prelude/payload", "prelude/entries"
     ];
+    CHECK_EXTERNAL = "check_external", "allow-oom", [permission, "prelude/payload"];
     CHECK_LATEST = "check_latest", "allow-oom", [map, permission, "../topic/latest/prelude/head"];
     PUBLISH_PACKED = "publish_packed", [
         clock, map, stream_id, work, "../net/commands/prelude/packed", "prelude/packed_id",
@@ -45,12 +47,21 @@ scripts! {
     ];
 }
 
+/// Returns the source of the Lua script with which [other languages](crate::guide::formats#publishing-to-a-table)
+/// publish to a topic with `keep_latest`.
+pub fn append_script() -> &'static str {
+    APPEND.text
+}
+
+/// The number of arguments that [`Encoder::append_args`] encodes.
+pub(crate) const APPEND_ARGS: usize = 3;
+
 /// A script that appends an entry, and the number of its keys and other arguments.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ScriptCall {
     pub(super) script: &'static Script,
     pub(super) keys: u8,
-    pub(super) args: u8,
+    pub(super) args: u16,
 }
 
 impl ScriptCall {
@@ -60,9 +71,26 @@ impl ScriptCall {
         Self {
             script: &PUBLISH_PACKED,
             keys: 1,
-            args: 1 + 3 * entries,
+            args: 1 + 3 * u16::from(entries),
         }
     }
+
+    /// Returns the call that appends `messages` to a topic with `keep_latest`. It has [`Encoder::latest_args`], and then
+    /// an [`entry_arg`] for each.
+    pub(super) fn latest(messages: u32) -> Self {
+        Self {
+            script: &APPEND,
+            keys: 2,
+            args: (APPEND_ARGS + messages as usize) as u16,
+        }
+    }
+
+    /// The call that stores a body externally and appends its entry. It has [`Encoder::external_args`].
+    pub(super) const EXTERNAL: Self = Self {
+        script: &APPEND,
+        keys: 3,
+        args: APPEND_ARGS as u16 + 3,
+    };
 }
 
 /// The command that appends a message whose body is stored inline.
@@ -90,8 +118,11 @@ pub(crate) struct Encoder {
     /// The kinds of writes for which a server had not passed yet, for example because it was down. Usually empty.
     unchecked: Vec<WriteKind>,
     _watch: ServerWatch,
-    /// The encoded `XADD` arguments after the key, up to and including `*`.
-    trim: Vec<u8>,
+    /// The encoded first arguments of every script that appends; see `topic/prelude/append.lua`.
+    append_args: Vec<u8>,
+    /// The same during `EXEC`, where a refusal would leave the other commands applied.
+    append_args_in_exec: Vec<u8>,
+    /// The number of `XADD` arguments after the key, up to and including `*`.
     trim_args: usize,
     /// The encoded `XADD <key> … *` prefix for each partition.
     heads: Vec<Vec<u8>>,
@@ -220,6 +251,8 @@ impl Encoder {
         Self {
             unchecked: context.write_kinds().filter(is_unchecked).collect(),
             _watch: watch,
+            append_args: append_args(&limits, streams.len() as i64),
+            append_args_in_exec: append_args(&limits, -(streams.len() as i64)),
             is_spread: streams.iter().any(|key| context.target.is_cross_slot(key)),
             kind,
             indexes: indexed.map(|p| topic.latest_index(p)).collect(),
@@ -243,7 +276,6 @@ impl Encoder {
             streams,
             limits,
             limits_generation,
-            trim,
             trim_args,
         }
     }
@@ -305,7 +337,7 @@ impl Encoder {
         servers
     }
 
-    pub(super) fn partitions(&self) -> u32 {
+    pub(crate) fn partitions(&self) -> u32 {
         self.streams.len() as u32
     }
 
@@ -342,11 +374,18 @@ impl Encoder {
         if m.dedupe_marker().is_some() {
             self.require_plain("dedupe ids")?;
         }
+        if m.partition.is_some() && self.kind == AppendKind::Latest {
+            check_latest(m).map_err(|e| self.context.add_context(e))?;
+        }
         route(m, &self.context.topic.settings, self.partitions(), keyless)
             .map_err(|e| self.context.add_context(e))
     }
 
     pub(super) fn check_partition(&self, partition: u32) -> Result<u32> {
+        // The setting may have been unknown when the message was buffered.
+        if self.kind == AppendKind::Latest {
+            return Err(self.context.add_context(named_partition_error()));
+        }
         self.context.check_partition(partition, self.partitions())?;
         Ok(partition)
     }
@@ -477,27 +516,22 @@ impl Encoder {
         tokens: usize,
         mode: EvalMode,
     ) {
-        let ScriptCall { script, keys, args } = self.latest_call(entry.pair_count() + tokens);
-        script.begin(out, mode, keys.into(), args.into());
+        let ScriptCall { script, keys, args } = ScriptCall::latest(1);
+        script.begin(out, mode, keys.into(), usize::from(args) + 2 * tokens);
         self.latest_args(out, partition);
-        encode_fields(out, entry);
+        encode_script_entry(out, entry, None);
     }
 
-    /// Returns the call that appends an entry of `pairs` fields to a topic with `keep_latest`.
-    pub(super) fn latest_call(&self, pairs: usize) -> ScriptCall {
-        ScriptCall {
-            script: &PUBLISH_LATEST,
-            keys: 2,
-            args: (self.trim_args + 2 * pairs) as u8,
-        }
-    }
-
-    /// Encodes the keys and arguments of [`Self::latest_call`] that precede the fields.
-    #[inline(never)]
+    /// Encodes the keys and arguments of [`ScriptCall::latest`] that precede the entries.
     pub(super) fn latest_args(&self, out: &mut Vec<u8>, partition: u32) {
         resp::arg(out, self.stream(partition));
         resp::arg(out, self.indexes[partition as usize].as_bytes());
-        out.extend_from_slice(&self.trim);
+        self.append_args(out);
+    }
+
+    /// Encodes the first arguments of every script that appends.
+    pub(crate) fn append_args(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.append_args);
     }
 
     /// Encodes a packed entry of one message.
@@ -547,18 +581,31 @@ impl Encoder {
         out.extend_from_slice(&self.untrimmed_heads[partition as usize]);
     }
 
-    /// Encodes the command for a message without a token, which is the claim check script if the body is large.
-    ///
-    /// It has the script's source, because `NOSCRIPT` would not stop the other commands of a transaction.
+    /// Encodes the command for a message of a transaction. If that is [a script](Self::appends_with_script), the first
+    /// needs [`EvalMode::Eval`], because `NOSCRIPT` would not stop the other commands. Nothing can then remove the script
+    /// from the cache before the others.
     #[inline(never)]
-    pub(crate) fn append(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
-        if !self.claim_check.is_external(entry.body.len()) {
-            self.append_inline(out, entry, partition, None, EvalMode::Eval);
-            return;
+    pub(crate) fn append(
+        &self,
+        out: &mut Vec<u8>,
+        entry: &Entry<'_>,
+        partition: u32,
+        mode: EvalMode,
+    ) {
+        if let Some(index) = self.latest_index(partition) {
+            let ScriptCall { script, keys, args } = ScriptCall::latest(1);
+            script.begin(out, mode, keys.into(), args.into());
+            resp::arg(out, self.stream(partition));
+            resp::arg(out, index);
+            out.extend_from_slice(&self.append_args_in_exec);
+            encode_script_entry(out, entry, None);
+        } else if self.claim_check.is_external(entry.body.len()) {
+            let ScriptCall { script, keys, args } = ScriptCall::EXTERNAL;
+            script.begin(out, mode, keys.into(), args.into());
+            self.external_args(out, entry, partition);
+        } else {
+            self.append_inline(out, entry, partition, None, mode);
         }
-        let ScriptCall { script, keys, args } = self.external_call(entry);
-        script.begin(out, EvalMode::Eval, keys.into(), args.into());
-        self.external_args(out, entry, partition);
     }
 
     /// Returns whether [`Self::append`] encodes a script for a body of this length.
@@ -567,13 +614,22 @@ impl Encoder {
         self.kind == AppendKind::Latest || self.claim_check.is_external(body_len)
     }
 
-    /// Encodes a command that fails if that script would. Pass its error to [`Self::explain_script_check`].
+    /// With `keep_latest`, returns a key that changes only when the topic grows beyond `count` partitions.
+    pub(crate) fn growth_key(&self, count: u32) -> Option<String> {
+        (self.kind == AppendKind::Latest).then(|| self.context.topic.to_ref().latest_index(count))
+    }
+
+    /// Encodes a command that fails if that script would, for a message that was routed with `count` partitions. Pass its
+    /// error to [`Self::explain_script_check`].
     #[cold]
-    pub(crate) fn encode_script_check(&self, out: &mut Vec<u8>, partition: u32) {
-        if let Some(index) = self.latest_index(partition) {
-            CHECK_LATEST.begin(out, EvalMode::Eval, 2, 0);
+    pub(crate) fn encode_script_check(&self, out: &mut Vec<u8>, partition: u32, count: u32) {
+        if let Some((index, growth_key)) = self.latest_index(partition).zip(self.growth_key(count))
+        {
+            CHECK_LATEST.begin(out, EvalMode::Eval, 3, 1);
             resp::arg(out, self.stream(partition));
             resp::arg(out, index);
+            resp::arg(out, growth_key.as_bytes());
+            resp::arg_number(out, count.into());
             return;
         }
 
@@ -609,46 +665,16 @@ impl Encoder {
         self.context.target.advise_with(e, AclRole::ClaimCheck)
     }
 
-    /// Returns the call that stores a body externally and appends its entry.
-    pub(super) fn external_call(&self, entry: &Entry<'_>) -> ScriptCall {
-        ScriptCall {
-            script: &PUBLISH_EXTERNAL,
-            keys: 3,
-            args: 2 + self.script_arg_count(entry) as u8,
-        }
-    }
-
-    /// Encodes the keys and arguments of [`Self::external_call`].
+    /// Encodes the keys and arguments of [`ScriptCall::EXTERNAL`].
     #[cold]
     pub(super) fn external_args(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
         let payload = self.claim_check.new_payload(entry.body, partition);
         resp::arg(out, self.stream(partition));
         payload.encode_keys(out);
+        self.append_args(out);
         resp::arg_number(out, self.claim_check.ttl_ms());
         resp::arg(out, entry.body);
-        self.script_args(out, entry, Some(&payload));
-    }
-
-    /// Returns the number of arguments that [`script_args`](Self::script_args) encodes.
-    pub(crate) fn script_arg_count(&self, entry: &Entry<'_>) -> usize {
-        let references = usize::from(self.claim_check.is_external(entry.body.len()));
-        self.trim_args + 2 * (entry.pair_count() + references)
-    }
-
-    /// Encodes the `XADD` arguments after the key, for passing to a script. `payload` must be the
-    /// result of [`ClaimCheck::payload`].
-    pub(crate) fn script_args(
-        &self,
-        out: &mut Vec<u8>,
-        entry: &Entry<'_>,
-        payload: Option<&ExternalPayload<'_>>,
-    ) {
-        out.extend_from_slice(&self.trim);
-        let body = if payload.is_some() { b"" } else { entry.body };
-        encode_fields(out, &Entry { body, ..*entry });
-        if let Some(payload) = payload {
-            payload.encode_reference(out);
-        }
+        encode_script_entry(out, entry, Some(&payload));
     }
 
     /// Parses an `XADD` reply and counts the `messages` of the stored entry.
@@ -706,7 +732,15 @@ impl Encoder {
             AppendKind::Packed => e = self.context.target.advise_with(e, AclRole::Packed),
             AppendKind::Latest => e = self.context.target.advise_with(e, AclRole::KeepLatest),
         }
+        self.follow_growth(&e);
         self.target(partition).add_context(e)
+    }
+
+    /// If `e` shows that the topic has grown, makes this encoder stale within a few round trips. Does not block.
+    pub(crate) fn follow_growth(&self, e: &Error) {
+        if e.is_outgrown() && !self.is_stale() {
+            self.context.topic.request_refresh();
+        }
     }
 }
 
@@ -718,6 +752,30 @@ pub(super) fn parse_xadd_reply(head: Head, text: &[u8]) -> Result<StreamId> {
         _ => Err("unexpected reply type, expected a stream id"),
     };
     id.map_err(|reason| protocol_error("publish", reason))
+}
+
+fn append_args(limits: &RetentionLimits, partitions: i64) -> Vec<u8> {
+    let mut args = Vec::new();
+    resp::arg(&mut args, partitions.to_string().as_bytes());
+    resp::arg(&mut args, limits.append_trim().operator().as_bytes());
+    resp::arg_number(&mut args, limits.max_len);
+    args
+}
+
+/// Encodes an entry for a script. `payload` must be the result of [`ClaimCheck::payload`].
+pub(crate) fn encode_script_entry(
+    out: &mut Vec<u8>,
+    entry: &Entry<'_>,
+    payload: Option<&ExternalPayload<'_>>,
+) {
+    let mut buf = [0; MAX_REFERENCE_BYTES];
+    let mut strings = SmallVec::<&[u8], 14>::new();
+    let body = if payload.is_some() { b"" } else { entry.body };
+    Entry { body, ..*entry }.each_pair(|name, value| strings.extend([&name[..], value]));
+    if let Some(payload) = payload {
+        strings.extend([&REFERENCE[..], payload.reference().encode(&mut buf)]);
+    }
+    entry_arg(out, strings.iter().copied());
 }
 
 /// Returns the hash tag that places a key in the same slot as `stream`.

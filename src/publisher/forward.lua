@@ -7,26 +7,25 @@
 -- Caller: idempotency/forwarder.rs.
 -- KEYS: 1 high-water mark hash, 2 hash of first source IDs, 3 plain marker, 4 marker with the source
 --   ID, each external payload and its index, each message's stream, and with `keep_latest` each message's index.
--- ARGV: 1 source, 2 position, 3 the source's field in the hash of first source IDs, 4 source ID,
---   5 marker TTL in ms, 6 payload count, 7 payload TTL in ms (or 0), for each payload the number
---   of its message and the body, then for each message an argument count and its XADD arguments after the key,
---   the number of messages, and last the consumer's field in the hash of first source IDs.
+-- ARGV: 1 to 3 as for every append, 4 source, 5 position, 6 the source's field in the hash of first source IDs,
+--   7 source ID, 8 marker TTL in ms, 9 the consumer's field in that hash, 10 payload count, 11 payload TTL in ms (or 0),
+--   for each payload the number of its message and the body, and then the entry of each message.
 -- Reply: {'forwarded', entry IDs...}, {'already'} or {'behind', mark}.
-local source = ARGV[1]
-local position = ARGV[2]
-local source_id = ARGV[4]
+local source = ARGV[4]
+local position = ARGV[5]
+local source_id = ARGV[7]
 local marker = KEYS[3]
-local first_id = redis.call('HGET', KEYS[2], ARGV[3])
+local first_id = redis.call('HGET', KEYS[2], ARGV[6])
 if not first_id then
-  redis.call('HSET', KEYS[2], ARGV[3], source_id)
+  redis.call('HSET', KEYS[2], ARGV[6], source_id)
 elseif first_id ~= source_id then
   source = source .. '@' .. source_id
   marker = KEYS[4]
 end
 
 -- A replay of dead letters looks for forwarding consumers by their current names.
-local consumer = ARGV[#ARGV]
-if consumer ~= ARGV[3] and not redis.call('HGET', KEYS[2], consumer) then
+local consumer = ARGV[9]
+if consumer ~= ARGV[6] and not redis.call('HGET', KEYS[2], consumer) then
   redis.call('HSET', KEYS[2], consumer, source_id)
 end
 
@@ -37,10 +36,10 @@ if string.find(mark or '', '^%d+%-%d+$') and not id_less(mark, position) then
   return {'behind', mark}
 end
 
-local payloads = tonumber(ARGV[6])
+local payloads = tonumber(ARGV[10])
 local first_stream = 5 + 2 * payloads
-local messages = tonumber(ARGV[#ARGV - 1])
-local indexes = {}
+local messages = #ARGV - 11 - 2 * payloads
+local partitions = {}
 if not is_duplicate then
   -- Once the mark has moved, a retry replies `already`. So check the later commands first, including those of the undo.
   check_permission('SET', marker, '')
@@ -48,25 +47,18 @@ if not is_duplicate then
   if not mark then check_permission('HDEL', KEYS[1], source) end
   if messages > 1 then check_permission('XDEL', KEYS[first_stream], '0-0') end
   for k = 1, payloads do check_payload(KEYS[3 + 2 * k], KEYS[4 + 2 * k]) end
-  for k = first_stream + messages, #KEYS do
-    local stream = KEYS[k - messages]
-    indexes[stream] = indexes[stream] or open_index(stream, KEYS[k])
+  for k = first_stream, first_stream + messages - 1 do
+    partitions[KEYS[k]] = partitions[KEYS[k]] or open_partition(KEYS[k], KEYS[k + messages], ARGV[1], 1)
   end
 end
 
 redis.call('HSET', KEYS[1], source, position)
 if is_duplicate then return {'already'} end
 
-redis.call('SET', marker, '', 'PX', ARGV[5])
+redis.call('SET', marker, '', 'PX', ARGV[8])
 local reply = {'forwarded'}
-local i = 8 + 2 * payloads
-local latest = {}
-for k = first_stream, first_stream + messages - 1 do
-  local arg_count = tonumber(ARGV[i])
-  local index = indexes[KEYS[k]]
-  local from, fields = i + 1, nil
-  if index then from, fields = xadd_args(index, ARGV, from) end
-  local id = redis.pcall('XADD', KEYS[k], unpack(ARGV, from, i + arg_count))
+for k = 1, messages do
+  local id = add_entry(partitions[KEYS[first_stream + k - 1]], ARGV[#ARGV - messages + k], true)
   if type(id) == 'table' then
     for j = 2, #reply do redis.call('XDEL', KEYS[first_stream + j - 2], reply[j]) end
     redis.call('DEL', marker)
@@ -78,14 +70,11 @@ for k = first_stream, first_stream + messages - 1 do
     return id
   end
   reply[#reply + 1] = id
-  if index and index.is_current then latest[#latest + 1] = {index, id, ARGV, fields, i + arg_count} end
-  i = i + arg_count + 1
 end
 
 for k = 1, payloads do
-  -- Payload k has the keys 3 + 2k and 4 + 2k. ARGV[6 + 2k] is the number of its message, and ARGV[7 + 2k] its body.
-  store_payload(KEYS[3 + 2 * k], KEYS[4 + 2 * k], reply[1 + ARGV[6 + 2 * k]], ARGV[7], ARGV[7 + 2 * k])
+  -- Payload k has the keys 3 + 2k and 4 + 2k. ARGV[10 + 2k] is the number of its message, and ARGV[11 + 2k] its body.
+  store_payload(KEYS[3 + 2 * k], KEYS[4 + 2 * k], reply[1 + ARGV[10 + 2 * k]], ARGV[11], ARGV[11 + 2 * k])
 end
--- An index is written last, because that cannot be undone.
-for _, args in ipairs(latest) do store_latest(unpack(args)) end
+for _, partition in pairs(partitions) do close_partition(partition) end
 return reply

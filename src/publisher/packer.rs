@@ -1,14 +1,17 @@
-//! Groups the messages of a chunk into [packed entries](crate::wire::packed), and those into one command per partition.
+//! Groups the messages of a chunk into blocks, and those into one command per partition.
+//!
+//! In a packed topic, a block becomes [one entry](crate::wire::packed). With `keep_latest`, it has an argument for each message.
 
 use std::{fmt, iter, mem, ops::Range};
 
 use lz4_flex::block::{CompressTable, compress_into_with_table, get_maximum_output_size};
+use smallvec::SmallVec;
 
-use super::encoder::{Encoder, ScriptCall, encode_fields};
+use super::encoder::{AppendKind, Encoder, ScriptCall, encode_fields};
 use crate::wire::{
-    Entry,
+    Entry, entry_arg,
     packed::{LZ4, MAX_BLOCK_BYTES, MESSAGES},
-    resp,
+    resp::{self, Cursor},
 };
 
 /// The longest header of a message in a block: `*12\r\n`.
@@ -28,6 +31,7 @@ pub(super) struct Slot {
 /// The entries of the chunk that is being encoded.
 #[derive(Default)]
 pub(super) struct Packer {
+    keeps_latest: bool,
     /// Those from `len` only keep their buffers.
     entries: Vec<PackedEntry>,
     len: usize,
@@ -61,6 +65,7 @@ impl Packer {
     /// Starts a chunk.
     pub(super) fn begin(&mut self, encoder: &Encoder) {
         self.clear();
+        self.keeps_latest = encoder.kind() == AppendKind::Latest;
         self.command_of.resize(encoder.partitions() as usize, None);
     }
 
@@ -100,8 +105,12 @@ impl Packer {
         let command = &mut self.commands[index];
         let entry = &mut self.entries[command.last];
 
-        resp::command(&mut entry.block, 2 * pairs);
-        entry.block.extend_from_slice(fields);
+        if self.keeps_latest {
+            encode_as_arg(&mut entry.block, fields);
+        } else {
+            resp::command(&mut entry.block, 2 * pairs);
+            entry.block.extend_from_slice(fields);
+        }
         entry.count += 1;
         command.messages += 1;
         self.bytes += size;
@@ -163,22 +172,37 @@ impl Packer {
     ) {
         for command in &self.commands {
             let start = out.len();
-            encoder.packed_args(out, command.partition);
+            let next = |entry: &&PackedEntry| Some(&self.entries[entry.next?]);
+            let entries = iter::successors(Some(&self.entries[command.first]), next);
 
-            for index in iter::successors(Some(command.first), |i| self.entries[*i].next) {
-                let entry = &self.entries[index];
-                let table = self.table.get_or_insert_with(CompressTable::small);
-                let (name, block) = compress(&entry.block, &mut self.scratch, table);
-                resp::arg_number(out, entry.count.into());
-                resp::arg(out, name);
-                resp::arg(out, block);
-            }
-
-            let call = ScriptCall::packed(command.entries);
+            let call = if self.keeps_latest {
+                encoder.latest_args(out, command.partition);
+                entries.for_each(|entry| out.extend_from_slice(&entry.block));
+                ScriptCall::latest(command.messages)
+            } else {
+                encoder.packed_args(out, command.partition);
+                for entry in entries {
+                    let table = self.table.get_or_insert_with(CompressTable::small);
+                    let (name, block) = compress(&entry.block, &mut self.scratch, table);
+                    resp::arg_number(out, entry.count.into());
+                    resp::arg(out, name);
+                    resp::arg(out, block);
+                }
+                ScriptCall::packed(command.entries)
+            };
             each(command.partition, command.messages, call, start..out.len());
         }
         self.clear();
     }
+}
+
+/// Converts the encoded `fields` of a message to the argument of a script.
+#[inline(never)]
+fn encode_as_arg(out: &mut Vec<u8>, fields: &[u8]) {
+    let mut cursor = Cursor::new(fields, 0);
+    let strings: SmallVec<_, 12> =
+        iter::from_fn(|| Some(cursor.text().ok()??.of(fields))).collect();
+    entry_arg(out, strings.iter().copied());
 }
 
 /// Returns the name and value of a block's field.

@@ -644,7 +644,7 @@ impl Pipeline {
             };
             let command = &self.commands[slot.command];
 
-            // A packed command returns the ID of its last message.
+            // A script returns the ID of its last message.
             let later = command.messages - 1 - slot.nth;
             let ack = command.ack.map(|PublishAck { id, repeated }| PublishAck {
                 id: StreamId::new(id.ms(), id.seq().saturating_sub(later.into())),

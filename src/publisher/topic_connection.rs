@@ -6,7 +6,7 @@ use super::{
     context::PublishContext,
     dedupe::PUBLISH_DEDUPED,
     durability::{DurableWait, WaitReply, WaitStep, encode_first_wait, needs_wait},
-    encoder::{Encoder, PUBLISH_EXTERNAL, PUBLISH_LATEST, PUBLISH_PACKED},
+    encoder::{APPEND, Encoder, PUBLISH_PACKED},
 };
 use crate::{
     base::{Deadline, clock},
@@ -20,7 +20,7 @@ use crate::{
     services::{SetUp, WriteKind, background_setup_deadline},
     topic::delay::{CANCEL_SCHEDULED, SCHEDULE},
     wire::{
-        StreamId,
+        StreamId, entry_arg,
         resp::{self, Reply},
         slot_of,
     },
@@ -30,7 +30,7 @@ scripts! {
     // `idempotency/forwarder.rs` calls it. It is declared in this lower layer so that `warm_up` can cache it.
     FORWARD = "forward", [
         stream_id, permission, "prelude/payload", map, work, "../topic/latest/prelude/head",
-        "../topic/latest/prelude/index"
+        "../topic/latest/prelude/index", "../topic/prelude/append"
     ];
 }
 
@@ -38,10 +38,9 @@ scripts! {
 const MAX_RETAINED_BYTES: usize = 1024 * 1024;
 
 /// The scripts that the first call of a handle can need.
-static PUBLISH_SCRIPTS: [&Script; 7] = [
+static PUBLISH_SCRIPTS: [&Script; 6] = [
     &PUBLISH_DEDUPED,
-    &PUBLISH_EXTERNAL,
-    &PUBLISH_LATEST,
+    &APPEND,
     &PUBLISH_PACKED,
     &SCHEDULE,
     &CANCEL_SCHEDULED,
@@ -283,12 +282,15 @@ impl TopicConnection {
             let read = commands::xrange(encoder.stream(partition), id, id, 1);
             let entries = self.request(Repeat::Always, deadline, |c, by| read.run(c, by))?;
 
-            let mut stored = Vec::new();
-            for (name, value) in entries.iter().flat_map(|(_, fields)| fields) {
-                resp::arg(&mut stored, name);
-                resp::arg(&mut stored, value);
-            }
-            if stored.is_empty() || !sent.windows(stored.len()).any(|part| part == stored) {
+            let fields = entries.iter().flat_map(|(_, fields)| fields);
+            let strings = fields.flat_map(|(name, value)| [&name[..], &value[..]]);
+            let (mut for_xadd, mut for_script) = (Vec::new(), Vec::new());
+            strings
+                .clone()
+                .for_each(|string| resp::arg(&mut for_xadd, string));
+            entry_arg(&mut for_script, strings);
+            let was_sent = |form: &[u8]| sent.windows(form.len()).any(|part| part == form);
+            if for_xadd.is_empty() || !(was_sent(&for_xadd) || was_sent(&for_script)) {
                 return Ok(false);
             }
             self.write_barrier(partition, deadline)

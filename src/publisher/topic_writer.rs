@@ -180,6 +180,7 @@ impl TopicWriter {
         self.begin_batch();
         // The encoder of a chunk that was prepared during the last round trip.
         let mut prepared: Option<Arc<Encoder>> = None;
+        let mut count = None;
 
         while !rest.is_empty() {
             let encoder = match self.repeat(deadline, |w| w.connection.ensure_ready(deadline)) {
@@ -189,6 +190,15 @@ impl TopicWriter {
                     break;
                 }
             };
+
+            // A key that has moved could overtake its message that the caller may retry.
+            let has_grown = count
+                .replace(encoder.partitions())
+                .is_some_and(|n| n != encoder.partitions());
+            if let Some(e) = self.blocked.values().next().filter(|_| has_grown) {
+                results.extend(rest.iter().map(|_| Err(e.clone())));
+                break;
+            }
 
             if !prepared
                 .take()

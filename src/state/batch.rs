@@ -19,8 +19,7 @@ use crate::{
     base::Deadline,
     config::{AclRole, AclRules},
     error::{Error, ErrorKind, Result},
-    net::{Connection, Target, add_encoded_context, commands},
-    publisher::PUBLISH_LATEST,
+    net::{Connection, Target, add_encoded_context, commands, scripts::EvalMode},
     publisher::{
         DelayChange, DeliveryTime, DurableWait, EncodeBuffers, Encoder, MIN_SERVER_LIMIT,
         PublishContext, QueueUpdate, Record, release_if_large, requires_reconnect,
@@ -99,6 +98,8 @@ struct Effects {
     updates: Vec<QueueUpdate>,
     replies: Vec<PendingReply>,
     reply_bytes: usize,
+    /// Whether a command has the source of the script that appends.
+    has_script: bool,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -118,8 +119,8 @@ struct Output {
     topic: usize,
     partition: u32,
     bytes: usize,
-    /// Whether a script appends the message.
-    has_script: bool,
+    /// If a script appends the message, the partition count with which it was routed.
+    script_count: Option<u32>,
 }
 
 impl Effects {
@@ -127,6 +128,7 @@ impl Effects {
         self.encoded.clear();
         release_if_large(&mut self.encoded);
         self.origins.clear();
+        self.has_script = false;
         self.keys.clear();
         self.args.clear();
         self.timers.clear();
@@ -474,6 +476,11 @@ impl BatchTransaction {
         let encoder = &self.topics[index];
         let current = &mut self.current;
         let context = encoder.context();
+        let mode = if current.has_script || self.completed.has_script {
+            EvalMode::EvalSha
+        } else {
+            EvalMode::Eval
+        };
 
         let mut add = || {
             encoder.require_plain("transactions")?;
@@ -484,18 +491,20 @@ impl BatchTransaction {
                 encoder.admit(partition, deadline)?;
             }
 
-            encoder.append(&mut current.encoded, &entry, partition);
+            encoder.append(&mut current.encoded, &entry, partition, mode);
             Ok(partition)
         };
 
         let partition = add().inspect_err(|e| context.counts.count_failure(e))?;
+        let has_script = encoder.appends_with_script(record.body().len());
+        current.has_script |= has_script;
         current.keys.push(hash_of(encoder.stream(partition)));
         current.origins.push(Origin {
             output: Some(Output {
                 topic: index,
                 partition,
                 bytes: record.size(),
-                has_script: encoder.appends_with_script(record.body().len()),
+                script_count: has_script.then(|| encoder.partitions()),
             }),
             ..Origin::default()
         });
@@ -573,6 +582,7 @@ impl BatchTransaction {
 
         if let Some(message) = succeeded {
             completed.encoded.extend_from_slice(&current.encoded);
+            completed.has_script |= current.has_script;
             completed.keys.extend_from_slice(&current.keys);
             completed.args.extend_from_slice(&current.args);
             let origins = current.origins.iter().map(|o| Origin { message, ..*o });
@@ -690,9 +700,13 @@ impl BatchTransaction {
         let c = &mut self.connection;
         let effects = &self.completed;
         let outputs = effects.origins.iter().filter_map(|origin| origin.output);
-        let appends = outputs
-            .filter(|output| output.has_script)
-            .map(|output| (&*self.topics[output.topic], output.partition));
+        let appends = outputs.filter_map(|output| {
+            Some((
+                &*self.topics[output.topic],
+                output.partition,
+                output.script_count?,
+            ))
+        });
         let checks = ScriptCheck::list(&effects.updates, appends);
 
         let begun = begin(c, &effects.reads, &checks, deadline)?;
@@ -706,8 +720,8 @@ impl BatchTransaction {
             let discarded = discard(c, begun.in_multi, deadline);
             let discarded = discarded.map_err(|e| e.with_kind(ErrorKind::Io));
             return match begun.holds {
-                // A read has succeeded before, so its key has been replaced.
-                Err(e) if !e.is_wrong_type() => discarded.and(Err(e)),
+                // A read has succeeded before, so its key has been replaced. After a growth, the outputs are routed again.
+                Err(e) if !e.is_wrong_type() && !e.is_outgrown() => discarded.and(Err(e)),
                 _ => discarded.map(|()| BatchResult::Conflict),
             };
         }
@@ -717,11 +731,7 @@ impl BatchTransaction {
             for command in before {
                 command.encode(out);
             }
-            if checks.is_empty() {
-                out.extend_from_slice(&effects.encoded);
-            } else {
-                PUBLISH_LATEST.copy_with_one_source(&effects.encoded, out);
-            }
+            out.extend_from_slice(&effects.encoded);
             for command in after {
                 command.encode(out);
             }

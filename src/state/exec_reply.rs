@@ -15,14 +15,11 @@ pub(super) struct BeginResult {
 /// Interprets the replies to `WATCH` (if there are conditions), the condition reads and `MULTI`.
 pub(super) fn parse_begin_replies(
     conditions: &[Condition],
+    has_watch: bool,
     replies: Vec<Result<Value>>,
 ) -> BeginResult {
     let mut replies = replies.into_iter();
-    let watch = if conditions.is_empty() {
-        None
-    } else {
-        replies.next()
-    };
+    let watch = if has_watch { replies.next() } else { None };
     let multi = replies.next_back().unwrap_or(Ok(Value::Nil));
     let in_multi = matches!(multi, Ok(Value::Okay));
 
@@ -224,7 +221,7 @@ mod tests {
             (vec![exists()], vec![queued(), one(), ok()], None, true),
         ] {
             let shown = format!("{conditions:?} {replies:?}");
-            let begun = parse_begin_replies(&conditions, replies);
+            let begun = parse_begin_replies(&conditions, !conditions.is_empty(), replies);
             assert_eq!(begun.in_multi, in_multi, "{shown}");
             if let Err(e) = &begun.holds {
                 assert_eq!(e.outcome(), Outcome::NotApplied, "{shown}");

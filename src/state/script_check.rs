@@ -10,36 +10,48 @@ use crate::{
     publisher::{Encoder, QueueUpdate},
 };
 
-/// A command that fails if a script would fail. Its keys are not watched, because every publisher writes them.
+/// A command that fails if a script would fail. That script's keys are not watched, because every publisher writes them.
 pub(super) enum ScriptCheck<'a> {
     Delays(&'a QueueUpdate),
-    /// For the messages of a partition that a script appends.
-    Append(&'a Encoder, u32),
+    /// For the messages of a partition that a script appends, and the partition count with which they were routed.
+    Append(&'a Encoder, u32, u32),
 }
 
 impl<'a> ScriptCheck<'a> {
     /// Returns a check for each update, and for each distinct partition of `appends`.
     pub(super) fn list(
         updates: &'a [QueueUpdate],
-        appends: impl Iterator<Item = (&'a Encoder, u32)>,
+        appends: impl Iterator<Item = (&'a Encoder, u32, u32)>,
     ) -> Vec<Self> {
         let mut checks: Vec<_> = updates.iter().map(Self::Delays).collect();
-        for (encoder, partition) in appends {
+        for (encoder, partition, count) in appends {
             let is_same = |check: &Self| match *check {
                 Self::Delays(_) => false,
-                Self::Append(other, p) => ptr::eq(other, encoder) && p == partition,
+                Self::Append(other, p, n) => {
+                    ptr::eq(other, encoder) && (p, n) == (partition, count)
+                }
             };
             if !checks.iter().any(is_same) {
-                checks.push(Self::Append(encoder, partition));
+                checks.push(Self::Append(encoder, partition, count));
             }
         }
         checks
     }
 
+    /// Returns the key whose `WATCH` aborts the transaction if its topic grows after this check.
+    pub(super) fn watched_key(&self) -> Option<String> {
+        match *self {
+            Self::Delays(_) => None,
+            Self::Append(encoder, _, count) => encoder.growth_key(count),
+        }
+    }
+
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match *self {
             Self::Delays(update) => update.encode_check(out),
-            Self::Append(encoder, partition) => encoder.encode_script_check(out, partition),
+            Self::Append(encoder, partition, count) => {
+                encoder.encode_script_check(out, partition, count)
+            }
         }
     }
 
@@ -48,7 +60,7 @@ impl<'a> ScriptCheck<'a> {
     pub(super) fn explain(&self, e: Error) -> Error {
         match *self {
             Self::Delays(update) => update.explain(e),
-            Self::Append(encoder, partition) => encoder.explain_script_check(e, partition),
+            Self::Append(encoder, partition, _) => encoder.explain_script_check(e, partition),
         }
     }
 }

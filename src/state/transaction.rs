@@ -1,7 +1,7 @@
 //! Runs an outbox transaction in two round trips: `WATCH`, condition reads and `MULTI`, then the
 //! commands and `EXEC`.
 
-use std::{borrow::Cow, sync::Arc};
+use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
 
 use redis::Value;
 
@@ -17,8 +17,7 @@ use super::{
 use crate::{
     base::Deadline,
     error::{Error, ErrorKind, Outcome, Result},
-    net::{Connection, Pool, Repeat, commands, follow_redirects, retry_write},
-    publisher::PUBLISH_LATEST,
+    net::{Connection, Pool, Repeat, commands, follow_redirects, retry_write, scripts::EvalMode},
     publisher::{
         CallSlot, DelayChange, DeliveryTime, EncodeBuffers, Encoder, FirstWait, PublishContext,
         QueueUpdate, Record, ScheduledMessage, TopicConnection, exchange_write, not_durable,
@@ -166,7 +165,7 @@ impl TransactionRoutes<'_> {
             .iter()
             .zip(&self.partitions)
             .filter(|(m, _)| self.encoder.appends_with_script(m.body().len()))
-            .map(|(_, partition)| (self.encoder, *partition));
+            .map(|(_, partition)| (self.encoder, *partition, self.encoder.partitions()));
         ScriptCheck::list(&self.updates, appends)
     }
 }
@@ -250,7 +249,12 @@ impl TransactionConnection {
         let routes = self.route(parts, &encoder, deadline)?;
         encoder.admit_all(&routes.partitions, deadline)?;
         let mut wait = FirstWait::default();
-        let result = self.execute(parts, &routes, &mut wait, deadline);
+        let mut result = self.execute(parts, &routes, &mut wait, deadline);
+        if matches!(result, Ok(None)) && encoder.latest_index(0).is_some() {
+            // A growth also aborts the transaction. The checks of another attempt detect that.
+            result = self.execute(parts, &routes, &mut wait, deadline);
+        }
+        let result = result.map(|done| done.unwrap_or(CommitResult::ConditionFailed));
         encoder.debit_all(&routes.partitions, &parts.messages);
 
         // A result without new messages may depend on an earlier attempt that is not durable yet.
@@ -274,14 +278,14 @@ impl TransactionConnection {
         result
     }
 
-    /// Sets `wait` if the transaction was sent.
+    /// Sets `wait` if the transaction was sent. Returns `None` if a watched key has changed.
     fn execute(
         &mut self,
         parts: &TransactionParts,
         routes: &TransactionRoutes<'_>,
         wait: &mut FirstWait,
         deadline: Deadline,
-    ) -> Result<CommitResult> {
+    ) -> Result<Option<CommitResult>> {
         self.encode(parts, routes)?;
         let checks = routes.script_checks(&parts.messages);
 
@@ -305,7 +309,7 @@ impl TransactionConnection {
                     self.connection.return_connection(c);
                 }
             }
-            return begun.holds.map(|_| CommitResult::ConditionFailed);
+            return begun.holds.map(|_| Some(CommitResult::ConditionFailed));
         }
 
         if deadline.remaining().is_zero() {
@@ -327,8 +331,8 @@ impl TransactionConnection {
         }
 
         match executed {
-            ExecResult::Done(values) => split_exec_reply(parts, routes, values),
-            ExecResult::WatchFailed => Ok(CommitResult::ConditionFailed),
+            ExecResult::Done(values) => split_exec_reply(parts, routes, values).map(Some),
+            ExecResult::WatchFailed => Ok(None),
             ExecResult::Failed(Some(i), e) => Err(parts.add_command_context(e, i, routes)),
             ExecResult::Failed(None, e) => Err(e),
         }
@@ -393,14 +397,13 @@ impl TransactionConnection {
             command.encode(out);
         }
 
-        let start = out.len();
+        let mut mode = EvalMode::Eval;
         for (m, partition) in parts.messages.iter().zip(&routes.partitions) {
             let entry = self.context.entry(m, &mut self.encode_buffers)?;
-            routes.encoder.append(out, &entry, *partition);
-        }
-        if routes.encoder.latest_index(0).is_some() {
-            let appends = out.split_off(start);
-            PUBLISH_LATEST.copy_with_one_source(&appends, out);
+            routes.encoder.append(out, &entry, *partition, mode);
+            if routes.encoder.appends_with_script(entry.body.len()) {
+                mode = EvalMode::EvalSha;
+            }
         }
 
         out.extend_from_slice(&routes.encoded_updates);
@@ -419,7 +422,11 @@ pub(super) fn begin(
     checks: &[ScriptCheck<'_>],
     deadline: Deadline,
 ) -> Result<BeginResult> {
-    let keys: Vec<&[u8]> = conditions.iter().flat_map(|c| c.read().keys()).collect();
+    let growth_keys: BTreeSet<_> = checks.iter().filter_map(ScriptCheck::watched_key).collect();
+    let read_keys = conditions.iter().flat_map(|c| c.read().keys());
+    let keys: Vec<&[u8]> = read_keys
+        .chain(growth_keys.iter().map(String::as_bytes))
+        .collect();
     let setups = || conditions.iter().filter_map(|c| c.setup.as_deref());
     let setup_count = setups().count();
     let sent = c.send_commands(deadline, |out| {
@@ -456,7 +463,7 @@ pub(super) fn begin(
         .drain(multi - checks.len()..multi)
         .zip(checks)
         .find_map(|(reply, check)| Some(check.explain(reply.err()?)));
-    let mut begun = parse_begin_replies(conditions, values);
+    let mut begun = parse_begin_replies(conditions, !keys.is_empty(), values);
     if let (Ok(true), Some(e)) = (&begun.holds, refusal) {
         begun.holds = Err(e);
     }

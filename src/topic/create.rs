@@ -8,7 +8,7 @@ use super::{
     extra_partitions::{count_streams, probe_streams},
     latest,
     limits::{LIFTED, RetentionRecord},
-    metadata::{ClientRole, StreamKeys, TopicRef, read_metadata},
+    metadata::{ClientRole, StreamKeys, TopicRef, raise_partitions, read_metadata},
 };
 use crate::{
     base::{
@@ -21,7 +21,6 @@ use crate::{
     net::{
         Connection,
         commands::{self, StreamInfo, Work},
-        scripts::scripts,
     },
     wire::{
         InstanceId, XXH3, check_new_topic,
@@ -31,10 +30,6 @@ use crate::{
         },
     },
 };
-
-scripts! {
-    RAISE_PARTITIONS = "raise_partitions", [];
-}
 
 /// The values of [`field::PARTITIONER_OPEN`]: a consumer created the topic or rebuilt its metadata,
 /// so the first publisher records the partitioner.
@@ -114,6 +109,9 @@ pub(crate) fn ensure_topic(
              (event=partitions_increased topic={name} from={from} to={to}); streamlane clients \
              follow within 5 s, but RedisEvents services must be restarted"
         );
+        if record.keeps_latest() {
+            latest::fence_indexes(connection, topic, from, to, deadline)?;
+        }
         raise_partitions(connection, topic, to, deadline)?;
     }
     if settings.keep_latest && !record.keeps_latest() && role != ClientRole::Operator {
@@ -452,18 +450,6 @@ fn record_partitioner(
 
     commands::hsetnx(&meta, (field::PARTITIONER, name)).run(connection, deadline)?;
     Ok(true)
-}
-
-/// Raises the stored partition count to at least `n`.
-fn raise_partitions(
-    connection: &mut Connection,
-    topic: TopicRef<'_>,
-    n: u32,
-    deadline: Deadline,
-) -> Result<()> {
-    let meta = topic.keys.topic_meta(topic.name);
-    RAISE_PARTITIONS.invoke::<u8>(connection, &meta, n, deadline.remaining())?;
-    Ok(())
 }
 
 /// Infers the partition count from existing streams and the consumer's positions and leases.

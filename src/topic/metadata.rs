@@ -1,13 +1,23 @@
-//! Identifies a topic, and reads its metadata.
+//! Identifies a topic, reads its metadata, and raises its partition count.
 
 use std::ops::Range;
 
 use super::limits::KnownMetadata;
 use crate::{
+    base::Deadline,
     config::{EntryFormat, TopicSettings},
-    net::commands::{self, Request},
+    error::Result,
+    net::{
+        Connection,
+        commands::{self, Request},
+        scripts::scripts,
+    },
     wire::{Keys, topic::TopicRecord},
 };
+
+scripts! {
+    RAISE_PARTITIONS = "raise_partitions", [];
+}
 
 /// The stream key of each partition of a topic.
 pub(crate) type StreamKeys = Vec<Box<[u8]>>;
@@ -69,4 +79,16 @@ impl<'a> TopicRef<'a> {
 pub(crate) fn read_metadata(keys: &Keys, topic: &str) -> Request<TopicRecord> {
     commands::hmget(keys.topic_meta(topic), TopicRecord::FIELDS)
         .map(|values| TopicRecord::parse([0, 1, 2, 3].map(|i| values[i].as_deref())))
+}
+
+/// Raises the stored partition count to at least `n`.
+pub(super) fn raise_partitions(
+    connection: &mut Connection,
+    topic: TopicRef<'_>,
+    n: u32,
+    deadline: Deadline,
+) -> Result<()> {
+    let meta = topic.keys.topic_meta(topic.name);
+    RAISE_PARTITIONS.invoke::<u8>(connection, &meta, n, deadline.remaining())?;
+    Ok(())
 }

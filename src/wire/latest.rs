@@ -6,9 +6,9 @@
 
 use std::iter;
 
-use rmp::decode;
+use rmp::{decode, encode};
 
-use super::{entry::Field, id::StreamId};
+use super::{entry::Field, id::StreamId, resp};
 
 /// The type of a message that deletes its key. The scripts in `topic/latest` have the same text.
 pub(crate) const DELETION: &str = "streamlane-deletion";
@@ -56,6 +56,28 @@ impl<'a> LatestEntry<'a> {
     }
 }
 
+/// Encodes the names and values of an entry as one argument of a script that appends it. An index stores that argument.
+#[inline]
+pub(crate) fn entry_arg<'a>(out: &mut Vec<u8>, strings: impl Iterator<Item = &'a [u8]> + Clone) {
+    let encoded_len = |string: &[u8]| match string.len() {
+        len @ ..32 => 1 + len,
+        len @ ..0x100 => 2 + len,
+        len @ ..0x1_0000 => 3 + len,
+        len => 5 + len,
+    };
+    let len = strings.clone().map(encoded_len).sum();
+    resp::arg_with(out, len, |out| write_strings(out, strings));
+}
+
+/// Writes the contents of an [`entry_arg`].
+#[inline]
+pub(crate) fn write_strings<'a>(out: &mut Vec<u8>, strings: impl Iterator<Item = &'a [u8]>) {
+    for string in strings {
+        let _ = encode::write_str_len(out, string.len() as u32); // Writing to a vector cannot fail.
+        out.extend_from_slice(string);
+    }
+}
+
 fn read_string<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = decode::read_str_len(bytes).ok()?;
     bytes.split_off(..len as usize)
@@ -64,6 +86,19 @@ fn read_string<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 #[cfg(all(test, not(loom)))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn entry_argument_has_the_length_that_it_declares() {
+        for len in [0, 31, 32, 255, 256, 65_535, 65_536] {
+            let body = vec![7; len];
+            let strings = [&b"b"[..], &body].into_iter();
+            let (mut contents, mut expected, mut arg) = (Vec::new(), Vec::new(), Vec::new());
+            write_strings(&mut contents, strings.clone());
+            resp::arg(&mut expected, &contents);
+            entry_arg(&mut arg, strings);
+            assert!(arg == expected, "{len}");
+        }
+    }
 
     #[test]
     fn value_is_parsed_only_if_it_is_complete() {

@@ -65,7 +65,7 @@ pub(crate) use self::{
         ConsumerKeys, DEFAULT_PREFIX, Keys, NAME_CHECK, PartitionStream, check_consumer,
         check_new_topic, check_scope, check_topic, escape_glob, hash_tag, position_owner, slot_of,
     },
-    latest::{DELETION, LatestEntry},
+    latest::{DELETION, LatestEntry, entry_arg, write_strings},
     lease::{LeaseHolder, PRESENCE, PROCESS, STAMP, SUMMARY},
     partitioner::{CustomPartitioner, RoundRobin, XXH3, hash_of, partition_of, partition_of_hash},
     payload::{

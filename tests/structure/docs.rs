@@ -261,12 +261,17 @@ fn python() -> Option<&'static str> {
 
 #[test]
 fn vectors_and_python_client_of_the_guide_match_the_library() {
+    echo_with_python(false);
+    echo_with_python(true);
+}
+
+fn echo_with_python(keeps_latest: bool) {
     let server = PrivateServer::start().unwrap();
     let topic = || TopicSettings::default().partitions(12);
     let settings = Settings::default()
         .url(server.url())
         .with_topic("requests", topic())
-        .with_topic("replies", topic());
+        .with_topic("replies", topic().keep_latest(keeps_latest));
     let streams = Streams::open(settings).unwrap();
 
     let start = |topic| {
@@ -310,8 +315,16 @@ fn vectors_and_python_client_of_the_guide_match_the_library() {
     let client = FORMATS.split("```python").nth(1).unwrap();
     let program = client.split("```").next().unwrap().to_owned() + PYTHON_ECHO;
 
+    let folder = server.socket_path().with_file_name("");
+    fs::write(
+        folder.join("append.lua"),
+        streamlane::publisher::append_script(),
+    )
+    .unwrap();
+
     // If a message is missing, the server stops at the end of the test, and the client then fails.
     let mut echo = Command::new(python)
+        .current_dir(folder)
         .args(["-c", &program, &sent.len().to_string()])
         .env(
             "REDIS_URL",
@@ -325,6 +338,17 @@ fn vectors_and_python_client_of_the_guide_match_the_library() {
         .map_while(|_| replies.recv_timeout(timeout).ok());
     assert_eq!(received.collect::<BTreeSet<_>>(), sent);
     assert!(echo.wait().unwrap().success());
+
+    if keeps_latest {
+        // The stream no longer has the values, so the script must have stored them.
+        let table = streams.latest_reader("replies").unwrap();
+        for (key, partition, _, body, headers) in sent {
+            let stream = format!("re:s:{{replies}}:{partition}");
+            server.command(&["XTRIM", &stream, "MAXLEN", "0"]).unwrap();
+            let found = table.get(key).unwrap().unwrap();
+            assert_eq!((found.body, found.headers), (body, headers));
+        }
+    }
 }
 
 #[test]

@@ -20,7 +20,7 @@ use crate::{
     topic::{CommitMode, require_time_ids},
     wire::{
         FIRST_ID, Headers, Keys, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE,
-        StreamId, TOKEN, hash_tag, pack_one, packed, resp, slot_of,
+        StreamId, TOKEN, hash_tag, pack_one, packed, resp, slot_of, write_strings,
     },
 };
 
@@ -56,16 +56,31 @@ impl NewEntry<'_> {
         self.payload.map(|p| &p.keys)
     }
 
-    /// Returns the last arguments of both scripts.
+    fn body(&self) -> impl redis::ToRedisArgs {
+        self.payload.map(|p| (p.ttl_ms, &*p.body))
+    }
+
+    /// Returns the last arguments of `replay_dead_letter.lua`.
     fn args(&self) -> impl redis::ToRedisArgs {
-        let body = self.payload.map(|p| (p.ttl_ms, &*p.body));
-        (body, self.id_mode, self.fields)
+        (self.body(), self.id_mode, self.fields)
     }
 
     /// Appends the entry unless `marker` exists. Returns the ID of the new or the earlier entry.
     fn publish_once(&self, client: &mut TopicClient<'_>, marker: &str) -> Result<String> {
         let keys = (self.stream, marker, self.payload_keys());
-        let args = (REPLAY_MARKER_TTL_MS, self.args());
+        let mut entry = Vec::new();
+        write_strings(
+            &mut entry,
+            self.fields.iter().flat_map(|(name, value)| [*name, *value]),
+        );
+        let untrimmed = (0, "", 0);
+        let args = (
+            untrimmed,
+            REPLAY_MARKER_TTL_MS,
+            self.id_mode,
+            self.body(),
+            entry,
+        );
         let id: String = PUBLISH_DEDUPED.invoke(client.connection, keys, args, client.timeout())?;
         Ok(id.trim_start_matches('=').to_owned())
     }

@@ -44,10 +44,12 @@ pub(crate) fn retry_write<T>(
     deadline: Deadline,
     mut write: impl FnMut() -> Result<T>,
 ) -> Result<T> {
-    let lacks_replicas =
-        |e: &Error| e.server_code() == Some("NOREPLICAS") && e.outcome() == Outcome::NotApplied;
+    let is_refused_briefly = |e: &Error| {
+        (e.server_code() == Some("NOREPLICAS") || e.is_outgrown())
+            && e.outcome() == Outcome::NotApplied
+    };
     let attempt = || follow_redirects(target, deadline, &mut write);
-    retry_until(deadline, lacks_replicas, |_, later| later, attempt)
+    retry_until(deadline, is_refused_briefly, |_, later| later, attempt)
 }
 
 /// Retries `attempt` with backoff while `may_retry` accepts its error, until the deadline. `merge` combines the error

@@ -1,6 +1,6 @@
 //! Hashes a script and invokes it with `EVAL` or `EVALSHA`.
 
-use std::{mem, sync::OnceLock};
+use std::sync::OnceLock;
 
 use redis::{Cmd, FromRedisValue, ToRedisArgs};
 
@@ -8,7 +8,7 @@ use crate::{
     base::Deadline,
     error::{Error, Result},
     net::Connection,
-    wire::resp::{self, Cursor, Reply},
+    wire::resp::{self, Reply},
 };
 
 /// A Lua script. Redis runs it without interleaving other commands, but does not roll it back on
@@ -130,34 +130,6 @@ impl Script {
         let keys = keys.to_redis_args();
         cmd.arg(script).arg(keys.len()).arg(keys).arg(args);
         cmd
-    }
-
-    /// Copies the encoded `commands` of one transaction. Only its first call of this script keeps the source, because
-    /// Redis hashes each. Nothing can remove the script from the cache before the others.
-    pub(crate) fn copy_with_one_source(&self, commands: &[u8], out: &mut Vec<u8>) {
-        let mut has_source = false;
-        let mut next = Cursor::new(commands, 0);
-        let mut copied = 0;
-        loop {
-            let mut args = Cursor::new(commands, next.at());
-            if next.skip().is_err() || args.head().is_err() {
-                break;
-            }
-
-            let start = args.at();
-            let mut is_next =
-                |text: &[u8]| matches!(args.text(), Ok(Some(arg)) if arg.of(commands) == text);
-            if is_next(b"EVAL")
-                && is_next(self.text.as_bytes())
-                && mem::replace(&mut has_source, true)
-            {
-                out.extend_from_slice(&commands[copied..start]);
-                resp::arg(out, b"EVALSHA");
-                resp::arg(out, self.sha1());
-                copied = args.at();
-            }
-        }
-        out.extend_from_slice(&commands[copied..]);
     }
 
     /// Encodes the start of a script call. The caller must append `keys` keys and `args` arguments.

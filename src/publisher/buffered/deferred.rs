@@ -19,6 +19,8 @@ pub(super) struct DeferredMessages {
     /// In queue order within each partition.
     messages: Vec<BoxedMessage>,
     retry_ms: u64,
+    /// The topic's partition count when the last partition was deferred.
+    count: u32,
 }
 
 impl DeferredMessages {
@@ -34,8 +36,9 @@ impl DeferredMessages {
         self.is_active() && clock::coarse_ms() >= self.retry_ms
     }
 
-    /// Defers a partition after an attempt that `took` this long.
-    pub(super) fn add_partition(&mut self, partition: u32, took: Duration) {
+    /// Defers one of `count` partitions after an attempt that `took` this long.
+    pub(super) fn add_partition(&mut self, partition: u32, count: u32, took: Duration) {
+        self.count = count;
         self.partitions.insert(partition);
         let backoff = (BACKOFF_FACTOR * clock::ceil_ms(took)).clamp(MIN_BACKOFF_MS, MAX_BACKOFF_MS);
         self.retry_ms = self.retry_ms.max(clock::coarse_ms() + backoff);
@@ -55,6 +58,11 @@ impl DeferredMessages {
     /// Takes the messages for deferred partitions out of the batch.
     #[cold]
     pub(super) fn take_from(&mut self, batch: &mut Vec<BoxedMessage>, encoder: &Encoder) {
+        if self.count != encoder.partitions() {
+            // A key that has moved would overtake its deferred messages.
+            return self.return_to(batch);
+        }
+
         let partitions = &self.partitions;
         self.messages.extend(batch.extract_if(.., |message| {
             if message.is_keyless() {

@@ -482,7 +482,8 @@ impl BatchSender {
 
         for partition in failed {
             let took = Duration::from_millis(clock::coarse_ms().saturating_sub(started_ms));
-            self.deferred.add_partition(partition, took);
+            self.deferred
+                .add_partition(partition, encoder.partitions(), took);
         }
     }
 

@@ -7,9 +7,9 @@
 -- KEYS: 1 delay queue, 2 item hash, 3 dead-letter stream for corrupt items (KEYS[1] if there is
 --   none), 4 topic metadata (KEYS[1] unless the targets are all partitions), 5.. target streams,
 --   and with `keep_latest` the index of each.
--- ARGV: 1 maximum number of items, 2 MAXLEN operator (empty for no trimming), 3 maximum length,
---   4 one character per target, `1` if it is full, 5 the item after which to start, 6 the number of
---   targets, 7.. the first XADD arguments of a dead letter, after the key.
+-- ARGV: 1 to 3 as for every append, with the number of targets as the count, 4 one character per target,
+--   `1` if it is full, 5 the item after which to start, 6 maximum number of items,
+--   7.. the first XADD arguments of a dead letter, after the key.
 -- Reply: the number published, ms until the next item (or -1), their bytes, the last skipped item,
 --   then an ID and an error for each failed item.
 --   An empty ID marks an error that affects all items, such as READONLY, and ended the run.
@@ -17,7 +17,7 @@ local now = now_ms()
 local reply = {0, -1, 0, ''}
 local published = 0
 local bytes = 0
-local targets = tonumber(ARGV[6])
+local targets = tonumber(ARGV[1])
 
 -- Both checks must be atomic with the appends, or an item could reach its key's old partition after a growth.
 if KEYS[4] ~= KEYS[1] then
@@ -110,7 +110,7 @@ end
 check_permission('ZREM', KEYS[1], '')
 
 -- Skipping an item takes a third of the time of publishing it, and the other targets wait until all are skipped.
-local limit = tonumber(ARGV[1])
+local limit = tonumber(ARGV[6])
 local count = string.find(ARGV[4], '1', 1, true) and 3 * limit or limit
 local first = redis.call('ZRANGE', KEYS[1], skipped, skipped + count - 1, 'WITHSCORES')
 for i = 1, #first, 2 do
@@ -135,18 +135,18 @@ for i = 1, #first, 2 do
       reply[4] = id
     else
       local err = try(function()
-        local index = KEYS[4 + targets + target]
-        if index then
-          local args = {'MAXLEN', ARGV[2], ARGV[3], '*', unpack(parts, 2)}
-          local result = append_latest(KEYS[4 + target], index, args, ARGV[2] == '' and 4 or 1)
-          if type(result) == 'table' then error(result) end
-        elseif ARGV[2] == '' then
-          redis.call('XADD', KEYS[4 + target], '*', unpack(parts, 2))
-        else
-          redis.call('XADD', KEYS[4 + target], 'MAXLEN', ARGV[2], ARGV[3], '*', unpack(parts, 2))
-        end
+        -- Any other destination was selected with the partition count of its time.
+        local routed_with = string.find(parts[1], '^#') and KEYS[4] ~= KEYS[1] and targets or 0
+        local partition = open_partition(KEYS[4 + target], KEYS[4 + targets + target], routed_with, 1)
+        table.remove(parts, 1)
+        local result = add_entry(partition, partition.index and cmsgpack.pack(unpack(parts)), true, nil, parts)
+        if type(result) == 'table' then error(result) end
+        close_partition(partition)
       end)
-      if not err then
+      if err and string.find(err, '^GROWN ') then
+        reply[1], reply[2] = published, 100
+        return reply
+      elseif not err then
         remove(id)
         published = published + 1
         reply[3] = reply[3] + #item

@@ -23,7 +23,7 @@ scripts! {
     UPDATE_DELAYS = "update_delays", ["prelude/delay"];
 
     PUBLISH_DUE = "publish_due", "allow-oom", [
-        work, clock, permission, map, "../latest/prelude/head", "../latest/prelude/index"
+        work, clock, permission, map, "../latest/prelude/head", "../latest/prelude/index", "../prelude/append"
     ];
 }
 
@@ -134,22 +134,18 @@ impl<K: AsRef<[u8]>> DelayQueue<'_, K> {
             targets,
             self.indexes,
         );
-        let limit = match self.limit {
-            Some((Trim::Approx, n)) => ("~", n),
-            Some((Trim::Exact, n)) => ("=", n),
-            Some((Trim::None, _)) | None => ("", 0),
-        };
+        let (trim, max_len) = self.limit.unwrap_or((Trim::None, 0));
 
         let flag = |is_full: &bool| if *is_full { '1' } else { '0' };
         let full: String = self.skip.is_full.iter().map(flag).collect();
         let args = (
+            self.targets.len(),
+            (trim.operator(), max_len),
+            &full,
+            &self.skip.last,
             Work::SCRIPT_WRITE
                 .times(if self.indexes.is_empty() { 1 } else { 2 })
                 .per_round_trip(),
-            limit,
-            &full,
-            &self.skip.last,
-            self.targets.len(),
             dead_letter_args,
         );
 

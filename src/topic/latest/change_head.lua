@@ -13,6 +13,6 @@ if ARGV[1] == 'accept' then index.missed = 0 end
 if ARGV[1] == 'restart' or not is_valid then
   restart_index(index)
 else
-  redis.call('HSET', KEYS[2], '', pack_head(index))
+  write_index(index)
 end
 return missed

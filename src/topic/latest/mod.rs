@@ -13,19 +13,23 @@
 //! | `starts_until` | Until this time, `keep_latest` was being turned on. A missed entry from then restarts the index |
 //! | `epoch` | A multiple of 1,024 that the first entry's time selects, plus the number of restarts. 0 before that entry |
 //! | `deletions`, `cursor` | The deletions since the last search for them began, and the progress of that search |
-//! | `partitions` | The topic's partition count, or 0. An append that was routed with a lower one is refused |
+//! | `partitions` | The partition count after the last growth, or 0. An append that was routed with a lower one is refused |
 //! | `floor` | After a growth, the lowest millisecond for the next ID. Otherwise empty |
 //! | `routes` | The partition counts with which its messages were routed, or `?` if any may be in another partition |
 //! | `removals` | Changes when a value is removed because of a deletion in another partition |
 //!
 //! A key can be in several indexes, for example after the topic has grown. The value with the highest ID wins. A deletion
-//! is therefore stored like any other value, and `upkeep` removes it unless it hides one in another partition.
+//! is therefore stored like any other value, until `deletions` has removed the values that it hides. `growth` makes the IDs
+//! of a moved key ascend.
 
+mod deletions;
+mod growth;
 mod lookup;
 mod upkeep;
 
 use std::time::Duration;
 
+pub(super) use self::growth::fence_indexes;
 pub(crate) use self::{
     lookup::{LOOKUP, find_latest},
     upkeep::Upkeep,
@@ -90,7 +94,7 @@ pub(crate) struct IndexHead {
     pub(crate) has_values: bool,
     /// Whether the stream has no entry after `last`.
     pub(crate) is_current: bool,
-    /// The topic's partition count, or 0 if the index does not know it.
+    /// The partition count after the last growth, or 0 if the index knows of none.
     pub(crate) partitions: u32,
     /// Changes when a value is removed because of a deletion in another partition. Compare it only for equality.
     pub(crate) removals: u64,
@@ -125,6 +129,12 @@ impl IndexHead {
             |&count: &u32| count > 0 && (!is_hashed || partition_of(key, count) == partition);
         self.routes
             .is_none_or(|routes| routes.iter().any(leads_here))
+    }
+
+    /// Returns the partition count with which all its messages were routed, if there is just one.
+    fn only_route(&self) -> Option<u32> {
+        let [first, second, ..] = self.routes?;
+        (second == 0).then_some(first)
     }
 
     /// Blocks for one round trip.

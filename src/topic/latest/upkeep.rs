@@ -1,55 +1,73 @@
-//! Applies the entries that indexes lack, and removes the deletions that are no longer needed.
+//! Applies the entries that indexes lack, finds their deletions, and completes an interrupted growth.
 //!
 //! All progress is in the heads of the indexes, so any process can continue the work of another.
 
 use std::{collections::VecDeque, time::Duration};
 
-use super::{ENTRY_WORK, PageSize};
+use super::{
+    ENTRY_WORK, PageSize,
+    deletions::{Deletion, free_deletions},
+    growth::complete_growth,
+};
 use crate::{
     base::Deadline,
-    error::Result,
-    net::{Connection, scripts::scripts},
+    error::{Error, Result},
+    net::{
+        Connection,
+        commands::{self, Work},
+        scripts::{EvalMode, is_missing_script, scripts},
+    },
     topic::metadata::TopicRef,
     wire::LatestEntry,
 };
 
 scripts! {
     UPDATE_INDEX = "update_index", "allow-oom", [clock, map, permission, work, "prelude/head", "prelude/index"];
-    READ_VALUES = "read_values", "no-writes", [map, "prelude/head"];
-    REMOVE_VALUES = "remove_values", "allow-oom", [];
 }
 
 /// A script takes several times as long for a value as `HSCAN` alone.
 const MAX_SEARCHED_VALUES: usize = 150;
 
-/// A key and its value in an index.
-type Value = (Vec<u8>, Vec<u8>);
+/// Freeing deletions begins with a script for each partition, so this many are freed together.
+const MAX_FOUND: usize = 4096;
+
+/// The reply of `update_index.lua`.
+type Progress = (bool, bool, u32, usize, Vec<Vec<Vec<u8>>>);
 
 /// One pass over the indexes of a topic.
 #[derive(Debug, Default)]
 pub(crate) struct Upkeep {
     partitions: u32,
-    /// The partitions that may have work left. They take turns.
+    /// The partitions for which it is not known whether they have work.
+    unchecked: Vec<u32>,
+    /// The partitions that have work left. They take turns.
     pending: VecDeque<(u32, PageSize)>,
+    /// The partitions that the next call checks again, because `keep_latest` is being turned on. Publishers that have not
+    /// seen the setting still trim their streams.
+    starting: Vec<u32>,
+    /// The highest partition count in an index.
+    fenced_count: u32,
 }
 
 impl Upkeep {
     /// Does no I/O.
     pub(crate) fn new(partitions: u32) -> Self {
-        let mut pending: VecDeque<_> = (0..partitions).map(|p| (p, PageSize::default())).collect();
+        let mut unchecked: Vec<_> = (0..partitions).collect();
         // A process that exits early must not always serve the same partitions.
-        fastrand::shuffle(pending.make_contiguous());
+        fastrand::shuffle(&mut unchecked);
         Self {
             partitions,
-            pending,
+            unchecked,
+            ..Self::default()
         }
     }
 
     pub(crate) fn is_done(&self) -> bool {
-        self.pending.is_empty()
+        self.is_idle() && self.starting.is_empty()
     }
 
-    /// Continues the pass, and starts no step after `time`. The pass lasts as long as `keep_latest` is being turned on. `timeout` applies to each round trip.
+    /// Continues the pass, and starts no search after `time`. The pass lasts as long as `keep_latest` is being turned on.
+    /// `timeout` applies to each round trip.
     ///
     /// # Errors
     ///
@@ -62,74 +80,104 @@ impl Upkeep {
         timeout: Duration,
     ) -> Result<()> {
         let until = Deadline::after(time);
-        let mut starting = Vec::new();
-        while !until.remaining().is_zero()
-            && let Some((partition, mut page)) = self.pending.pop_front()
-        {
-            let index = topic.latest_index(partition);
-            let keys = (topic.stream(partition), &index);
-            let args = (
-                ENTRY_WORK.per_round_trip(),
-                page.get().min(MAX_SEARCHED_VALUES),
-            );
-            let (has_more, is_starting, bytes, found): (bool, bool, usize, Vec<Vec<Vec<u8>>>) =
-                UPDATE_INDEX
-                    .invoke(c, keys, args, timeout)
-                    .map_err(|e| e.with_operation("update the latest messages"))?;
-
-            let found = found
-                .into_iter()
-                .filter_map(|pair| <[_; 2]>::try_from(pair).ok());
-            let mut deletions: Vec<Value> = found.map(Value::from).collect();
-            deletions
-                .retain(|(_, value)| LatestEntry::parse(value).is_some_and(|e| e.is_deletion()));
-            for other in (0..self.partitions).filter(|other| *other != partition) {
-                omit_needed(c, topic, other, &mut deletions, timeout)?;
-            }
-            for part in deletions.chunks(2 * ENTRY_WORK.per_round_trip()) {
-                REMOVE_VALUES.invoke::<()>(c, &index, part, timeout)?;
-            }
-
-            if bytes > 0 {
-                page.update(args.1, bytes);
-            }
-            if has_more {
-                self.pending.push_back((partition, page));
-            } else if is_starting {
-                starting.push((partition, page));
+        let mut found = Vec::new();
+        let mut first_error = Ok(());
+        self.unchecked.append(&mut self.starting);
+        while !self.is_idle() && !until.remaining().is_zero() && found.len() < MAX_FOUND {
+            let checked = self.check_some(c, topic, timeout);
+            match checked.and_then(|()| self.step(c, topic, &mut found, timeout)) {
+                Err(e) if !e.is_connection_reusable() => return Err(add_context(e)),
+                result => first_error = first_error.and(result),
             }
         }
 
-        // Publishers that have not seen the setting still trim these streams, so the next call checks them again.
-        self.pending.extend(starting);
+        if self.fenced_count > topic.known.partitions.unwrap_or(0) {
+            complete_growth(c, topic, self.fenced_count, Deadline::after(timeout))?;
+        }
+        let freed = free_deletions(c, topic, self.partitions, &found, timeout);
+        first_error.and(freed).map_err(add_context)
+    }
+
+    fn is_idle(&self) -> bool {
+        self.unchecked.is_empty() && self.pending.is_empty()
+    }
+
+    /// Finds out in one pipeline which of the next partitions have work. Returns the first error.
+    fn check_some(
+        &mut self,
+        c: &mut Connection,
+        topic: TopicRef<'_>,
+        timeout: Duration,
+    ) -> Result<()> {
+        let rest = self
+            .unchecked
+            .len()
+            .saturating_sub(Work::SCRIPT.per_round_trip());
+        let partitions = self.unchecked.split_off(rest);
+        let mut check = |mode| {
+            let request = |&p: &u32| {
+                let keys = (topic.stream(p), topic.latest_index(p));
+                commands::script_with_mode::<Progress>(&UPDATE_INDEX, mode, keys, (0, 0))
+            };
+            commands::run_each(c, partitions.iter().map(request), timeout)
+        };
+        let mut replies = check(EvalMode::EvalSha)?;
+        if replies
+            .iter()
+            .any(|r| r.as_ref().is_err_and(is_missing_script))
+        {
+            replies = check(EvalMode::Eval)?;
+        }
+
+        let mut result = Ok(());
+        for (partition, reply) in partitions.iter().zip(replies) {
+            let recorded = reply.map(|reply| self.record(*partition, PageSize::default(), &reply));
+            result = result.and(recorded);
+        }
+        result
+    }
+
+    /// Runs one script for the next partition that has work.
+    fn step(
+        &mut self,
+        c: &mut Connection,
+        topic: TopicRef<'_>,
+        found: &mut Vec<Deletion>,
+        timeout: Duration,
+    ) -> Result<()> {
+        let Some((partition, mut page)) = self.pending.pop_front() else {
+            return Ok(());
+        };
+        let keys = (topic.stream(partition), topic.latest_index(partition));
+        let searched = page.get().min(MAX_SEARCHED_VALUES);
+        let args = (ENTRY_WORK.per_round_trip(), searched);
+        let progress: Progress = UPDATE_INDEX.invoke(c, keys, args, timeout)?;
+
+        if progress.3 > 0 {
+            page.update(searched, progress.3);
+        }
+        self.record(partition, page, &progress);
+        found.extend(progress.4.into_iter().filter_map(|pair| {
+            let [key, value] = pair.try_into().ok()?;
+            let id = LatestEntry::parse(&value)
+                .filter(LatestEntry::is_deletion)?
+                .id;
+            Some(Deletion { partition, key, id })
+        }));
         Ok(())
+    }
+
+    fn record(&mut self, partition: u32, page: PageSize, progress: &Progress) {
+        let &(has_more, is_starting, count, ..) = progress;
+        self.fenced_count = self.fenced_count.max(count);
+        if has_more {
+            self.pending.push_back((partition, page));
+        } else if is_starting {
+            self.starting.push(partition);
+        }
     }
 }
 
-/// Takes out of `deletions` those that can hide a value in the partition `other`. A later search finds them again.
-fn omit_needed(
-    c: &mut Connection,
-    topic: TopicRef<'_>,
-    other: u32,
-    deletions: &mut Vec<Value>,
-    timeout: Duration,
-) -> Result<()> {
-    if deletions.is_empty() {
-        return Ok(());
-    }
-
-    let keys = (topic.stream(other), topic.latest_index(other));
-    let deleted: Vec<_> = deletions.iter().map(|(key, _)| key).collect();
-    let values: Option<Vec<Option<Vec<u8>>>> = READ_VALUES.invoke(c, keys, deleted, timeout)?;
-    let Some(mut values) = values.map(Vec::into_iter) else {
-        deletions.clear();
-        return Ok(());
-    };
-
-    deletions.retain(|(_, deletion)| {
-        let value = values.next().flatten().unwrap_or_default();
-        let both = LatestEntry::parse(&value).zip(LatestEntry::parse(deletion));
-        both.is_none_or(|(value, deletion)| value.is_deletion() || value.id > deletion.id)
-    });
-    Ok(())
+fn add_context(e: Error) -> Error {
+    e.with_operation("update the latest messages")
 }

@@ -46,6 +46,14 @@ pub(crate) fn arg_joined(out: &mut Vec<u8>, first: &[u8], then: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
+/// Adds an argument of `len` bytes, which `write` appends.
+#[inline]
+pub(crate) fn arg_with(out: &mut Vec<u8>, len: usize, write: impl FnOnce(&mut Vec<u8>)) {
+    write_header(out, b'$', len);
+    write(out);
+    out.extend_from_slice(b"\r\n");
+}
+
 #[inline]
 pub(crate) fn arg_number(out: &mut Vec<u8>, n: u64) {
     arg(out, n.format_into(&mut NumBuffer::new()).as_bytes());

@@ -14,7 +14,9 @@ mod tests;
 #[cfg(any(test, all(fuzzing, feature = "fuzz-targets")))]
 pub(crate) use self::parser::value_end;
 pub(crate) use self::{
-    encoder::{arg, arg_joined, arg_number, command, encode_command, number_pair, pair, wrap_arg},
+    encoder::{
+        arg, arg_joined, arg_number, arg_with, command, encode_command, number_pair, pair, wrap_arg,
+    },
     parser::{ByteRange, Cursor, Head, ParseError, ParseResult},
     reader::{ReadError, ReplyReader},
     reply::{Reply, error_text, invalid_reply},

@@ -425,11 +425,16 @@ fn wait_for_replicas_is_sent_with_a_commit_and_a_forward() {
         (api.call)().unwrap();
 
         let mut writes = trips.of(api.client);
-        writes.retain(|requests| requests.contains("\r\nbody\r\n"));
+        writes.retain(|requests| is_write(requests));
         let has_wait = |requests: &String| requests.contains("\r\nWAIT\r\n");
         let is_pipelined = !writes.is_empty() && writes.iter().all(has_wait);
         assert!(is_pipelined, "{}: {writes:?}", api.name);
     }
+}
+
+/// Returns whether a request has the body, as an argument or as a string in a script's entry.
+fn is_write(requests: &str) -> bool {
+    requests.contains("\r\nbody\r\n") || requests.contains("\u{fffd}body\u{fffd}")
 }
 
 #[test]

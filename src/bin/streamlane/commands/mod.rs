@@ -1,5 +1,6 @@
 //! The command line. Each subcommand has a module with its arguments, help text and `run` method.
 
+mod append_script;
 mod completions;
 mod consumers;
 mod dead_letters;
@@ -74,6 +75,7 @@ enum Command {
     #[command(subcommand)]
     State(state::State),
     Trim(trim::Trim),
+    AppendScript(append_script::AppendScript),
     Completions(completions::Completions),
 }
 
@@ -106,6 +108,7 @@ impl Cli {
             Command::Skip(skip) => skip.run(global, out),
             Command::Reset(reset) => reset.run(global, out),
             Command::DeadLetters(letters) => letters.run(global, out),
+            Command::AppendScript(_) => append_script::AppendScript::run(out),
             Command::Completions(completions) => completions.run(Self::command(), out),
         }?;
         out.flush()?;

@@ -53,24 +53,27 @@ fn read_returns_the_whole_message_from_any_partition_of_a_spread_topic() {
     let publisher = streams.publisher("t").unwrap();
     let reader = streams.latest_reader("t").unwrap();
 
+    let append = |partition: u32, fields: &[&str]| -> StreamId {
+        let stream = format!("re:s:t:{partition}");
+        let command = misplaced_append(&stream, &format!("re:xl:{{{stream}}}:{partition}"), fields);
+        cluster
+            .command(&stream, &command)
+            .unwrap()
+            .text()
+            .parse()
+            .unwrap()
+    };
+
     for partition in [3, 0, 1, 2, 5] {
         if partition == 5 {
             streams.admin().grow("t", 6).force().apply().unwrap();
         }
         std::thread::sleep(ms(2)); // The IDs of two partitions differ only by their time.
-        let record = Record::new("T", partition.to_string())
-            .key("a")
-            .partition(partition);
-        let record = record.header("h", "v").correlation_id("c");
-        let id = open_latest(
-            &cluster.url(),
-            short_topic(4, 1).co_locate_partitions(false),
-        )
-        .publisher("t")
-        .unwrap()
-        .send(&record)
-        .unwrap()
-        .id;
+        let body = partition.to_string();
+        let id = append(
+            partition,
+            &["b", &body, "t", "T", "k", "a", "c", "c", "h", "1:h1:v"],
+        );
 
         let m = reader.get("a").unwrap().unwrap();
         assert_eq!(
@@ -87,7 +90,7 @@ fn read_returns_the_whole_message_from_any_partition_of_a_spread_topic() {
     assert_eq!(get(&streams, "a").unwrap(), "5");
 
     std::thread::sleep(ms(2));
-    publisher.send(&Record::deletion("a").partition(0)).unwrap();
+    append(0, &["b", "", "t", "streamlane-deletion", "k", "a"]);
     assert_eq!((get(&streams, "a"), get(&streams, "unknown")), (None, None));
 
     drop((publisher, streams));

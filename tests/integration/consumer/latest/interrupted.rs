@@ -210,14 +210,15 @@ fn load_is_incomplete_until_an_index_that_disagrees_with_its_stream_is_updated()
 fn load_waits_for_a_moved_key_that_another_partition_is_delivering() {
     let server = server();
     let streams = open_latest(&server.url(), short_topic(2, 100));
-    let publisher = streams.publisher("t").unwrap();
+    let _publisher = streams.publisher("t").unwrap();
     let keys = numbers(0..KEYS as u32);
     let send = |keys: &[String], body: &str, partition| {
-        let record = |key| Record::new("T", body).key(key).partition(partition);
-        let records: Vec<_> = keys.iter().cloned().map(record).collect();
-        publisher
-            .send_batch_into(&records, &mut Vec::new())
-            .unwrap();
+        let (stream, index) = (stream_key("t", partition), index_key(partition));
+        let mut client = server.client().unwrap();
+        for key in keys {
+            let append = misplaced_append(&stream, &index, &["b", body, "t", "T", "k", key]);
+            client.command(&append).unwrap();
+        }
     };
     send(&keys, "old", 0);
 

@@ -2,6 +2,7 @@
 //! faults. `admin` tests the read of one key, and the admin calls.
 
 mod admin;
+mod growth;
 mod interrupted;
 mod ledger;
 mod publishing;
@@ -41,6 +42,20 @@ fn open_latest(url: &str, topic: TopicSettings) -> Streams {
 
 fn index_key(partition: u32) -> String {
     format!("re:xl:{{t}}:{partition}")
+}
+
+/// Returns the command that stores an entry of `fields` in a partition which its key need not select, as earlier releases
+/// allowed.
+fn misplaced_append(stream: &str, index: &str, fields: &[&str]) -> Vec<Vec<u8>> {
+    let script = publisher::append_script();
+    let command = ["EVAL", script, "2", stream, index, "0", "", "0"].map(Vec::from);
+    let strings = fields
+        .iter()
+        .map(|s| [&[0xd9, s.len() as u8], s.as_bytes()].concat());
+    command
+        .into_iter()
+        .chain([strings.flatten().collect()])
+        .collect()
 }
 
 fn values<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Values {
