@@ -138,8 +138,7 @@ for i = 1, #first, 2 do
         -- Any other destination was selected with the partition count of its time.
         local routed_with = string.find(parts[1], '^#') and KEYS[4] ~= KEYS[1] and targets or 0
         local partition = open_partition(KEYS[4 + target], KEYS[4 + targets + target], routed_with, 1)
-        table.remove(parts, 1)
-        local result = add_entry(partition, partition.index and cmsgpack.pack(unpack(parts)), true, nil, parts)
+        local result = add_entry(partition, partition.index and cmsgpack.pack(unpack(parts, 2)), true, unpack(parts, 2))
         if type(result) == 'table' then error(result) end
         close_partition(partition)
       end)

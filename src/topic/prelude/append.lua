@@ -16,11 +16,11 @@ local function open_partition(stream, key, count, entries)
   if count > 0 and count < index.partitions then
     error(redis.error_reply('GROWN the topic now has ' .. index.partitions .. ' partitions'))
   end
-  local route = string.format(' %d ', math.abs(count))
   if count == 0 then
     index.routes = '?'
-  elseif index.routes ~= '?' and not string.find(index.routes, route, 1, true) then
-    index.routes = index.routes .. route
+  elseif index.routes ~= '?' and tonumber(index.routes) ~= count then
+    local route = string.format(' %d ', math.abs(count))
+    if not string.find(index.routes, route, 1, true) then index.routes = index.routes .. route end
   end
 
   check_permission('HSET', key, '', '')
@@ -37,33 +37,29 @@ local function open_partition(stream, key, count, entries)
   return {stream = stream, id = id, index = index, lags = lags}
 end
 
--- Appends an entry, and returns its ID or the error. With `keep_latest`, the IDs of one script are consecutive. A caller
--- that has the entry's `fields` needs the `entry` only with `keep_latest`.
-local function add_entry(partition, entry, trims, token, fields)
-  fields = fields or {cmsgpack.unpack(entry)}
+-- Appends the `entry` whose fields are the last arguments. Returns its ID or the error. Only `keep_latest` needs the `entry`.
+local function add_entry(partition, entry, trims, ...)
   local index = partition.index
+  local _, body, t, message_type, k, key, more = ...
   if index then
+    local is_regular = t == 't' and k == 'k' and type(body) == 'string' and type(message_type) == 'string'
+      and type(key) == 'string'
+    for i = 8, more and select('#', ...) or 0, 2 do is_regular = is_regular and type(select(i, ...)) == 'string' end
     -- `catch_up` makes a valid value of any other entry.
-    local is_regular = fields[3] == 't' and fields[5] == 'k'
-    for i = 2, #fields, 2 do is_regular = is_regular and type(fields[i]) == 'string' end
     if not is_regular then partition.lags = true end
   end
-  if token then fields[#fields + 1], fields[#fields + 2] = 'u', token end
 
   local id
   -- A stream is not trimmed while its index lacks entries.
   if trims and ARGV[2] ~= '' and not partition.lags then
-    id = redis.pcall('XADD', partition.stream, 'MAXLEN', ARGV[2], ARGV[3], partition.id, unpack(fields))
+    id = redis.pcall('XADD', partition.stream, 'MAXLEN', ARGV[2], ARGV[3], partition.id, ...)
   else
-    id = redis.pcall('XADD', partition.stream, partition.id, unpack(fields))
+    id = redis.pcall('XADD', partition.stream, partition.id, ...)
   end
   if not index or type(id) == 'table' then return id end
 
-  if not partition.has_added then
-    partition.has_added, index.floor = true, ''
-    partition.id = string.match(id, '^%d+') .. '-*'
-  end
-  if not partition.lags then apply_entry(index, id, entry, fields[6], fields[4]) end
+  index.floor = ''
+  if not partition.lags then apply_entry(index, id, entry, key, message_type) end
   return id
 end
 

@@ -7,12 +7,8 @@ end
 
 -- Stores the head, and the last value of each key that `apply_entry` has received.
 local function write_index(index)
-  local fields, n = {'', pack_head(index), nil, nil}, 2
-  for key, id in pairs(index.ids or {}) do
-    fields[n + 1], fields[n + 2], n = key, '\217' .. string.char(#id) .. id .. index.entries[key], n + 2
-  end
-  redis.call('HSET', index.key, unpack(fields, 1, n))
-  index.ids = nil
+  redis.call('HSET', index.key, '', pack_head(index), unpack(index.values or {}))
+  index.values, index.places = nil, nil
 end
 
 -- Empties the index. It then lacks all entries that the stream still has.
@@ -31,8 +27,17 @@ local function apply_entry(index, id, entry, key, type)
   if key == '' then return end
 
   if type == 'streamlane-deletion' then index.deletions = index.deletions + 1 end
-  if not index.ids then index.ids, index.entries = {}, {} end
-  index.ids[key], index.entries[key] = id, entry
+  local value, values, places = '\217' .. string.char(#id) .. id .. entry, index.values, index.places
+  -- Most scripts apply one entry, and need no second table.
+  if not values then
+    index.values = {key, value}
+    return
+  elseif not places then
+    places = {[values[1]] = 1}
+    index.places = places
+  end
+  local place = places[key] or #values + 1
+  places[key], values[place], values[place + 1] = place, key, value
 end
 
 -- Stores at most `limit` of the entries that the index lacks. Returns whether it is then current.
