@@ -115,9 +115,11 @@ impl LatestReader {
             inspect_topic(c, topic, by)?; // Fails if the topic has the other layout.
         }
 
-        let Some((partition, (id, fields))) = find_latest(c, topic, partitions, key, by)? else {
+        let found = find_latest(c, topic, partitions, key, by)?;
+        let Some(found) = found.filter(|found| !found.is_deletion) else {
             return Ok(None);
         };
+        let (partition, (id, fields)) = (found.partition, found.entry);
         let malformed = |reason: &dyn fmt::Display| {
             let message = format!(
                 "{reason} (topic={name} partition={partition} id={id}); publish the key's current value again"

@@ -85,13 +85,14 @@ impl Admin {
             let found = with_topic(client, &layout, |c, topic, by| {
                 find_latest(c, topic, layout.partitions, key.as_ref(), by)
             })?;
-            let mut entry = found.map(|(partition, raw)| {
+            let mut entry = found.filter(|found| !found.is_deletion).map(|found| {
+                let partition = found.partition;
                 let source = PartitionStream {
                     topic: client.topic,
                     partition,
                     key: layout.streams[partition as usize].as_bytes(),
                 };
-                parse_entry(client.keys, source, None, raw)
+                parse_entry(client.keys, source, None, found.entry)
             });
 
             let timeout = client.timeout();

@@ -22,7 +22,15 @@ pub(crate) const LOOKUP: &str = "read the latest message";
 /// The missed entries, the value, and the bound from which the search continues.
 type Reply = (u64, Option<Vec<u8>>, Option<String>);
 
-/// Returns the partition and the entry of a key's latest message, unless that is a deletion.
+/// The latest message of a key.
+#[derive(Debug)]
+pub(crate) struct Latest {
+    pub(crate) partition: u32,
+    pub(crate) entry: StreamEntry,
+    pub(crate) is_deletion: bool,
+}
+
+/// Returns a key's latest message, which can be a deletion. A deletion that was freed leaves the key unknown.
 ///
 /// Blocks for one round trip per 16 partitions, and for more while an index lacks entries.
 pub(crate) fn find_latest(
@@ -31,7 +39,7 @@ pub(crate) fn find_latest(
     partitions: u32,
     key: &[u8],
     deadline: Deadline,
-) -> Result<Option<(u32, StreamEntry)>> {
+) -> Result<Option<Latest>> {
     if key.is_empty() {
         return Err(Error::new(ErrorKind::Argument, LOOKUP, "the key is empty"));
     }
@@ -69,9 +77,12 @@ pub(crate) fn find_latest(
     }
 
     let newest = found.into_iter().max_by_key(|(p, entry)| (entry.id, *p));
-    let newest = newest.filter(|(_, entry)| !entry.is_deletion());
-    Ok(newest.map(|(p, entry)| {
+    Ok(newest.map(|(partition, entry)| {
         let fields = entry.pairs().map(|(n, v)| (n.to_vec(), v.to_vec()));
-        (p, (entry.id, fields.collect()))
+        Latest {
+            partition,
+            entry: (entry.id, fields.collect()),
+            is_deletion: entry.is_deletion(),
+        }
     }))
 }
