@@ -1,4 +1,6 @@
-//! Measures `keep_latest`: its cost for publishers, the load of a reader, and how long its requests hold the server.
+//! Measures `keep_latest`: publishing, loading, reading one key, freeing deletions, and how long its requests hold the server.
+//!
+//! The topics have default settings and no consumer, unless a row names `drop_oldest`.
 
 use std::{
     sync::{
@@ -11,8 +13,9 @@ use std::{
 
 use streamlane::{
     Record, Settings, Streams,
+    admin::trim::TrimTo,
     config::{BufferedPublisherSettings, StartFrom, TopicSettings, WhenFull},
-    testing::PrivateServer,
+    testing::{Client, PrivateServer},
 };
 
 use crate::{
@@ -21,7 +24,7 @@ use crate::{
     drain,
     holds::{REFRESH, Stage, wait_until},
     load::{self, run_single},
-    machine::now_ns,
+    machine::{ClockSample, now_ns},
     persistence::{self, BETWEEN_REWRITES},
     publish::QUEUE,
     report::{Case, compare},
@@ -29,14 +32,59 @@ use crate::{
 };
 
 const TOPIC: &str = "latest";
+const HASH: &[u8] = b"latest-baseline";
 const BODY_BYTES: usize = 100;
 const PARTITIONS: u32 = 4;
 /// The number of keys that a publisher updates in turn.
 const UPDATED_KEYS: u64 = 10_000;
 const BATCH: usize = 100;
 
-const WITHOUT: &str = "without keep_latest";
-const WITH: &str = "with keep_latest";
+/// The messages that a publisher sends.
+#[derive(Clone, Copy)]
+struct Workload {
+    body_bytes: usize,
+    keys: u64,
+    partitions: u32,
+}
+
+const USUAL: Workload = Workload {
+    body_bytes: BODY_BYTES,
+    keys: UPDATED_KEYS,
+    partitions: 1,
+};
+const OTHER_WORKLOADS: [Workload; 3] = [
+    Workload {
+        body_bytes: 1024,
+        ..USUAL
+    },
+    Workload { keys: 10, ..USUAL },
+    Workload {
+        partitions: 64,
+        ..USUAL
+    },
+];
+
+impl Workload {
+    fn title(self, api: &str, persistence: &str) -> String {
+        let Self {
+            body_bytes, keys, ..
+        } = self;
+        let partitions = describe_partitions(self.partitions);
+        format!("latest: {api}, {body_bytes} B, {keys} keys, {partitions}, {persistence}")
+    }
+}
+
+/// The label of a row, and the topic's `keep_latest` and `when_full`. A plain topic is a baseline.
+type Row = (&'static str, bool, WhenFull);
+
+/// The first two have default settings. Within one round, neither of them is trimmed.
+const ROWS: [Row; 4] = [
+    ("plain", false, WhenFull::Reject),
+    ("keep_latest", true, WhenFull::Reject),
+    ("plain, drop_oldest", false, WhenFull::DropOldest),
+    ("keep_latest, drop_oldest", true, WhenFull::DropOldest),
+];
+const DEFAULT_ROWS: &[Row] = ROWS.split_at(2).0;
 
 /// Publishes at full speed for one round, and returns the [`load::COLUMNS`].
 type Api = fn(&Bench, &Streams, &str, &[Record<'_>]) -> BenchResult<Vec<f64>>;
@@ -48,24 +96,25 @@ const APIS: [(&str, Api); 3] = [
 ];
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
-    compare_publishing(bench, "no persistence")?;
+    compare_publishing(bench, USUAL, &ROWS, "no persistence")?;
+    for workload in OTHER_WORKLOADS {
+        compare_publishing(bench, workload, DEFAULT_ROWS, "no persistence")?;
+    }
     compare_publishing_with_aof(bench)?;
-    compare_loads(bench, 100_000)?;
-    compare_loads(bench, 100)?;
+    compare_loads(bench, 100_000, BODY_BYTES, &[1, PARTITIONS, 64])?;
+    compare_loads(bench, 20_000, 1024, &[1])?;
+    compare_loads(bench, 100, BODY_BYTES, &[1, PARTITIONS, 64])?;
     compare_delays(bench)?;
+    compare_gets(bench)?;
+    compare_freeing(bench)?;
     compare_holds(bench)
 }
 
-fn publishing_title(api: &str, persistence: &str) -> String {
-    format!("latest: {api}, {BODY_BYTES} B, {persistence}")
-}
-
 fn compare_publishing_with_aof(bench: &Bench) -> BenchResult<()> {
-    let mut titles = APIS.iter().map(|(api, _)| publishing_title(api, "AOF"));
+    let mut titles = APIS.iter().map(|(api, _)| USUAL.title(api, "AOF"));
     let is_wanted = |title: String| {
-        [WITHOUT, WITH]
-            .iter()
-            .any(|row| bench.options.wants(&title, row))
+        let mut rows = DEFAULT_ROWS.iter();
+        rows.any(|(label, ..)| bench.options.wants(&title, label))
     };
     if !titles.any(is_wanted) {
         return Ok(());
@@ -75,32 +124,60 @@ fn compare_publishing_with_aof(bench: &Bench) -> BenchResult<()> {
     let dir = persistence::create_data_dir(&bench.options)?;
     let bench = persistence::start_server(bench, dir.path())?;
     BETWEEN_REWRITES.apply(&bench.server)?;
-    compare_publishing(&bench, "AOF")
+    compare_publishing(&bench, USUAL, DEFAULT_ROWS, "AOF")
 }
 
-fn compare_publishing(bench: &Bench, persistence: &str) -> BenchResult<()> {
-    let body = drain::body(BODY_BYTES);
-    let records = (0..UPDATED_KEYS).map(|n| Record::new(TYPE, &body).key(key(n)));
+fn compare_publishing(
+    bench: &Bench,
+    workload: Workload,
+    rows: &[Row],
+    persistence: &str,
+) -> BenchResult<()> {
+    let Workload {
+        body_bytes,
+        keys,
+        partitions,
+    } = workload;
+    let body = drain::body(body_bytes);
+    let records = (0..UPDATED_KEYS).map(|n| Record::new(TYPE, &body).key(key(n % keys)));
     let records = &*records.collect::<Vec<_>>();
 
-    for (label, api) in APIS {
-        let run = |name: &str, keeps_latest| {
-            let topic = topic(1, MAX_LEN).keep_latest(keeps_latest);
+    for (api_name, api) in APIS {
+        let run = move |keeps_latest, when_full| {
+            let name =
+                format!("{TOPIC}-{body_bytes}-{keys}-{partitions}-{keeps_latest}-{when_full:?}");
+            let mut topic = topic(partitions).keep_latest(keeps_latest);
+            if when_full == WhenFull::DropOldest {
+                topic = topic.when_full(when_full).max_len(MAX_LEN);
+            }
             let buffer = BufferedPublisherSettings::default().buffer_size(QUEUE);
-            let settings = bench.streams.settings().clone().with_topic(name, topic);
-            let streams = Streams::open(settings.with_buffered_publisher(name, buffer))?;
+            let settings = bench.streams.settings().clone().with_topic(&name, topic);
+            let streams = Streams::open(settings.with_buffered_publisher(&name, buffer))?;
 
             bench.sync_disk()?;
-            let results = api(bench, &streams, name, records);
+            let results = api(bench, &streams, &name, records);
+            // A plain topic without a consumer would fill up after a few rounds.
+            if when_full == WhenFull::Reject {
+                streams
+                    .admin()
+                    .trim(name, TrimTo::Length(0))
+                    .discard()
+                    .apply()?;
+            }
             streams.stop()?;
             results
         };
 
-        let cases = vec![
-            Case::baseline(WITHOUT, || run("not-latest", false)),
-            Case::new(WITH, || run(TOPIC, true)),
-        ];
-        let title = publishing_title(label, persistence);
+        let case = |&(label, keeps_latest, when_full): &Row| {
+            let run = move || run(keeps_latest, when_full);
+            if keeps_latest {
+                Case::new(label, run)
+            } else {
+                Case::baseline(label, run)
+            }
+        };
+        let title = workload.title(api_name, persistence);
+        let cases = rows.iter().map(case).collect();
         compare(&bench.options, &title, &load::COLUMNS, cases)?;
     }
     Ok(())
@@ -151,44 +228,49 @@ fn enqueue(
 }
 
 /// Compares `start` and `wait_until_loaded` with one `HGETALL` on an open connection.
-fn compare_loads(bench: &Bench, keys: u64) -> BenchResult<()> {
+fn compare_loads(
+    bench: &Bench,
+    keys: u64,
+    body_bytes: usize,
+    partitions: &[u32],
+) -> BenchResult<()> {
     let bare = || {
         let stage = Stage::start(bench)?;
-        Ok(vec![ms(read_hash(&stage.server, stage.scaled(keys))?)])
+        let keys = stage.scaled(keys);
+        let mut connection = RawConnection::tcp(stage.server.port())?;
+        fill_hash(&mut connection, keys, body_bytes)?;
+
+        let start = Instant::now();
+        connection.send(&command(&[b"HGETALL", HASH]))?;
+        connection.lines(1 + 4 * keys as usize)?;
+        Ok(vec![ms(start.elapsed())])
     };
     let library = |partitions| {
         let stage = Stage::start(bench)?;
         let keys = stage.scaled(keys);
-        let streams = open(&stage.server, topic(partitions, MAX_LEN))?;
-        fill(&streams, keys)?;
+        let streams = open(&stage.server, partitions)?;
+        fill(&streams, TOPIC, keys, body_bytes)?;
         Ok(vec![ms(load_keys(&streams, keys)?)])
     };
 
-    let cases = vec![
-        Case::baseline("bare HGETALL", bare),
-        Case::new("reader, 1 partition", || library(1)),
-        Case::new(format!("reader, {PARTITIONS} partitions"), || {
-            library(PARTITIONS)
-        }),
-    ];
-    let title = format!("latest: load of {keys} keys, {BODY_BYTES} B");
+    let mut cases = vec![Case::baseline("bare HGETALL", bare)];
+    for &count in partitions {
+        let label = format!("reader, {}", describe_partitions(count));
+        cases.push(Case::new(label, move || library(count)));
+    }
+    let title = format!("latest: load of {keys} keys, {body_bytes} B");
     compare(&bench.options, &title, &["ms"], cases)
 }
 
-/// Fills a plain hash, and times its `HGETALL`.
-fn read_hash(server: &PrivateServer, keys: u64) -> BenchResult<Duration> {
-    let mut connection = RawConnection::tcp(server.port())?;
-    let body = drain::body(BODY_BYTES);
-    let set = |n| command(&[b"HSET", b"hash", key(n).as_bytes(), &body]);
+/// Fills the plain hash of the baselines.
+fn fill_hash(connection: &mut RawConnection, keys: u64, body_bytes: usize) -> BenchResult<()> {
+    let body = drain::body(body_bytes);
+    let set = |n| command(&[b"HSET", HASH, key(n).as_bytes(), &body]);
     for commands in (0..keys).map(set).collect::<Vec<_>>().chunks(1000) {
         connection.send(&commands.concat())?;
         connection.lines(commands.len())?;
     }
-
-    let start = Instant::now();
-    connection.send(&command(&[b"HGETALL", b"hash"]))?;
-    connection.lines(1 + 4 * keys as usize)?;
-    Ok(start.elapsed())
+    Ok(())
 }
 
 /// Times a reader until it is loaded. Fails unless it has received `keys` messages.
@@ -227,8 +309,8 @@ fn compare_delays(bench: &Bench) -> BenchResult<()> {
 
 fn delay(bench: &Bench, start: StartFrom, has_traffic: bool) -> BenchResult<Duration> {
     let stage = Stage::start(bench)?;
-    let streams = open(&stage.server, topic(PARTITIONS, 100_000_000))?;
-    fill(&streams, stage.scaled(UPDATED_KEYS))?;
+    let streams = open(&stage.server, PARTITIONS)?;
+    fill(&streams, TOPIC, stage.scaled(UPDATED_KEYS), BODY_BYTES)?;
 
     let publisher = streams.publisher(TOPIC)?;
     let body = drain::body(BODY_BYTES);
@@ -268,6 +350,83 @@ fn delay(bench: &Bench, start: StartFrom, has_traffic: bool) -> BenchResult<Dura
     })
 }
 
+/// Compares `LatestReader::get` with `HGET`. Both read keys that exist, in turn.
+fn compare_gets(bench: &Bench) -> BenchResult<()> {
+    const KEYS: u64 = 1000;
+    let keys = &(0..KEYS).map(key).collect::<Vec<_>>();
+
+    let bare = || {
+        let mut connection = bench.connect()?;
+        fill_hash(&mut connection, KEYS, BODY_BYTES)?;
+        let get = |key: &String| command(&[b"HGET", HASH, key.as_bytes()]);
+        let commands: Vec<_> = keys.iter().map(get).collect();
+        let mut commands = commands.iter().cycle();
+        run_single(bench, 1, || {
+            connection.send(commands.next().ok_or("no keys")?)?;
+            Ok(connection.lines(2)?)
+        })
+    };
+    let library = |partitions| {
+        let name = format!("{TOPIC}-get-{partitions}");
+        let settings = bench.streams.settings().clone();
+        let settings = settings.with_topic(&name, topic(partitions));
+        fill(&Streams::open(settings.clone())?, &name, KEYS, BODY_BYTES)?;
+
+        let streams = Streams::open(settings)?;
+        let reader = streams.latest_reader(&name)?;
+        let mut keys = keys.iter().cycle();
+        run_single(bench, 1, || {
+            let found = reader.get(keys.next().ok_or("no keys")?)?;
+            Ok(found.map(drop).ok_or("a key is missing")?)
+        })
+    };
+
+    let mut cases = vec![Case::baseline("bare HGET", bare)];
+    for count in [1, PARTITIONS, 64] {
+        cases.push(Case::new(describe_partitions(count), move || {
+            library(count)
+        }));
+    }
+    let title = format!("latest: latest_reader.get, {BODY_BYTES} B");
+    compare(&bench.options, &title, &load::COLUMNS, cases)
+}
+
+fn compare_freeing(bench: &Bench) -> BenchResult<()> {
+    let cases = vec![
+        Case::baseline(describe_partitions(PARTITIONS), || free(bench, PARTITIONS)),
+        Case::new(describe_partitions(128), || free(bench, 128)),
+    ];
+    let title = format!("latest: freeing {UPDATED_KEYS} deletions");
+    compare(&bench.options, &title, &["ms", "server CPU ms"], cases)
+}
+
+/// Deletes every key. Then times a new client, from its start until it has emptied the indexes in the background.
+fn free(bench: &Bench, partitions: u32) -> BenchResult<Vec<f64>> {
+    let stage = Stage::start(bench)?;
+    let keys = stage.scaled(UPDATED_KEYS);
+
+    // Without a refresh, this client frees nothing.
+    let settings = settings(&stage.server, partitions);
+    let streams = Streams::open(settings.clone().topic_refresh(TIMEOUT))?;
+    fill(&streams, TOPIC, keys, BODY_BYTES)?;
+    delete(&streams, keys)?;
+    streams.stop()?;
+
+    let pid = stage.server.pid().ok_or("the server is down")?;
+    let mut client = stage.server.client()?;
+    let before = ClockSample::now(pid);
+    let streams = Streams::open(settings.topic_refresh(REFRESH))?;
+    let publisher = streams.publisher(TOPIC)?;
+    publisher.send(&Record::deletion(key(0)))?;
+    for partition in 0..partitions {
+        wait_until(|| count_keys(&mut client, partition) == Some(0))?;
+    }
+    let after = ClockSample::now(pid);
+
+    let nanos = [after.at - before.at, after.server - before.server];
+    Ok(nanos.map(|n| ms(Duration::from_nanos(n))).into())
+}
+
 fn compare_holds(bench: &Bench) -> BenchResult<()> {
     let columns = [
         "filling ms",
@@ -285,10 +444,10 @@ fn compare_holds(bench: &Bench) -> BenchResult<()> {
 fn holds(bench: &Bench) -> BenchResult<Vec<f64>> {
     let stage = Stage::start(bench)?;
     let keys = stage.scaled(1_000_000);
-    let streams = open(&stage.server, topic(PARTITIONS, MAX_LEN))?;
+    let streams = open(&stage.server, PARTITIONS)?;
 
     let start = Instant::now();
-    let filling = stage.longest_hold(|| fill(&streams, keys))?;
+    let filling = stage.longest_hold(|| fill(&streams, TOPIC, keys, BODY_BYTES))?;
     let filling_time = start.elapsed();
     let idle = stage.longest_hold(|| {
         thread::sleep(filling_time);
@@ -329,40 +488,61 @@ fn transactional_hold(stage: &Stage<'_>, streams: &Streams) -> BenchResult<Durat
 /// Publishes deletions, and waits until the background work has removed most of them.
 fn removal_hold(stage: &Stage<'_>, streams: &Streams, keys: u64) -> BenchResult<Duration> {
     let streams = Streams::open(streams.settings().clone().topic_refresh(REFRESH))?;
-    let mut publisher = streams.buffered(TOPIC)?;
+    // A publisher keeps the background work running.
+    let _publisher = streams.publisher(TOPIC)?;
     let mut client = stage.server.client()?;
     let mut stored = || {
-        let indexes = (0..PARTITIONS).map(|p| format!("re:xl:{{{TOPIC}}}:{p}"));
-        let lengths = indexes.map(|index| client.command(&["HLEN", &index]).ok()?.int());
-        lengths.sum::<Option<i64>>()
+        let counts = (0..PARTITIONS).map(|p| count_keys(&mut client, p));
+        counts.sum::<Option<u64>>()
     };
 
     stage.longest_hold(|| {
-        (0..keys / 2).try_for_each(|n| publisher.enqueue(&Record::deletion(key(n))))?;
-        publisher.flush(TIMEOUT).into_result()?;
-
+        delete(&streams, keys / 2)?;
         // Up to an eighth of an index can remain deletions.
-        wait_until(|| stored().is_some_and(|count| count.unsigned_abs() <= keys * 6 / 10))
+        wait_until(|| stored().is_some_and(|count| count <= keys * 6 / 10))
     })
 }
 
-fn topic(partitions: u32, max_len: u64) -> TopicSettings {
-    let topic = TopicSettings::default().partitions(partitions);
-    let topic = topic.when_full(WhenFull::DropOldest).max_len(max_len);
-    topic.keep_latest(true)
+/// Returns the number of keys in a partition's index, including deletions.
+fn count_keys(client: &mut Client, partition: u32) -> Option<u64> {
+    let index = format!("re:xl:{{{TOPIC}}}:{partition}");
+    let fields = client.command(&["HLEN", &index]).ok()?.int()?;
+    Some(fields.unsigned_abs().saturating_sub(1)) // One field is the head.
 }
 
-fn open(server: &PrivateServer, topic: TopicSettings) -> BenchResult<Streams> {
+fn topic(partitions: u32) -> TopicSettings {
+    TopicSettings::default()
+        .partitions(partitions)
+        .keep_latest(true)
+}
+
+fn settings(server: &PrivateServer, partitions: u32) -> Settings {
     let settings = Settings::default().url(server.tcp_url());
-    Ok(Streams::open(settings.with_topic(TOPIC, topic))?)
+    settings.with_topic(TOPIC, topic(partitions))
+}
+
+fn open(server: &PrivateServer, partitions: u32) -> BenchResult<Streams> {
+    Ok(Streams::open(settings(server, partitions))?)
 }
 
 /// Publishes one message for each of `keys` keys.
-fn fill(streams: &Streams, keys: u64) -> BenchResult<()> {
-    let mut publisher = streams.buffered(TOPIC)?;
-    let body = drain::body(BODY_BYTES);
+fn fill(streams: &Streams, topic: &str, keys: u64, body_bytes: usize) -> BenchResult<()> {
+    let mut publisher = streams.buffered(topic)?;
+    let body = drain::body(body_bytes);
     (0..keys).try_for_each(|n| publisher.enqueue(&Record::new(TYPE, &body).key(key(n))))?;
     Ok(publisher.flush(TIMEOUT).into_result()?)
+}
+
+/// Publishes a deletion for each of the first `keys` keys.
+fn delete(streams: &Streams, keys: u64) -> BenchResult<()> {
+    let mut publisher = streams.buffered(TOPIC)?;
+    (0..keys).try_for_each(|n| publisher.enqueue(&Record::deletion(key(n))))?;
+    Ok(publisher.flush(TIMEOUT).into_result()?)
+}
+
+fn describe_partitions(count: u32) -> String {
+    let plural = if count == 1 { "" } else { "s" };
+    format!("{count} partition{plural}")
 }
 
 /// Returns a key that is as long as [`KEY`].

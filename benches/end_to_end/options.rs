@@ -17,7 +17,8 @@ It repeats the runs that the host of a virtual machine disturbs, which can take 
   --unix           over a Unix socket instead of loopback TCP
   --tls            over TLS, compared with a bare rustls socket (needs --features tls)
   --cores 1|1+1|2  server and client together on one core, on one each (default, if there are two), or together on two
-  --rounds N       interleaved rounds (default 3, or 5 with --all or --only, except for persistence: and durable:)
+  --rounds N       interleaved rounds (default 3, or 5 with --all or --only, except for persistence:,
+                   durable: and latest:)
   --entries N      messages in a drained stream of 100 B bodies (default 300000)
 
 With --only or --all:
@@ -135,7 +136,10 @@ impl Options {
         };
         let is_headline = !given("--all") && !given("--only");
         let selects = |group: &str| args.iter().any(|a| a.starts_with(group));
-        if measures && (is_headline || selects(PERSISTENCE_GROUP) || selects(DURABLE_GROUP)) {
+        let is_slow = [PERSISTENCE_GROUP, DURABLE_GROUP, "latest:"]
+            .map(selects)
+            .contains(&true);
+        if measures && (is_headline || is_slow) {
             options.rounds = FEW_ROUNDS;
         }
 
