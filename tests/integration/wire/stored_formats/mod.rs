@@ -4,8 +4,9 @@
 //! `STREAMLANE_WRITE=1`, the test adds the file of this version if it is missing. **Never replace the file of a published
 //! release:** if it fails, so would an upgrade.
 //!
-//! `latest`, `packed` and `requests` have their own snapshots.
+//! `latest`, `grown_latest`, `packed` and `requests` have their own snapshots.
 
+mod grown_latest;
 mod latest;
 mod packed;
 mod record;
