@@ -383,6 +383,7 @@ impl<'a> TopicClient<'a> {
         streams: &[String],
         registry: &Registry,
         limits: &RetentionLimits,
+        keeps_latest: bool,
         memory: &MemoryCache,
     ) -> Result<Vec<Backlog>> {
         let mut locations = Vec::new();
@@ -402,7 +403,14 @@ impl<'a> TopicClient<'a> {
         for (locations, servers) in chunks.zip(servers.chunks(Work::SCRIPT.per_round_trip())) {
             let by = self.deadline();
             let c = &mut *self.connection;
-            let partitions = read_partitions(c, self.keys, locations, registry, by.remaining())?;
+            let partitions = read_partitions(
+                c,
+                self.keys,
+                locations,
+                registry,
+                keeps_latest,
+                by.remaining(),
+            )?;
             backlogs.extend(measure(
                 c,
                 self.keys,

@@ -134,7 +134,14 @@ impl TopicReader<'_> {
         let streams = &self.layout.streams;
         let registry = &self.consumers.registry;
         self.operation().run("measure the backlog", |client| {
-            client.backlogs(0, streams, registry, limits, &self.sample.memory)
+            client.backlogs(
+                0,
+                streams,
+                registry,
+                limits,
+                self.layout.keeps_latest,
+                &self.sample.memory,
+            )
         })
     }
 

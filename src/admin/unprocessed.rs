@@ -58,7 +58,8 @@ pub(super) fn partitions(
 }
 
 /// Returns how many messages can be replayed to a partition before its backlog is full or, if
-/// publishers trim it, reaches half of `max_len`. Fails instead of returning 0.
+/// publishers trim it, reaches half of `max_len`. Fails instead of returning 0. A topic with `keep_latest` has
+/// no such replays.
 pub(super) fn replay_allowance(
     client: &mut TopicClient<'_>,
     partition: u32,
@@ -71,12 +72,12 @@ pub(super) fn replay_allowance(
         let memory = MemoryCache::default();
         let mut registry = client.registry()?;
         let mut backlog = client
-            .backlogs(partition, &streams, &registry, &limits, &memory)?
+            .backlogs(partition, &streams, &registry, &limits, false, &memory)?
             .remove(0);
         if backlog.is_full() && backlog.slowest.is_empty() {
             registry.add_scanned(&scan.consumers(client)?);
             backlog = client
-                .backlogs(partition, &streams, &registry, &limits, &memory)?
+                .backlogs(partition, &streams, &registry, &limits, false, &memory)?
                 .remove(0);
         }
 

@@ -314,7 +314,16 @@ fn join_topic(env: &ConsumerEnv, c: &mut Connection, partitions: &Topic) -> Resu
 
     let keeps_history = matches!(commit_mode, CommitMode::Positions | CommitMode::Group);
     if keeps_history && partitions.limits.current().rejects() {
-        retention::record_new_history(c, keys, name, &env.name, streams, env.timeout)?;
+        let keeps_latest = partitions.limits.keeps_latest();
+        retention::record_new_history(
+            c,
+            keys,
+            name,
+            &env.name,
+            streams,
+            keeps_latest,
+            env.timeout,
+        )?;
     }
     register_consumer(c, keys, name, &env.name, streams, commit_mode, env.timeout)?;
     if env.cleanup.ack_delete == AckDelete::Immediate {

@@ -17,7 +17,7 @@ use std::{
 
 use streamlane::{
     Record, Settings, Streams,
-    config::{StartFrom, TopicSettings, WhenFull},
+    config::{StartFrom, TopicSettings},
     consumer::ConsumerBuilder,
     publisher::Publish,
     testing::eventually,
@@ -27,10 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The stream keeps only recent messages. The latest message of each key outlasts them.
 fn settings(topic: &str) -> Settings {
-    let prices = TopicSettings::default()
-        .keep_latest(true)
-        .when_full(WhenFull::DropOldest)
-        .max_len(100);
+    let prices = TopicSettings::default().keep_latest(true).max_len(100);
     Settings::default().with_topic(topic, prices)
 }
 

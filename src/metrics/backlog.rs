@@ -49,7 +49,8 @@ impl ServerMemory {
 /// The backlog of one partition of a topic that [rejects](crate::config::WhenFull::Reject) messages when it is full.
 ///
 /// The backlog starts at the oldest message that a consumer has not processed, except for the
-/// [history](crate::guide::retention#the-backlog) that a new or reset consumer reads. Displays as one line with remedies.
+/// [history](crate::guide::retention#the-backlog) that a new or reset consumer reads. Without a consumer, it is every
+/// message, or none with `keep_latest`. Displays as one line with remedies.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
 #[expect(clippy::struct_excessive_bools, reason = "independent facts")]

@@ -410,14 +410,15 @@ fn late_retry_is_found_at_either_end_of_a_long_schedule() {
 fn topic_that_would_fill_without_a_consumer_is_named() {
     const OLD: &str = "1700000000000-0";
 
-    for (when_full, id, has_consumer, is_named) in [
-        ("reject", OLD, false, true),
-        ("reject", "*", false, false),
-        ("reject", OLD, true, false),
-        ("drop_oldest", OLD, false, false),
+    for (option, id, has_consumer, is_named) in [
+        ("--when-full=reject", OLD, false, true),
+        ("--when-full=reject", "*", false, false),
+        ("--when-full=reject", OLD, true, false),
+        ("--when-full=drop_oldest", OLD, false, false),
+        ("--keep-latest", OLD, false, false),
     ] {
         let server = server();
-        let options = ["--partitions", "2", "--when-full", when_full];
+        let options = ["--partitions", "2", option];
         run(
             &server,
             &[&["topics", "create", "webhook"], &options[..]].concat(),
@@ -435,6 +436,6 @@ fn topic_that_would_fill_without_a_consumer_is_named() {
         } else {
             "no problems"
         };
-        assert!(text.starts_with(start), "{when_full} {id}: {text}");
+        assert!(text.starts_with(start), "{option} {id}: {text}");
     }
 }

@@ -186,9 +186,17 @@ impl Admin {
                 return Ok(Vec::new());
             }
 
-            let streams = client.streams()?;
-            let registry = ConsumerList::read(client, &streams)?.registry;
-            client.backlogs(0, &streams, &registry, &limits, &MemoryCache::default())
+            let layout = client.require_layout()?;
+            let registry = ConsumerList::read(client, &layout.streams)?.registry;
+            let memory = MemoryCache::default();
+            client.backlogs(
+                0,
+                &layout.streams,
+                &registry,
+                &limits,
+                layout.keeps_latest,
+                &memory,
+            )
         })
     }
 

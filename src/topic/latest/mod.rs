@@ -173,9 +173,19 @@ pub(crate) fn read_heads(
     partitions: u32,
     deadline: Deadline,
 ) -> Result<Vec<IndexHead>> {
+    read_heads_of(c, topic, 0..partitions, deadline)
+}
+
+/// Like [`read_heads`], for some partitions.
+pub(crate) fn read_heads_of(
+    c: &mut Connection,
+    topic: TopicRef<'_>,
+    partitions: impl Iterator<Item = u32>,
+    deadline: impl Into<Deadline> + Copy,
+) -> Result<Vec<IndexHead>> {
     let keys = |p| (topic.stream(p), topic.latest_index(p));
     let read = |p| commands::script_with_mode(&READ_HEAD, EvalMode::Eval, keys(p), NO_ARGS);
-    let replies = commands::run_all(c, (0..partitions).map(read), deadline)?;
+    let replies = commands::run_all(c, partitions.map(read), deadline)?;
     replies.into_iter().map(IndexHead::parse).collect()
 }
 

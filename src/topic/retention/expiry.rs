@@ -1,9 +1,10 @@
 //! Loads and applies age limits, expires dead letters, and decides whether a consumer may delete as it acknowledges.
 
-use std::time::Duration;
+use std::{iter, time::Duration};
 
 use super::{
     discovery::Discovery,
+    indexed::read_indexed,
     low_watermark::readers_of,
     plan::expiry_cutoff,
     report_log::ReportLog,
@@ -74,12 +75,14 @@ impl AgeLimit {
     ) -> Result<()> {
         let key = topic.stream(partition);
         let counts = topic.trims(partition);
+        let indexed = read_indexed(c, topic, iter::once(partition), timeout)?;
         let mut job = TrimJob {
             connection: c,
             keys: &topic.keys,
             topic: &topic.name,
             partition,
             stream: key.as_bytes(),
+            indexed: indexed.map(|all| all[0]),
             counts: &counts,
             timeout,
         };

@@ -5,7 +5,8 @@
 //! the publishers of a long topic. Trimming ignores the history's end, and waits for the actual position.
 //!
 //! The end of the stream would be no safe bound: replacing a consumer could then hide messages that no reader has
-//! processed, any number of times.
+//! processed, any number of times. It is only used for the first consumer of a topic with `keep_latest`, where no message
+//! was backlog before.
 //!
 //! The end is stored in the consumer's position metadata, so it is copied and deleted with the consumer.
 
@@ -104,13 +105,14 @@ pub(super) fn skip_histories(
 }
 
 /// Stores the history of a consumer, unless it has started before. Call it before the consumer registers, which makes
-/// it count. Takes one round trip, unless the consumer is new and the topic has others.
+/// it count. Takes one round trip, unless the consumer is new and the topic has others or `keep_latest`.
 pub(crate) fn record_new_history(
     c: &mut Connection,
     keys: &Keys,
     topic: &str,
     consumer: &str,
     streams: &[impl AsRef<[u8]>],
+    keeps_latest: bool,
     timeout: Duration,
 ) -> Result<()> {
     let Some(first) = streams.first().filter(|s| !keys.is_existing(s.as_ref())) else {
@@ -134,7 +136,7 @@ pub(crate) fn record_new_history(
     let is_alone = groups.is_empty() && registry.modes.is_empty() && registry.found.is_empty();
     // The registration fails in this case, and must leave no key behind.
     let is_refused = (registry.modes.values()).any(|mode| *mode == CommitMode::DeletingGroup);
-    if has_started || is_alone || is_refused {
+    if has_started || (is_alone && !keeps_latest) || is_refused {
         return Ok(());
     }
 
@@ -144,7 +146,8 @@ pub(crate) fn record_new_history(
         key: key.as_ref(),
     });
     let locations: Vec<_> = locations.collect();
-    record(c, keys, consumer, &locations, &registry, |_| true, timeout)
+    let start = Start::New { keeps_latest };
+    record(c, keys, consumer, &locations, &registry, start, timeout)
 }
 
 /// Extends the history of a consumer to its current progress. Call it before a reset rewinds the consumer.
@@ -162,29 +165,47 @@ pub(crate) fn record_rewound_history(
 
     let mut registry = Registry::read(c, keys, first.topic, timeout)?;
     registry.add_scanned(&[consumer.to_owned()].into());
-    let is_own = |name: &str| name == consumer;
-    record(c, keys, consumer, locations, &registry, is_own, timeout)
+    record(
+        c,
+        keys,
+        consumer,
+        locations,
+        &registry,
+        Start::Rewound,
+        timeout,
+    )
 }
 
-/// Stores the furthest progress of the selected readers as the end of the history of `consumer`. If Redis rejects a
-/// command permanently, or a cluster node is down, the history counts as backlog.
+/// Decides where a history ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Start {
+    /// At the furthest progress of all readers.
+    New { keeps_latest: bool },
+    /// At the consumer's own progress.
+    Rewound,
+}
+
+/// Stores the end of the history of `consumer`. If Redis rejects a command permanently, or a cluster node is down, the
+/// history counts as backlog.
 fn record(
     c: &mut Connection,
     keys: &Keys,
     consumer: &str,
     locations: &[PartitionStream<'_>],
     registry: &Registry,
-    is_selected: impl Fn(&str) -> bool,
+    start: Start,
     timeout: Duration,
 ) -> Result<()> {
+    let keeps_latest = start == Start::New { keeps_latest: true };
+    let is_selected = |name: &str| start != Start::Rewound || name == consumer;
     for chunk in locations.chunks(Work::SCRIPT.per_round_trip()) {
-        let partitions = read_partitions(c, keys, chunk, registry, timeout);
+        let partitions = read_partitions(c, keys, chunk, registry, keeps_latest, timeout);
         let partitions = if_reachable(partitions)?.unwrap_or_default();
         let readers = skip_histories(c, keys, &partitions, |_| true, timeout)?;
 
         let mut fields = Vec::new();
         for (p, readers) in partitions.iter().zip(&readers) {
-            if let Some(end) = furthest(p, readers, &is_selected) {
+            if let Some(end) = furthest(p, readers, is_selected) {
                 fields.push((HistoryEnd::field(p.location.partition), end.encode()));
             }
         }
@@ -206,7 +227,8 @@ fn if_reachable<T>(result: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Returns the last message that any of the selected readers has reached.
+/// Returns the last message that any of the selected readers has reached. With `keep_latest` and no reader, that is
+/// the end of the stream.
 fn furthest(
     partition: &ReadPartition<'_>,
     readers: &[PartitionReader],
@@ -225,7 +247,8 @@ fn furthest(
         .map(|group| (group.delivered, group.estimate_delivered()));
 
     let stream = &partition.info;
-    let (id, ordinal) = match committed.chain(delivered).max()? {
+    let low = (partition.keeps_latest).then(|| (partition.low_watermark(readers), None));
+    let (id, ordinal) = match committed.chain(delivered).max().or(low)? {
         (id, _) if id >= stream.last => (stream.last, Some(stream.added)),
         within => within,
     };
@@ -277,6 +300,7 @@ mod tests {
                     removed: 3,
                     ..StreamInfo::default()
                 },
+                keeps_latest: false,
             };
             let end = furthest(&partition, &partition.readers, |_| true);
             assert_eq!(

@@ -62,9 +62,21 @@ pub(crate) struct ReadPartition<'a> {
     pub(super) readers: Vec<PartitionReader>,
     pub(super) groups: Vec<GroupInfo>,
     pub(super) info: StreamInfo,
+    pub(super) keeps_latest: bool,
 }
 
 impl ReadPartition<'_> {
+    /// Returns the ID up to which `readers` need no entry. If none of them stores its progress, a future consumer needs
+    /// all entries, except with `keep_latest`.
+    pub(super) fn low_watermark(&self, readers: &[PartitionReader]) -> StreamId {
+        let without_readers = if self.keeps_latest {
+            self.info.last
+        } else {
+            StreamId::MIN
+        };
+        slowest(readers).map_or(without_readers, |(low, _)| low)
+    }
+
     /// Returns the ID of the newest entry, or 0-0.
     pub(super) fn newest(&self) -> StreamId {
         self.info.newest.unwrap_or_default()
@@ -90,7 +102,7 @@ pub(crate) fn readers(
     unregistered: &BTreeSet<String>,
     timeout: Duration,
 ) -> Result<Vec<PartitionReader>> {
-    let mut partitions = read_topic(connection, keys, &[location], unregistered, timeout)?;
+    let mut partitions = read_topic(connection, keys, &[location], unregistered, false, timeout)?;
     Ok(partitions.remove(0).readers)
 }
 
@@ -100,6 +112,7 @@ pub(super) fn read_topic<'a>(
     keys: &Keys,
     locations: &[PartitionStream<'a>],
     unregistered: &BTreeSet<String>,
+    keeps_latest: bool,
     timeout: Duration,
 ) -> Result<Vec<ReadPartition<'a>>> {
     let Some(PartitionStream { topic, .. }) = locations.first() else {
@@ -109,7 +122,7 @@ pub(super) fn read_topic<'a>(
     commands::require_stable_slot(c, &keys.topic_meta(topic), timeout)?;
     let mut registry = Registry::read(c, keys, topic, timeout)?;
     registry.add_scanned(unregistered);
-    read_partitions(c, keys, locations, &registry, timeout)
+    read_partitions(c, keys, locations, &registry, keeps_latest, timeout)
 }
 
 /// Like [`readers`], for several partitions of one topic. They share each round trip, except those that find the other
@@ -119,6 +132,7 @@ pub(crate) fn read_partitions<'a>(
     keys: &Keys,
     locations: &[PartitionStream<'a>],
     registry: &Registry,
+    keeps_latest: bool,
     timeout: Duration,
 ) -> Result<Vec<ReadPartition<'a>>> {
     let streams: Vec<_> = locations.iter().map(|location| location.key).collect();
@@ -180,6 +194,7 @@ pub(crate) fn read_partitions<'a>(
             readers,
             groups,
             info,
+            keeps_latest,
         });
     }
 

@@ -16,6 +16,9 @@
 //!    messages. It deletes no message after the low watermark, so a full backlog shrinks only as consumers process it.
 //! 7. A cut by length also keeps the *resend window*: the recent messages that a publisher searches after a lost reply.
 //!
+//! Without a consumer, every message is backlog, because the first consumer may need it. A topic with `keep_latest` has
+//! no backlog then, because its indexes keep its state. Its cuts stop at the first entry that an index lacks.
+//!
 //! A `drop_oldest` topic needs no credit, because `XADD` trims it to `max_len`. Its cuts by age can also delete
 //! unprocessed messages.
 //!
@@ -27,6 +30,7 @@
 //!   others. `trimmer` applies the cuts of both.
 //! - `partition`: measures partitions, trims them and grants credit.
 //! - `low_watermark`: finds the readers of a partition and their progress, which bounds every deletion.
+//!   `indexed` has the further bound of `keep_latest`.
 //! - `usage`: measures partitions and their server, with `sizes`. `memory` has the thresholds of a nearly full server.
 //! - `history`: stores where the backlog of a new or rewound consumer starts.
 //! - `baseline`: counts a backlog whose slowest reader has no ordinal.
@@ -42,6 +46,7 @@ mod discovery;
 mod expiry;
 mod forced;
 mod history;
+mod indexed;
 mod janitor;
 mod low_watermark;
 mod memory;

@@ -3,11 +3,12 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use super::{
+    indexed::read_indexed,
     low_watermark::read_topic,
     payloads::PayloadSweeper,
     plan::{Cut, Facts, Reason, is_final, plan, share_excess},
     trimmer::Trimmer,
-    usage::{Purpose, Usage, low_watermark, measure_backlogs},
+    usage::{Purpose, Usage, measure_backlogs},
 };
 use crate::{
     base::{Deadline, clock, log},
@@ -83,7 +84,7 @@ pub(super) fn server_time(c: &mut Connection, timeout: Duration) -> Result<u64> 
 pub(super) struct Partition {
     pub(super) usage: Usage,
     pub(super) backlog: Backlog,
-    /// The low watermark. It is 0-0 if no consumer stores its progress, or if that is unknown.
+    /// See [`Facts::low`].
     low: StreamId,
     limits: RetentionLimits,
 }
@@ -167,7 +168,16 @@ impl Partition {
             });
         }
 
-        let read = read_topic(c, &topic.keys, &locations, &BTreeSet::new(), timeout)?;
+        let indexed = read_indexed(c, topic, usages.iter().map(|u| u.partition), timeout)?;
+        let keeps_latest = indexed.is_some();
+        let read = read_topic(
+            c,
+            &topic.keys,
+            &locations,
+            &BTreeSet::new(),
+            keeps_latest,
+            timeout,
+        )?;
         for (usage, partition) in usages.iter_mut().zip(&read) {
             usage.newest = Some(partition.newest());
         }
@@ -178,12 +188,14 @@ impl Partition {
             measure_backlogs(c, keys, &read, &usages, &limits, Purpose::Credit, timeout)?;
         share_excess(&mut usages, &backlogs, &limits);
 
+        let mut indexed = indexed.into_iter().flatten();
         let mut all = Vec::new();
         for ((usage, backlog), partition) in usages.into_iter().zip(backlogs).zip(&read) {
+            let low = partition.low_watermark(&partition.readers);
             all.push(Self {
                 usage,
                 backlog,
-                low: low_watermark(&partition.readers),
+                low: indexed.next().map_or(low, |last| low.min(last)),
                 limits,
             });
         }

@@ -42,6 +42,8 @@ pub(super) struct TrimJob<'a> {
     pub(super) topic: &'a str,
     pub(super) partition: u32,
     pub(super) stream: &'a [u8],
+    /// With `keep_latest`, the last entry that the index has. Not even a forced trim deletes a later one.
+    pub(super) indexed: Option<StreamId>,
     pub(super) counts: &'a PartitionTrims,
     /// The timeout of one request.
     pub(super) timeout: Duration,
@@ -65,13 +67,22 @@ pub(super) fn sweep(
         partition: job.partition,
         key: stream,
     };
-    let read = read_topic(c, job.keys, &[location], &BTreeSet::new(), timeout)?.remove(0);
+    let keeps_latest = job.indexed.is_some();
+    let read = read_topic(
+        c,
+        job.keys,
+        &[location],
+        &BTreeSet::new(),
+        keeps_latest,
+        timeout,
+    )?
+    .remove(0);
 
     let (low_watermark, names) = slowest(&read.readers).unzip();
     let low = match low_watermark {
         Some(low) => low,
         // Only a `reject` topic keeps messages for a consumer that has yet to start.
-        None if limits.rejects() => StreamId::MIN,
+        None if limits.rejects() => read.low_watermark(&[]),
         None => StreamId::MAX,
     };
     let trimmer = Trimmer {
@@ -81,7 +92,13 @@ pub(super) fn sweep(
         counts: job.counts,
         timeout,
     };
-    let mut trimmed = trimmer.apply(c, age_cut(low, read.newest(), cutoff), should_continue)?;
+    let first_kept = job.indexed.map_or(StreamId::MAX, StreamId::next);
+    let bound = |cut: Cut| Cut {
+        before: cut.before.min(first_kept),
+        ..cut
+    };
+    let by_age = bound(age_cut(low, read.newest(), cutoff));
+    let mut trimmed = trimmer.apply(c, by_age, should_continue)?;
 
     // A position before the cutoff holds nothing back, unless an expired message follows it.
     let first_held = commands::first_id(stream, low.next(), cutoff.before());
@@ -95,13 +112,13 @@ pub(super) fn sweep(
             keep: 0,
             reason: Reason::BeforeForced,
         };
-        trimmed += trimmer.apply(c, processed, &mut |_| true)?;
+        trimmed += trimmer.apply(c, bound(processed), &mut |_| true)?;
         forced = forced_cuts(limits, length.run(c, timeout)?, cutoff);
     }
 
     let mut unread = 0;
     for cut in &forced {
-        let deleted = trimmer.apply(c, *cut, &mut |_| true)?;
+        let deleted = trimmer.apply(c, bound(*cut), &mut |_| true)?;
         job.counts.add_unread(deleted);
         unread += deleted;
     }

@@ -213,10 +213,6 @@ fn distinct<T>(items: &[T], is_same: impl Fn(&T, &T) -> bool) -> (Vec<&T>, Vec<u
     (kinds, indexes)
 }
 
-pub(super) fn low_watermark(readers: &[PartitionReader]) -> StreamId {
-    slowest(readers).map_or(StreamId::MIN, |(low, _)| low)
-}
-
 /// The messages after a low watermark that is within a partition.
 struct UnprocessedPart<'a> {
     stream: &'a [u8],
@@ -233,7 +229,7 @@ impl<'a> UnprocessedPart<'a> {
             info: partition.info,
             stored: usage.stored,
             readers,
-            low: low_watermark(readers),
+            low: partition.low_watermark(readers),
         }
     }
 

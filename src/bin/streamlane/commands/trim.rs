@@ -24,8 +24,9 @@ use crate::{
 /// Scans the keyspace for consumers, shows a preview and prompts for
 /// confirmation. Unread messages are kept unless --discard is passed.
 ///
-/// A topic with keep_latest keeps the latest message of each key. To purge those
-/// too, pass --max-len 0 --discard --delete-latest.
+/// A topic with keep_latest keeps the latest message of each key, and needs no
+/// --discard if it has no consumer. To purge the latest messages too, pass
+/// --max-len 0 --discard --delete-latest.
 ///
 /// JSON output: one line per partition with "partition", "length" (before
 /// trimming), "trimmed", "exact", "committed" (the slowest consumer's position),

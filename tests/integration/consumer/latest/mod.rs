@@ -7,6 +7,7 @@ mod interrupted;
 mod ledger;
 mod publishing;
 mod reading;
+mod retention;
 
 use std::{
     collections::BTreeMap,
