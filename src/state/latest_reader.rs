@@ -1,6 +1,12 @@
 //! Reads the latest message of single keys from a topic with `keep_latest`.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
+};
 
 use super::prefix_client::PrefixClient;
 use crate::{
@@ -8,14 +14,20 @@ use crate::{
     config::{AclRole, AclRules, TopicSettings},
     error::{Error, ErrorKind, Result},
     message::OwnedMessage,
-    net::{Connection, Repeat, commands},
+    net::{
+        Connection, Repeat,
+        commands::{self, Pipeline},
+    },
     services::Context,
     topic::{
         TopicRef, inspect_topic,
-        latest::{LOOKUP, find_latest, not_kept_error},
+        latest::{LOOKUP, Latest, Lookup, not_kept_error},
         read_metadata,
     },
-    wire::{Entry, FieldMap, Headers, Keys, PayloadRef, REFERENCE, topic::check_version},
+    wire::{
+        Entry, FieldMap, Headers, Keys, PayloadRef, REFERENCE,
+        topic::{TopicRecord, check_version},
+    },
 };
 
 /// The bytes of an external payload to request per round trip.
@@ -41,6 +53,8 @@ pub struct LatestReader {
     settings: Arc<TopicSettings>,
     keys: Keys,
     client: Arc<PrefixClient>,
+    /// The partition count at the last call, or 0. Each call checks it, so it synchronizes no other memory.
+    partitions: Arc<AtomicU32>,
 }
 
 impl LatestReader {
@@ -65,13 +79,15 @@ impl LatestReader {
             topic: topic.into(),
             settings: Arc::new(settings),
             keys,
+            partitions: Arc::default(),
         })
     }
 
     /// Returns the latest message with `key`, or `None` if the key is unknown or was deleted.
     ///
-    /// Blocks for one round trip and another for every 16 partitions, at most `publish_timeout` (default 5 s). Messages
-    /// that another client has just added take more.
+    /// Blocks for one round trip per 64 partitions, or per 16 if they are not co-located, at most `publish_timeout`
+    /// (default 5 s). The first call takes one more. So do large messages, and those that another client has just added.
+    /// The server's time grows with the partitions, so a cache is better for frequent reads.
     ///
     /// # Errors
     ///
@@ -98,24 +114,34 @@ impl LatestReader {
             .map_err(|e| e.with_operation(LOOKUP))
     }
 
+    /// Reads the metadata together with the partitions of the last call. Repeats that if their count has changed.
+    fn find(
+        &self,
+        c: &mut Connection,
+        topic: TopicRef<'_>,
+        key: &[u8],
+        by: Deadline,
+    ) -> Result<Option<Latest>> {
+        let mut assumed = self.partitions.load(Relaxed);
+        loop {
+            let lookup = Lookup::new(topic, assumed, key)?;
+            let metadata = vec![read_metadata(topic.keys, topic.name)];
+            let (mut records, replies) =
+                (metadata, Vec::from_iter(lookup.requests())).run(c, by)?;
+
+            let partitions = check_record(c, topic, &records.remove(0)?, by)?;
+            if partitions == assumed {
+                return lookup.finish(c, replies.into_iter().collect::<Result<_>>()?, by);
+            }
+            self.partitions.store(partitions, Relaxed);
+            assumed = partitions;
+        }
+    }
+
     fn read(&self, c: &mut Connection, key: &[u8], by: Deadline) -> Result<Option<OwnedMessage>> {
         let name = &*self.topic;
-        let record = read_metadata(&self.keys, name).run(c, by)?;
-        check_version(name, &record)?;
-        let Some(partitions) = record.partitions else {
-            let message = format!("topic {name:?} does not exist");
-            return Err(Error::new(ErrorKind::NotFound, LOOKUP, message));
-        };
-        if !record.keeps_latest() {
-            return Err(not_kept_error(&self.keys, name));
-        }
-
         let topic = TopicRef::new(&self.keys, name, &self.settings);
-        if record.co_located != Some(self.settings.co_locate_partitions) {
-            inspect_topic(c, topic, by)?; // Fails if the topic has the other layout.
-        }
-
-        let found = find_latest(c, topic, partitions, key, by)?;
+        let found = self.find(c, topic, key, by)?;
         let Some(found) = found.filter(|found| !found.is_deletion) else {
             return Ok(None);
         };
@@ -149,6 +175,29 @@ impl LatestReader {
             headers: headers.map(|(n, v)| (n.into(), v.into())).collect(),
         }))
     }
+}
+
+/// Returns the partition count. Fails unless the topic exists with `keep_latest` and the configured layout.
+fn check_record(
+    c: &mut Connection,
+    topic: TopicRef<'_>,
+    record: &TopicRecord,
+    by: Deadline,
+) -> Result<u32> {
+    let name = topic.name;
+    check_version(name, record)?;
+    let Some(partitions) = record.partitions else {
+        let message = format!("topic {name:?} does not exist");
+        return Err(Error::new(ErrorKind::NotFound, LOOKUP, message));
+    };
+    if !record.keeps_latest() {
+        return Err(not_kept_error(topic.keys, name));
+    }
+
+    if record.co_located != Some(topic.settings.co_locate_partitions) {
+        inspect_topic(c, topic, by)?; // Fails if the topic has the other layout.
+    }
+    Ok(partitions)
 }
 
 /// Returns `None` if the reference is invalid or the payload is missing.

@@ -30,8 +30,10 @@ mod upkeep;
 use std::time::Duration;
 
 pub(super) use self::growth::fence_indexes;
+#[cfg(feature = "admin")]
+pub(crate) use self::lookup::find_latest;
 pub(crate) use self::{
-    lookup::{LOOKUP, find_latest},
+    lookup::{LOOKUP, Latest, Lookup},
     upkeep::Upkeep,
 };
 use super::metadata::TopicRef;

@@ -1,10 +1,11 @@
 //! The latest message per key. `publishing` tests the ways to write it, `reading` a reader, and `ledger` both under
-//! faults. `admin` tests the read of one key, and the admin calls.
+//! faults. `lookup` tests the read of one key, `admin` also the admin calls, and `retention` the trimming.
 
 mod admin;
 mod growth;
 mod interrupted;
 mod ledger;
+mod lookup;
 mod publishing;
 mod reading;
 mod retention;
