@@ -213,15 +213,18 @@ impl Consumer {
     /// when the reader started, for at most `timeout`. Later messages do not delay it.
     ///
     /// With [`StartFrom::LatestPerKey`], it waits for the latest message of every key. It waits again while that reader
-    /// reloads them after a rollback. Do not call it from the reader's handler, or from the thread that polls the reader.
+    /// reloads them after a rollback, and while it retries a failed message. Do not call it from the reader's handler, or
+    /// from the thread that polls the reader.
     ///
     /// # Errors
     ///
     /// - [`ErrorKind::Incomplete`]: the handler has received all remaining messages, but some were trimmed, lost or skipped
     ///   after a failure. After a start at a time or an ID, it suffices that trimmed messages may have followed it. The reader
-    ///   continues.
-    /// - [`ErrorKind::Timeout`]: the reader is still loading, and continues.
-    /// - [`ErrorKind::Stopped`]: the reader or a partition has stopped before it was loaded.
+    ///   continues. With `LatestPerKey`, a skipped message counts even after the load, but only until the handler has
+    ///   processed a later message for its key. The error names the message.
+    /// - [`ErrorKind::Timeout`]: the reader is still loading or retrying, and continues.
+    /// - [`ErrorKind::Stopped`]: the reader or a partition has stopped before it was loaded. With `LatestPerKey`, also if a
+    ///   partition has stopped at a failed message.
     /// - [`ErrorKind::Argument`]: this is not a live reader. Use [`drain`](Self::drain).
     pub fn wait_until_loaded(&self, timeout: Duration) -> Result<()> {
         self.with_load_status(|status| status.wait(timeout))

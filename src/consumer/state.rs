@@ -297,9 +297,13 @@ impl ConsumerStatus for ConsumerState {
         }
 
         let subject = format!("{}/{}", self.env.topic, self.env.name);
-        let (status, reason) = match self.progress.load_status()?.check() {
+        let load = self.progress.load_status()?;
+        let (status, reason) = match load.check() {
             Ok(true) => return None,
-            Ok(false) => (Status::Degraded, format!("{subject} is loading")),
+            Ok(false) => match load.describe_held() {
+                Some(held) => (Status::Degraded, format!("{subject} is not loaded: {held}")),
+                None => (Status::Degraded, format!("{subject} is loading")),
+            },
             Err(e) => (
                 Status::Unhealthy,
                 format!("{subject} is not loaded: {}", e.message()),

@@ -123,6 +123,29 @@ pub(crate) trait Tracker {
     /// Observes the error policy's decision for the `failed` messages, before it is applied.
     fn on_failure(&mut self, _failed: &[IndexEntry], _: &Failure, _: NextAction) {}
 
+    /// Observes the messages in `range` that have failed and are not processed. Unless they are skipped, they hold the
+    /// partition, and only one of them may be the cause.
+    fn on_unhandled(
+        &mut self,
+        _: &FetchedBatch,
+        _range: Range<usize>,
+        _: &Failure,
+        _is_skipped: bool,
+    ) {
+    }
+
+    /// Before a retry, removes those failed messages in `range` from the batch that the handler no longer needs. Returns
+    /// `true` if there were any.
+    fn remove_obsolete(
+        &mut self,
+        _: &mut LaneIo,
+        _: &mut FetchedBatch,
+        _: &Control,
+        _range: Range<usize>,
+    ) -> bool {
+        false
+    }
+
     /// Waits before an in-place retry or until `is_skipped`, or interrupts the delivery to resume it later.
     fn wait_for_retry(
         &mut self,

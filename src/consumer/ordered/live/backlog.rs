@@ -69,6 +69,12 @@ impl Backlog {
         self.last = None;
     }
 
+    /// Extends the backlog to the end that the stream has at the next [`find_end`](Self::find_end).
+    pub(super) fn forget_end(&mut self) {
+        self.end = None;
+        self.rewind();
+    }
+
     /// Reads the end of the stream, unless it is known. If Redis refuses that, the backlog ends at an empty read.
     pub(super) fn find_end(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
         if !self.lacks_end() {

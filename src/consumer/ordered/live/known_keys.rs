@@ -76,6 +76,12 @@ impl<'a> Candidate<'a> {
 /// The numbers of the batches in other partitions that have a message for a key of this batch.
 pub(super) type EarlierBatches = SmallVec<(u32, u64), 2>;
 
+pub(super) struct StartedBatch {
+    /// Unique over all lanes.
+    pub(super) number: u64,
+    pub(super) earlier: EarlierBatches,
+}
+
 pub(super) struct KnownKeys {
     table: Mutex<KeyTable>,
     batch_ended: Condvar,
@@ -168,7 +174,7 @@ impl KnownKeys {
         &self,
         partition: u32,
         select: impl FnOnce(&mut dyn FnMut(Candidate<'_>) -> bool),
-    ) -> EarlierBatches {
+    ) -> StartedBatch {
         let mut table = self.table.lock();
         table.batches += 1;
         table.lanes[partition as usize].in_flight = Some(table.batches);
@@ -178,7 +184,25 @@ impl KnownKeys {
         if table.deletions >= MIN_PRUNED.max(table.keys.len() / 2) {
             table.forget_deleted();
         }
-        earlier
+        StartedBatch {
+            number: table.batches,
+            earlier,
+        }
+    }
+
+    /// Records that the handler may still have a key, because it has not processed its deletion. A reload then delivers
+    /// that again.
+    pub(super) fn keep(&self, key: &[u8]) {
+        if let Some(known) = self.table.lock().keys.get_mut(key) {
+            known.is_deleted = false;
+        }
+    }
+
+    /// Returns whether another partition has the latest known message of a key.
+    pub(super) fn has_left(&self, key: &[u8], partition: u32) -> bool {
+        let keys = &self.table.lock().keys;
+        keys.get(key)
+            .is_some_and(|known| known.partition != partition)
     }
 
     /// Blocks for at most `timeout`, and returns whether the batches have ended. A batch waits only for earlier ones, so
@@ -338,8 +362,8 @@ mod tests {
     /// Starts a batch of one message. Returns whether it is delivered, and the batches that it must follow.
     fn offer(keys: &KnownKeys, partition: u32, message: Candidate<'_>) -> (bool, EarlierBatches) {
         let mut is_delivered = false;
-        let earlier = keys.start_batch(partition, |admit| is_delivered = admit(message));
-        (is_delivered, earlier)
+        let started = keys.start_batch(partition, |admit| is_delivered = admit(message));
+        (is_delivered, started.earlier)
     }
 
     #[test]

@@ -4,26 +4,33 @@
 //! - `backlog`: finds out when a lane has read the messages that its stream held, and whether it got them all.
 //! - `snapshot`: delivers the values of a partition's index. `page` turns them into a batch.
 //! - `known_keys`: the message that the handler has for each key, so that it never receives an older one.
+//! - `failed_keys`: the keys whose latest message the handler has not processed.
 
 mod backlog;
+mod failed_keys;
 mod known_keys;
 mod page;
 mod snapshot;
 mod status;
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{mem, ops::Range, sync::Arc, time::Duration};
 
 pub(crate) use self::status::LoadStatus;
 use self::{
     backlog::Backlog,
+    failed_keys::FailedMessage,
     known_keys::{KnownKeys, Reload},
     snapshot::Snapshot,
 };
 use super::{committer::Committer, gap_check::ReadPosition};
 use crate::{
+    base::unwind,
     config::StartFrom,
-    consumer::lane::{Control, FetchResult, FetchedBatch, Fetcher, Gap, LaneSpec},
-    error::Result,
+    consumer::lane::{
+        Control, FetchResult, FetchedBatch, Fetcher, Gap, LaneIo, LaneSpec, Oversized,
+    },
+    error::{Error, Result},
+    handler::Failure,
     metrics::LaneCounter,
     net::{Connection, commands::StreamInfo},
     services::{ConsumerEnv, MAX_BRIEF_BLOCK},
@@ -88,10 +95,8 @@ pub(super) struct LiveLane {
     partition: u32,
     /// Set during a load.
     backlog: Option<Backlog>,
-    /// The lane's count of skipped messages before the load.
-    earlier_skips: u64,
-    /// The messages of loads that were skipped, and not delivered again since.
-    skipped: u64,
+    /// While a failed message holds the partition: the index in the batch after that message.
+    held_until: Option<usize>,
     snapshot: Option<Snapshot>,
     /// Whether the server has lost messages during the load.
     has_rollback: bool,
@@ -110,8 +115,7 @@ impl LiveLane {
                 .status
                 .is_loading(partition)
                 .then(|| Backlog::new(end)),
-            earlier_skips: 0,
-            skipped: 0,
+            held_until: None,
             has_rollback: false,
             has_just_finished: false,
             snapshot: reader
@@ -174,9 +178,7 @@ impl LiveLane {
                 let (start, reload) = snapshot.begin(&mut fetcher.io, control)?;
                 if reload == Reload::All && has_loaded {
                     self.reader.status.restart(self.partition);
-                    self.skipped = 0;
                 }
-                self.earlier_skips = control.stats().get(LaneCounter::Skipped);
 
                 committer.set(start.id, start.ordinal);
                 committer.seek(fetcher, control);
@@ -207,6 +209,7 @@ impl LiveLane {
         from: ReadPosition,
     ) -> FetchResult {
         self.has_just_finished = false;
+        self.on_processed(usize::MAX);
         if let Some(snapshot) = &mut self.snapshot {
             // A truncated reply closes the connection.
             let is_full = fetched == FetchResult::Entries { full: true };
@@ -227,17 +230,27 @@ impl LiveLane {
         }
     }
 
-    /// Call when no handler call of this lane can be running or follow, before the next read.
-    pub(super) fn end_batch(&mut self) {
-        if let Some(snapshot) = &mut self.snapshot {
-            snapshot.end_batch();
+    /// Call when the handler has processed or skipped all messages of `batch`.
+    pub(super) fn end_batch(&mut self, batch: &FetchedBatch) {
+        let Some(snapshot) = &mut self.snapshot else {
+            return;
+        };
+        let status = &self.reader.status;
+        if status.has_failed_keys() {
+            let id = snapshot.batch_number();
+            status
+                .update_failed_keys(|keys| keys.remove_handled(id, batch.bytes(), batch.records()));
         }
+        snapshot.end_batch();
     }
 
     /// Acts on the gaps that the lane has reported, and ends the load if it is over.
     pub(super) fn update(&mut self, control: &Control, committer: &Committer) {
         if let Some(gap) = control.take_gap() {
             self.on_gap(&gap);
+        }
+        if self.backlog.is_none() && self.reader.status.needs_reload(self.partition) {
+            self.reload_all();
         }
 
         let is_over = |backlog: &mut Backlog| {
@@ -266,7 +279,6 @@ impl LiveLane {
     /// Ends a load, whose backlog has had this `problem`.
     #[cold]
     fn finish(&mut self, mut problem: Option<String>, control: &Control) {
-        self.skipped += control.stats().get(LaneCounter::Skipped) - self.earlier_skips;
         if let Some(snapshot) = &mut self.snapshot {
             // The index usually has what the stream has lost.
             let reload = if mem::take(&mut self.has_rollback) {
@@ -280,11 +292,13 @@ impl LiveLane {
                 return;
             }
             problem = snapshot.problem(control).or(problem);
+        } else {
+            let skipped = control.stats().get(LaneCounter::Skipped);
+            let skips =
+                || format!("{skipped} messages were skipped after a failure; fix the handler");
+            problem = problem.or_else(|| (skipped > 0).then(skips));
         }
 
-        let skipped = self.skipped;
-        let skips = || format!("{skipped} messages were skipped after a failure; fix the handler");
-        let problem = problem.or_else(|| (skipped > 0).then(skips));
         self.reader.status.finish(self.partition, problem);
         self.has_just_finished = true;
     }
@@ -298,7 +312,9 @@ impl LiveLane {
 
     /// Call when the lane abandons its messages. Unless it exits, it reads them again.
     pub(super) fn close(&mut self, exits: bool) {
-        self.end_batch();
+        if let Some(snapshot) = &mut self.snapshot {
+            snapshot.end_batch();
+        }
         if exits {
             self.reader.status.stop(self.partition);
             return;
@@ -308,5 +324,85 @@ impl LiveLane {
             backlog.rewind();
         }
         self.reload_all();
+    }
+}
+
+// A reader of the latest messages is not loaded while one of them has failed.
+impl LiveLane {
+    /// See [`Tracker::on_unhandled`](crate::consumer::lane::Tracker::on_unhandled).
+    #[cold]
+    pub(super) fn on_unhandled(
+        &mut self,
+        batch: &FetchedBatch,
+        range: Range<usize>,
+        failure: &Failure,
+        is_skipped: bool,
+    ) {
+        let Some(snapshot) = &self.snapshot else {
+            return;
+        };
+        let cause = unwind::safe_to_string(failure);
+        let records = &batch.records()[range.clone()];
+        if !is_skipped {
+            let message = FailedMessage::new(self.partition, records[0].id, records.len(), &cause);
+            return self.hold(message, range.end);
+        }
+
+        // A message without a key is not part of the table, and no later one could replace it.
+        let id = snapshot.batch_number();
+        for record in records.iter().filter(|record| record.key.len > 0) {
+            let key = record.key.of(batch.bytes());
+            let message = FailedMessage::new(self.partition, record.id, 1, &cause);
+            snapshot.on_unhandled(batch.bytes(), record);
+            let status = &self.reader.status;
+            status.update_failed_keys(|keys| keys.insert(key, message, id, record.nth));
+        }
+    }
+
+    /// A message above `max_message_bytes` holds the partition until a read succeeds.
+    #[cold]
+    pub(super) fn on_fetch_error(&mut self, error: &Error) {
+        if let Some(Oversized { message, .. }) = error.details().filter(|_| self.snapshot.is_some())
+        {
+            let message = FailedMessage::new(self.partition, message.id, 1, error.message());
+            self.hold(message, 0);
+        }
+    }
+
+    fn hold(&mut self, message: FailedMessage, until: usize) {
+        self.held_until = Some(until);
+        self.reader.status.set_held(self.partition, Some(message));
+    }
+
+    /// Call when the messages before the index `end` are processed or skipped.
+    #[inline]
+    pub(super) fn on_processed(&mut self, end: usize) {
+        if self.held_until.take_if(|until| end >= *until).is_some() {
+            self.reader.status.set_held(self.partition, None);
+        }
+    }
+
+    /// Removes the messages in `range` of a page that are no longer the latest of their key. A load promises only those,
+    /// unlike a read of the stream. Returns `true` if there were any.
+    #[cold]
+    pub(super) fn remove_obsolete(
+        &mut self,
+        io: &mut LaneIo,
+        batch: &mut FetchedBatch,
+        control: &Control,
+        range: Range<usize>,
+    ) -> Result<bool> {
+        let Some(snapshot) = &self.snapshot else {
+            return Ok(false);
+        };
+        if !snapshot.remove_obsolete(io, batch, control, range)? {
+            return Ok(false);
+        }
+
+        if let Some(backlog) = &mut self.backlog {
+            backlog.forget_end(); // The load must include the newer messages.
+        }
+        self.on_processed(usize::MAX);
+        Ok(true)
     }
 }

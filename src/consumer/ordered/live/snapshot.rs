@@ -3,10 +3,10 @@
 //! A load moves the cursor to the point that the index has reached, and scans the index. The lane reads the stream between
 //! the pages, so that a long scan cannot fall behind the retention. [`KnownKeys`] puts the two sources in order.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{mem, ops::Range, sync::Arc, time::Duration};
 
 use super::{
-    known_keys::{Candidate, EarlierBatches, KnownKeys, Reload},
+    known_keys::{Candidate, KnownKeys, Reload, StartedBatch},
     page::{Page, parse_scan},
 };
 use crate::{
@@ -16,8 +16,9 @@ use crate::{
         ordered::gap_check::ReadPosition,
     },
     error::{Error, ErrorKind, Result},
+    message::IndexEntry,
     metrics::Loss,
-    net::HistoryId,
+    net::{HistoryId, commands},
     services::ConsumerEnv,
     topic::latest::{IndexHead, PageSize, describe_missed},
     wire::{DELETION, LatestEntry, StreamId, resp},
@@ -72,6 +73,7 @@ pub(super) struct Snapshot {
     page_size: PageSize,
     page: Page,
     has_batch: bool,
+    batch_number: u64,
 }
 
 impl Snapshot {
@@ -96,6 +98,7 @@ impl Snapshot {
             page_size: PageSize::default(),
             page: Page::default(),
             has_batch: false,
+            batch_number: 0,
         }
     }
 
@@ -243,14 +246,14 @@ impl Snapshot {
                 let rest = missing.len().saturating_sub(DELETIONS_PER_PAGE);
                 let (keys, page) = (missing.split_off(rest), &mut self.page);
                 // Another partition may have a message for the key by now.
-                let earlier = self.keys.start_batch(self.partition, |admit| {
+                let started = self.keys.start_batch(self.partition, |admit| {
                     for (key, id) in keys {
                         if admit(Candidate::missing(&key)) {
                             page.push_deletion(&key, id);
                         }
                     }
                 });
-                self.wait_for(&earlier, control);
+                self.wait_for(&started, control);
             }
             Stage::Scanned | Stage::Complete => {}
         }
@@ -298,7 +301,7 @@ impl Snapshot {
             control.spec().history.record_if_newer(newest);
         }
         let page = &mut self.page;
-        let earlier = self.keys.start_batch(self.partition, |admit| {
+        let started = self.keys.start_batch(self.partition, |admit| {
             for ((key, _), entry) in values.iter().zip(&entries) {
                 if admit(Candidate::stored(key, entry.id, entry.is_deletion())) {
                     page.push(entry);
@@ -312,7 +315,7 @@ impl Snapshot {
             b"0" => Stage::Scanned,
             next => Stage::Scanning(next.to_vec()),
         };
-        self.wait_for(&earlier, control);
+        self.wait_for(&started, control);
         Ok(())
     }
 
@@ -372,23 +375,61 @@ impl Snapshot {
     /// Removes the messages of a read that are not new to the handler. A message without a key always is.
     pub(super) fn filter(&mut self, batch: &mut FetchedBatch, control: &Control) {
         let (bytes, records) = batch.records_mut();
-        let earlier = self.keys.start_batch(self.partition, |admit| {
+        let started = self.keys.start_batch(self.partition, |admit| {
             records.retain(|record| {
                 let key = record.key.of(bytes);
-                let is_deletion = record.message_type.of(bytes) == DELETION.as_bytes();
-                key.is_empty() || admit(Candidate::read(key, record.id, is_deletion))
+                key.is_empty() || admit(Candidate::read(key, record.id, is_deletion(bytes, record)))
             });
         });
-        self.wait_for(&earlier, control);
+        self.wait_for(&started, control);
     }
 
     /// Blocks until other lanes have delivered the older messages for the keys of the new batch.
-    fn wait_for(&mut self, earlier: &EarlierBatches, control: &Control) {
+    fn wait_for(&mut self, started: &StartedBatch, control: &Control) {
         self.has_batch = true;
+        self.batch_number = started.number;
+        let earlier = &started.earlier;
         while !earlier.is_empty()
             && !self.keys.wait_for(earlier, CHECK_INTERVAL)
             && !control.has_signal(INTERRUPTS)
         {}
+    }
+
+    pub(super) fn batch_number(&self) -> u64 {
+        self.batch_number
+    }
+
+    /// Call for a message that was admitted, but that the handler has not processed.
+    pub(super) fn on_unhandled(&self, bytes: &[u8], record: &IndexEntry) {
+        if is_deletion(bytes, record) {
+            self.keys.keep(record.key.of(bytes));
+        }
+    }
+
+    /// Removes the messages in `range` of a page for whose key there is a newer one. Returns `true` if there were any.
+    pub(super) fn remove_obsolete(
+        &self,
+        io: &mut LaneIo,
+        batch: &mut FetchedBatch,
+        control: &Control,
+        range: Range<usize>,
+    ) -> Result<bool> {
+        let (bytes, records) = batch.records_mut();
+        let keys = records[range.clone()].iter().map(|r| r.key.of(bytes));
+        let values = commands::hmget(&self.index, keys)
+            .run(io.connection(OPERATION)?, control.settings().read_timeout)?;
+
+        let mut values = values.into_iter();
+        let obsolete = records.extract_if(range, |record| {
+            let value = values.next().flatten();
+            let is_replaced = match value.as_deref().and_then(LatestEntry::parse) {
+                Some(latest) => latest.id > record.id,
+                None => !is_deletion(bytes, record),
+            };
+            is_replaced || self.keys.has_left(record.key.of(bytes), self.partition)
+        });
+        let kept = obsolete.inspect(|record| self.on_unhandled(bytes, record));
+        Ok(kept.count() > 0)
     }
 
     pub(super) fn end_batch(&mut self) {
@@ -403,6 +444,10 @@ impl Drop for Snapshot {
     fn drop(&mut self) {
         self.end_batch();
     }
+}
+
+fn is_deletion(bytes: &[u8], record: &IndexEntry) -> bool {
+    record.message_type.of(bytes) == DELETION.as_bytes()
 }
 
 fn corrupt_value_error() -> Error {

@@ -3,6 +3,7 @@
 
 mod admin;
 mod growth;
+mod failed_values;
 mod interrupted;
 mod ledger;
 mod lookup;
