@@ -200,6 +200,8 @@ pub(crate) struct LaneStats {
     /// Replaces `read_ordinal` from a reset until the lane resumes. It is separate because a failover check takes
     /// `read_ordinal` for that of the last entry read.
     reset_ordinal: AtomicU64,
+    /// Set if the lane reloads the latest messages after a gap, so that a trim loses nothing.
+    heals_gaps: AtomicBool,
     /// Start of the current handler call on the coarse clock; 0 if none is running.
     call_since_ms: AtomicU64,
     pub(crate) call_timer: timed_call::CallTimer,
@@ -516,8 +518,15 @@ impl LaneStats {
         self.read_ordinal.load(Relaxed).checked_sub(1)
     }
 
-    /// Returns how many of the `removed` entries the lane has not read, or 0 if unknown.
+    pub(crate) fn set_heals_gaps(&self) {
+        self.heals_gaps.store(true, Relaxed);
+    }
+
+    /// Returns how many of the `removed` entries the lane has lost, or 0 if unknown.
     pub(crate) fn missing(&self, removed: u64) -> u64 {
+        if self.heals_gaps.load(Relaxed) {
+            return 0;
+        }
         let after_reset = self.reset_ordinal.load(Relaxed).checked_sub(1);
         let ordinal = self.read_ordinal().or(after_reset);
         ordinal.map_or(0, |n| removed.saturating_sub(n))

@@ -108,6 +108,9 @@ impl LiveLane {
     pub(super) fn new(reader: &Arc<LiveReader>, env: &ConsumerEnv, spec: &LaneSpec) -> Self {
         let partition = spec.id.number();
         let end = reader.ends.get(partition as usize).copied().flatten();
+        if reader.keys.is_some() {
+            spec.stats.set_heals_gaps();
+        }
         Self {
             reader: Arc::clone(reader),
             partition,
@@ -291,7 +294,11 @@ impl LiveLane {
             {
                 return;
             }
-            problem = snapshot.problem(control).or(problem);
+            let missed = snapshot.problem(control);
+            if problem.is_some() && missed.is_none() && reload == Reload::Changes {
+                snapshot.report_loss(control, None); // Neither the stream nor the index has these messages.
+            }
+            problem = missed.or(problem);
         } else {
             let skipped = control.stats().get(LaneCounter::Skipped);
             let skips =

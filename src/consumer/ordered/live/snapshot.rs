@@ -337,6 +337,16 @@ impl Snapshot {
 
         // A key that is missing now need not have been deleted.
         self.stage = Stage::Deleting(Vec::new());
+        if let Some(gap) = self.report_loss(control, Some(head.missed)) {
+            control.call_gap_hook(&gap);
+            control.take_gap(); // Another load would not find these messages.
+        }
+        Ok(())
+    }
+
+    /// Counts and logs messages that the last load could not replace.
+    pub(super) fn report_loss(&self, control: &Control, lost: Option<u64>) -> Option<Gap> {
+        let head = self.head?;
         let spec = control.spec();
         let gap = Gap {
             topic: Arc::clone(&spec.topic),
@@ -344,14 +354,12 @@ impl Snapshot {
             partition: spec.id,
             position: head.last,
             first: None,
-            lost: Some(head.missed),
+            lost,
             cause: GapCause::Removed,
             resumes_after: head.last,
         };
         control.report_loss(Loss::Gap(&gap));
-        control.call_gap_hook(&gap);
-        control.take_gap(); // Another load would not find these messages.
-        Ok(())
+        Some(gap)
     }
 
     pub(super) fn on_read(&mut self, is_caught_up: bool) {
