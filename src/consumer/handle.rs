@@ -1,6 +1,10 @@
 //! The public handle to a running consumer.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use super::{
     drain::{await_calls, await_drained},
@@ -237,6 +241,36 @@ impl Consumer {
     /// Fails like `wait_until_loaded`, except that it returns `false` instead of a timeout.
     pub fn is_loaded(&self) -> Result<bool> {
         self.with_load_status(LoadStatus::check)
+    }
+
+    /// Returns how current a reader from [`StartFrom::LatestPerKey`] is: its handler has processed every message that Redis
+    /// had stored at this time, or a later message for the same key. Does not block or contact Redis.
+    ///
+    /// The time is never too late, and does not depend on the server's clock. It stops during an outage, a freeze, a pause
+    /// or a slow handler call, and until the reader has healed a gap or loaded a new partition. Returns `None` while the
+    /// reader is [not loaded](Self::is_loaded).
+    ///
+    /// **The first call returns `None`**, so make it when the service starts. It starts a thread with its own connection,
+    /// which checks the end of each partition until the reader stops. The pause between checks is 20 ms, plus 0.5 ms for
+    /// each partition. On an idle topic, the time is behind by at most that pause and four round trips. On a busy topic, it
+    /// can be twice as much.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Argument`] for any other consumer. Also fails if the thread cannot be started.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # fn accepts_bets(prices: &streamlane::Consumer) -> streamlane::Result<bool> {
+    /// let limit = Duration::from_millis(250);
+    /// Ok(prices.current_as_of()?.is_some_and(|time| time.elapsed() < limit))
+    /// # }
+    /// ```
+    pub fn current_as_of(&self) -> Result<Option<Instant>> {
+        self.state().env.target.process().check()?;
+        self.supervisor.current_as_of()
     }
 
     fn with_load_status<T>(&self, f: impl FnOnce(&LoadStatus) -> Result<T>) -> Result<T> {

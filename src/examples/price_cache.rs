@@ -16,7 +16,7 @@ use std::{
 };
 
 use streamlane::{
-    Record, Settings, Streams,
+    Consumer, Record, Settings, Streams,
     config::{StartFrom, TopicSettings},
     consumer::ConsumerBuilder,
     publisher::Publish,
@@ -24,6 +24,9 @@ use streamlane::{
 };
 
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The service quotes no price that may have changed for longer than this.
+const MAX_AGE: Duration = Duration::from_millis(500);
 
 /// The stream keeps only recent messages. The latest message of each key outlasts them.
 fn settings(topic: &str) -> Settings {
@@ -54,6 +57,14 @@ impl Cache {
         self.0.lock().expect("no thread panics with the lock")
     }
 
+    /// Returns `None` if the product is unknown or the cache may be outdated, as in an outage. Takes no round trip.
+    fn quote(&self, reader: &Consumer, product: &str) -> streamlane::Result<Option<u64>> {
+        let is_current = reader
+            .current_as_of()?
+            .is_some_and(|time| time.elapsed() < MAX_AGE);
+        Ok(self.prices().get(product).copied().filter(|_| is_current))
+    }
+
     /// Configures a reader that fills the cache. The process is not ready until the cache is complete.
     fn configure(&self, reader: ConsumerBuilder) -> ConsumerBuilder {
         let cache = self.clone();
@@ -80,6 +91,7 @@ fn main() -> support::Result {
     // A service does this at each start.
     let cache = Cache::default();
     let reader = cache.configure(streams.reader(&sandbox.topic)).start()?;
+    reader.current_as_of()?; // Starts the checks for `quote`.
     reader.wait_until_loaded(TIMEOUT)?;
     println!("loaded {:?}", cache.prices());
     assert_eq!(
@@ -88,7 +100,10 @@ fn main() -> support::Result {
     );
 
     set_price(&prices, "tea", 280)?;
-    assert!(eventually(TIMEOUT, || cache.prices()["tea"] == 280));
+    assert!(eventually(TIMEOUT, || matches!(
+        cache.quote(&reader, "tea"),
+        Ok(Some(280))
+    )));
     println!("updated {:?}", cache.prices());
     reader.stop().into_result()?;
     Ok(())

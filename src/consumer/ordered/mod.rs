@@ -43,8 +43,14 @@ mod transactions;
 mod window;
 
 pub(crate) use self::{
-    flusher::Flusher, gap_check::ReadPosition, live::LoadStatus, mark::read_mark,
-    replays::has_replay, start::Positions, store::KNOWN_PARTITIONS_FIELD, tracker::PositionTracker,
+    flusher::Flusher,
+    gap_check::ReadPosition,
+    live::{LoadStatus, run_prober},
+    mark::read_mark,
+    replays::has_replay,
+    start::Positions,
+    store::KNOWN_PARTITIONS_FIELD,
+    tracker::PositionTracker,
 };
 #[cfg(feature = "admin")]
 pub(crate) use self::{

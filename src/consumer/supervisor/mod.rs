@@ -32,7 +32,7 @@ use super::{
     lane::{Lane, LaneExit, LaneId, LaneResources, LaneSpec, WorkerPool, run_worker},
     lane_set::LaneHandle,
     name_guard::NameGuard,
-    ordered::{Flusher, PositionTracker, Positions, ReadPosition},
+    ordered::{Flusher, PositionTracker, Positions, ReadPosition, run_prober},
     progress::Progress,
     queue::{GroupContext, GroupReader, Reclaimer},
     state::ConsumerState,
@@ -46,7 +46,7 @@ use crate::{
         thread::{ThreadRole, spawn},
         unwind,
     },
-    config::Commit,
+    config::{Commit, StartFrom},
     consumer::leases::{AssignmentCallbacks, spawn_renewer},
     error::{Error, ErrorKind, Result},
     metrics::LaneState,
@@ -69,7 +69,7 @@ pub(super) struct Supervisor {
     has_stopped: AtomicBool,
     /// Whether a lane was still running at the shutdown timeout.
     has_timed_out: AtomicBool,
-    /// Signals the flusher or, in the queue modes, the reclaimer.
+    /// Signals the flusher, the reclaimer of a queue, or the prober of a live reader.
     flush_interrupt: Arc<Interrupt>,
     /// Notified when a requested flush completes.
     flushed: Arc<Interrupt>,
@@ -216,6 +216,33 @@ impl Supervisor {
         };
         self.tasks.lock().push(pool.spawn(self, task)?);
         Ok(())
+    }
+
+    /// See [`Consumer::current_as_of`](super::handle::Consumer::current_as_of).
+    pub(super) fn current_as_of(&self) -> Result<Option<Instant>> {
+        let ConsumerState {
+            env,
+            topic,
+            progress,
+            ..
+        } = &self.state;
+        let reader = match progress {
+            Progress::Positions(positions) => positions.live.as_ref(),
+            Progress::Group(_) => None,
+        };
+        let Some(reader) = reader.filter(|_| env.settings.start_from == StartFrom::LatestPerKey)
+        else {
+            let message = "only a live reader of the latest messages has this time; use `StartFrom::LatestPerKey`";
+            return Err(Error::new(ErrorKind::Argument, "current_as_of", message));
+        };
+
+        reader.current_as_of(|| {
+            let (reader, env, topic) = (Arc::clone(reader), Arc::clone(env), Arc::clone(topic));
+            let interrupt = Arc::clone(&self.flush_interrupt);
+            self.spawn(ThreadRole::Background("prober"), move || {
+                run_prober(&reader, &env, &topic, &interrupt)
+            })
+        })
     }
 
     /// Starts a lane for a partition. Does not block and may be called from any thread.

@@ -5,26 +5,35 @@
 //! - `snapshot`: delivers the values of a partition's index. `page` turns them into a batch.
 //! - `known_keys`: the message that the handler has for each key, so that it never receives an older one.
 //! - `failed_keys`: the keys whose latest message the handler has not processed.
+//! - `freshness`: the time up to which the handler has every message. `prober` supplies its evidence.
 
 mod backlog;
 mod failed_keys;
+mod freshness;
 mod known_keys;
 mod page;
+mod prober;
 mod snapshot;
 mod status;
 
-use std::{mem, ops::Range, sync::Arc, time::Duration};
+use std::{
+    mem,
+    ops::Range,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-pub(crate) use self::status::LoadStatus;
 use self::{
     backlog::Backlog,
     failed_keys::FailedMessage,
+    freshness::{Freshness, Handled, PartitionFreshness, Probe},
     known_keys::{KnownKeys, Reload},
     snapshot::Snapshot,
 };
+pub(crate) use self::{prober::run_prober, status::LoadStatus};
 use super::{committer::Committer, gap_check::ReadPosition};
 use crate::{
-    base::unwind,
+    base::{lock::Mutex, unwind},
     config::StartFrom,
     consumer::lane::{
         Control, FetchResult, FetchedBatch, Fetcher, Gap, LaneIo, LaneSpec, Oversized,
@@ -34,6 +43,7 @@ use crate::{
     metrics::LaneCounter,
     net::{Connection, commands::StreamInfo},
     services::{ConsumerEnv, MAX_BRIEF_BLOCK},
+    wire::Position,
 };
 
 /// How long a read blocks while workers have the last messages of the backlog. The lane follows them between reads.
@@ -46,6 +56,7 @@ pub(crate) struct LiveReader {
     ends: Vec<Option<ReadPosition>>,
     /// Set for [`StartFrom::LatestPerKey`].
     keys: Option<Arc<KnownKeys>>,
+    freshness: Freshness,
 }
 
 impl LiveReader {
@@ -76,7 +87,27 @@ impl LiveReader {
             status: LoadStatus::new(if has_backlog { streams.len() } else { 0 }),
             ends,
             keys: is_latest.then(|| Arc::new(KnownKeys::new(streams.len()))),
+            freshness: Freshness::default(),
         })
+    }
+
+    /// See [`Consumer::current_as_of`](crate::Consumer::current_as_of). The first call runs `start_prober`.
+    pub(crate) fn current_as_of(
+        &self,
+        start_prober: impl FnOnce() -> Result<()>,
+    ) -> Result<Option<Instant>> {
+        if !self.freshness.is_active() && !self.freshness.set_active(true) {
+            start_prober().inspect_err(|_| _ = self.freshness.set_active(false))?;
+        }
+
+        // A lane records a failure before it passes that message.
+        let time = self.freshness.get();
+        Ok(time.filter(|_| self.status.is_loaded()))
+    }
+
+    fn add_probes(&self, probes: Vec<Probe>) {
+        let time = self.freshness.add_probes(probes);
+        self.freshness.advance(time);
     }
 }
 
@@ -98,6 +129,7 @@ pub(super) struct LiveLane {
     /// While a failed message holds the partition: the index in the batch after that message.
     held_until: Option<usize>,
     snapshot: Option<Snapshot>,
+    freshness: Arc<Mutex<PartitionFreshness>>,
     /// Whether the server has lost messages during the load.
     has_rollback: bool,
     /// Whether no read has followed the end of a load.
@@ -119,6 +151,7 @@ impl LiveLane {
                 .is_loading(partition)
                 .then(|| Backlog::new(end)),
             held_until: None,
+            freshness: reader.freshness.partition(partition),
             has_rollback: false,
             has_just_finished: false,
             snapshot: reader
@@ -226,8 +259,17 @@ impl LiveLane {
         fetched
     }
 
-    /// Removes the messages of a read that are not newer than what the handler has for their key.
-    pub(super) fn filter(&mut self, batch: &mut FetchedBatch, control: &Control) {
+    /// Removes the messages of a read that are not newer than what the handler has for their key. `base` is the lane's ordinal
+    /// before that read.
+    pub(super) fn filter(
+        &mut self,
+        batch: &mut FetchedBatch,
+        control: &Control,
+        base: Option<u64>,
+    ) {
+        if let Some(base) = base.filter(|_| self.reader.freshness.is_active()) {
+            self.freshness.lock().record_read(base, batch.records());
+        }
         if let Some(snapshot) = &mut self.snapshot {
             snapshot.filter(batch, control);
         }
@@ -262,6 +304,15 @@ impl LiveLane {
         };
         if let Some(backlog) = self.backlog.take_if(is_over) {
             self.finish(backlog.into_problem(), control);
+        }
+
+        if let Some(snapshot) = &self.snapshot {
+            let Position { id, ordinal, .. } = committer.position();
+            let head = snapshot.settled_head().filter(|_| self.backlog.is_none());
+            let handled = ordinal
+                .zip(head)
+                .map(|(ordinal, head)| Handled { id, ordinal, head });
+            self.freshness.lock().set_handled(handled);
         }
     }
 
@@ -322,6 +373,7 @@ impl LiveLane {
         if let Some(snapshot) = &mut self.snapshot {
             snapshot.end_batch();
         }
+        self.freshness.lock().set_handled(None);
         if exits {
             self.reader.status.stop(self.partition);
             return;

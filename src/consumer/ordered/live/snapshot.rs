@@ -114,6 +114,12 @@ impl Snapshot {
         matches!(self.stage, Stage::Complete)
     }
 
+    /// Returns the head as of the last load, unless another load is requested or running.
+    pub(super) fn settled_head(&self) -> Option<IndexHead> {
+        self.head
+            .filter(|_| self.is_complete() && !self.is_requested())
+    }
+
     pub(super) fn has_step(&self) -> bool {
         self.requested.is_some() || clock::coarse_ms() >= self.check_ms
     }

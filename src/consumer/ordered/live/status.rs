@@ -142,6 +142,12 @@ impl LoadStatus {
         self.state.lock().result()
     }
 
+    /// Returns whether [`check`](Self::check) would return `true`. Does not allocate.
+    pub(super) fn is_loaded(&self) -> bool {
+        let state = self.state.lock();
+        state.partitions.is_empty() && state.held.is_empty() && state.failed.is_empty()
+    }
+
     /// Describes a failed message that keeps a partition from continuing.
     pub(crate) fn describe_held(&self) -> Option<String> {
         self.state.lock().held.values().next().map(<_>::to_string)

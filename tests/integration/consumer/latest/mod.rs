@@ -4,6 +4,7 @@
 mod admin;
 mod growth;
 mod failed_values;
+mod freshness;
 mod gaps;
 mod interrupted;
 mod ledger;
