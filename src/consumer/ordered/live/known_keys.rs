@@ -9,12 +9,20 @@ use std::{collections::HashMap, time::Duration};
 use smallvec::SmallVec;
 
 use crate::{
-    base::lock::{Condvar, Mutex},
+    base::{
+        clock,
+        lock::{Condvar, Mutex},
+    },
     wire::StreamId,
 };
 
 /// Deleted keys are forgotten after at least this many deletions.
 const MIN_PRUNED: usize = 1024;
+
+/// A lane that has not caught up for this long no longer keeps more than this many deleted keys, or as many as there are
+/// other keys. All lanes then scan again when it continues.
+const MAX_LAG_MS: u64 = 10_000;
+const MAX_KEPT_DELETIONS: usize = 16 * MIN_PRUNED;
 
 /// Why a lane loads its index again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -41,6 +49,8 @@ enum Source {
     Index,
     /// The deletion of a [missing](KnownKeys::missing) key.
     Missing,
+    /// No message, but the index has the key.
+    Present,
 }
 
 impl<'a> Candidate<'a> {
@@ -59,6 +69,16 @@ impl<'a> Candidate<'a> {
             id,
             is_deletion,
             source: Source::Index,
+        }
+    }
+
+    /// Keeps the key from being [missing](KnownKeys::missing). It is never delivered.
+    pub(super) fn present(key: &'a [u8]) -> Self {
+        Self {
+            key,
+            id: StreamId::MIN,
+            is_deletion: false,
+            source: Source::Present,
         }
     }
 
@@ -95,6 +115,8 @@ struct KeyTable {
     batches: u64,
     /// The deletions since deleted keys were last forgotten.
     deletions: usize,
+    /// `lanes` includes all partitions that the topic had when this batch was the last.
+    counted_at: u64,
     has_moved_keys: bool,
 }
 
@@ -129,8 +151,10 @@ struct LaneProgress {
     covered_by_last_read: u64,
     /// The lane has read all messages that its stream had when this batch was the last.
     caught_up_at: u64,
-    /// Whether another lane has lost messages, which may have hidden values of this one.
-    must_reload: bool,
+    /// The time of the last read that has reached the end, or of the start of the first load. On the coarse clock.
+    caught_up_ms: u64,
+    /// Whether deletions were forgotten although this lane may still find an older message for their keys.
+    is_outdated: bool,
 }
 
 impl KnownKeys {
@@ -146,17 +170,28 @@ impl KnownKeys {
 
     /// Must precede the other calls for a partition.
     pub(super) fn begin_load(&self, partition: u32, reload: Reload) {
-        let lanes = &mut self.table.lock().lanes;
-        lanes.resize(
-            lanes.len().max(partition as usize + 1),
-            LaneProgress::default(),
-        );
+        let mut table = self.table.lock();
+        table.add_lanes(partition + 1);
 
-        let lane = &mut lanes[partition as usize];
+        let lane = &mut table.lanes[partition as usize];
+        if lane.load == 0 {
+            lane.caught_up_ms = clock::coarse_ms();
+        }
         lane.load += 1;
         if reload == Reload::All {
             lane.valid_from = lane.load;
         }
+    }
+
+    pub(super) fn last_batch(&self) -> u64 {
+        self.table.lock().batches
+    }
+
+    /// Records a partition count of the topic that was requested after `last_batch`. It is 0 if unknown.
+    pub(super) fn record_partitions(&self, count: u32, last_batch: u64) {
+        let mut table = self.table.lock();
+        table.add_lanes(count);
+        table.counted_at = table.counted_at.max(last_batch);
     }
 
     /// Returns whether a lane has begun a load of this partition.
@@ -182,7 +217,7 @@ impl KnownKeys {
         let mut earlier = EarlierBatches::new();
         select(&mut |message| table.admit(partition, message, &mut earlier));
         if table.deletions >= MIN_PRUNED.max(table.keys.len() / 2) {
-            table.forget_deleted();
+            table.forget_deleted(clock::coarse_ms());
         }
         StartedBatch {
             number: table.batches,
@@ -220,16 +255,19 @@ impl KnownKeys {
         have_ended(&table)
     }
 
-    pub(super) fn end_batch(&self, partition: u32) {
+    /// Returns `true` if the lane may deliver a value whose deletion is forgotten, until it has caught up.
+    pub(super) fn end_batch(&self, partition: u32) -> bool {
         let mut table = self.table.lock();
-        table.lanes[partition as usize].in_flight = None;
         if table.has_moved_keys {
             self.batch_ended.notify_all();
         }
+        let lane = &mut table.lanes[partition as usize];
+        lane.in_flight = None;
+        std::mem::take(&mut lane.is_outdated)
     }
 
-    /// Records a read of the stream. Returns `true` if the lane must reload its changes.
-    pub(super) fn record_read(&self, partition: u32, is_caught_up: bool) -> bool {
+    /// Records a read of the stream.
+    pub(super) fn record_read(&self, partition: u32, is_caught_up: bool) {
         let mut table = self.table.lock();
         let batches = table.batches;
         let lane = &mut table.lanes[partition as usize];
@@ -237,11 +275,14 @@ impl KnownKeys {
         lane.caught_up_at = lane.caught_up_at.max(lane.covered_by_last_read);
         lane.covered_by_last_read = if is_caught_up { lane.at_last_read } else { 0 };
         lane.at_last_read = batches;
-        std::mem::take(&mut lane.must_reload)
+        if is_caught_up {
+            lane.caught_up_ms = clock::coarse_ms();
+        }
     }
 
-    /// Returns the keys that the handler may have and that the current load has not found, with their last IDs.
-    pub(super) fn missing(&self, partition: u32) -> Vec<(Box<[u8]>, StreamId)> {
+    /// Returns the keys that the handler may have and that the current load has not found, with their last IDs. Omits
+    /// those whose ID is above `up_to`.
+    pub(super) fn missing(&self, partition: u32, up_to: StreamId) -> Vec<(Box<[u8]>, StreamId)> {
         let table = self.table.lock();
         let lane = table.lanes[partition as usize];
         if lane.load == 1 {
@@ -251,27 +292,28 @@ impl KnownKeys {
         let missing = table
             .keys
             .iter()
-            .filter(|(_, known)| known.is_missing(partition, lane));
+            .filter(|(_, known)| known.is_missing(partition, lane) && known.id <= up_to);
         missing
             .map(|(key, known)| (key.clone(), known.id))
             .collect()
     }
 
-    /// Call after all messages of a load were delivered.
-    pub(super) fn end_load(&self, partition: u32) {
-        let table = &mut *self.table.lock();
+    /// Returns `true` if the current load may have found that messages are lost which hid values in other partitions.
+    pub(super) fn may_have_uncovered_values(&self, partition: u32) -> bool {
+        let table = self.table.lock();
         let LaneProgress {
             load, valid_from, ..
         } = table.lanes[partition as usize];
-        if table.has_moved_keys && load > 1 && load == valid_from {
-            for (other, lane) in (0..).zip(&mut table.lanes) {
-                lane.must_reload |= other != partition;
-            }
-        }
+        table.has_moved_keys && load > 1 && load == valid_from
     }
 }
 
 impl KeyTable {
+    fn add_lanes(&mut self, count: u32) {
+        let len = self.lanes.len().max(count as usize);
+        self.lanes.resize(len, LaneProgress::default());
+    }
+
     /// Records the message and returns `true` if it must be delivered.
     fn admit(
         &mut self,
@@ -280,6 +322,17 @@ impl KeyTable {
         earlier: &mut EarlierBatches,
     ) -> bool {
         let lane = self.lanes[partition as usize];
+        if message.source == Source::Present {
+            if let Some(known) = self
+                .keys
+                .get_mut(message.key)
+                .filter(|known| known.partition == partition)
+            {
+                known.load = lane.load;
+            }
+            return false;
+        }
+
         let mut new = KnownKey {
             id: message.id,
             partition,
@@ -334,11 +387,29 @@ impl KeyTable {
 
     /// Removes the deleted keys for which no lane can still find an older message.
     #[cold]
-    fn forget_deleted(&mut self) {
-        let read_by_all = self.lanes.iter().map(|lane| lane.caught_up_at).min();
-        let is_needed = |known: &KnownKey| known.has_moved || Some(known.batch) >= read_by_all;
-        self.keys
-            .retain(|_, known| !known.is_deleted || is_needed(known));
+    fn forget_deleted(&mut self, now_ms: u64) {
+        let is_unmoved_deletion = |known: &KnownKey| known.is_deleted && !known.has_moved;
+        let deleted = self
+            .keys
+            .values()
+            .filter(|known| is_unmoved_deletion(known))
+            .count();
+        let has_too_many = deleted > MAX_KEPT_DELETIONS.max(self.keys.len() - deleted);
+
+        let mut read_by_all = self.counted_at;
+        for lane in &mut self.lanes {
+            if has_too_many && lane.load > 0 && now_ms >= lane.caught_up_ms + MAX_LAG_MS {
+                lane.is_outdated = true;
+            } else {
+                read_by_all = read_by_all.min(lane.caught_up_at);
+            }
+        }
+
+        self.keys.retain(|_, known| {
+            let is_in_flight =
+                || self.lanes[known.partition as usize].in_flight == Some(known.batch);
+            !is_unmoved_deletion(known) || known.batch >= read_by_all || is_in_flight()
+        });
         self.deletions = 0;
     }
 }
@@ -385,6 +456,7 @@ mod tests {
             for i in 0..4 * MIN_PRUNED {
                 offer(&keys, 1, message(&format!("{prefix}{i}"), 5, true));
                 keys.record_read(1, true);
+                keys.record_partitions(2, keys.last_batch());
             }
         };
 
@@ -400,6 +472,58 @@ mod tests {
     }
 
     #[test]
+    fn deletions_are_bounded_for_a_lagging_lane_but_kept_for_a_partition_without_one() {
+        const DELETIONS: usize = 2 * MAX_KEPT_DELETIONS;
+        // The lanes, the partitions as far as they are known, and the lag of lane 1.
+        for (lanes, partitions, lag_ms, is_forgotten) in [
+            (1, Some(1), 0, true),
+            (1, None, 0, false),
+            (1, Some(2), MAX_LAG_MS, false),
+            (2, Some(2), 0, false),
+            (2, Some(2), MAX_LAG_MS, true),
+        ] {
+            let keys = loading(lanes);
+            keys.start_batch(0, |admit| {
+                for i in 0..DELETIONS {
+                    admit(message(&i.to_string(), 5, true));
+                }
+            });
+            offer(&keys, 0, message("later", 6, false));
+            if let Some(count) = partitions {
+                keys.record_partitions(count, keys.last_batch());
+            }
+            for _ in 0..3 {
+                keys.record_read(0, true);
+            }
+
+            let mut table = keys.table.lock();
+            let now_ms = table.lanes[lanes as usize - 1].caught_up_ms + lag_ms;
+            table.lanes[0].caught_up_ms = now_ms;
+            table.forget_deleted(now_ms);
+            assert_eq!(
+                table.keys.len(),
+                if is_forgotten { 1 } else { DELETIONS + 1 }
+            );
+            drop(table);
+            assert_eq!(keys.end_batch(lanes - 1), is_forgotten && lanes == 2);
+        }
+    }
+
+    #[test]
+    fn rescan_finds_only_the_missing_keys_that_the_index_has_had() {
+        let keys = loading(1);
+        for (key, ms) in [("gone", 1), ("updated", 2), ("not indexed", 4)] {
+            offer(&keys, 0, message(key, ms, false));
+        }
+
+        keys.begin_load(0, Reload::Changes);
+        assert!(!offer(&keys, 0, Candidate::present(b"updated")).0);
+        let gone = (b"gone"[..].into(), StreamId::new(1, 0));
+        assert_eq!(keys.missing(0, StreamId::new(3, 0)), [gone]);
+        assert!(offer(&keys, 0, message("updated", 5, false)).0);
+    }
+
+    #[test]
     fn only_a_full_reload_delivers_an_older_message() {
         for (reload, is_delivered) in [(Reload::Changes, false), (Reload::All, true)] {
             let keys = loading(1);
@@ -409,7 +533,7 @@ mod tests {
             keys.begin_load(0, reload);
             assert_eq!(offer(&keys, 0, message("kept", 4, false)).0, is_delivered);
             let gone = (b"gone"[..].into(), StreamId::new(6, 0));
-            assert_eq!(keys.missing(0), [gone]);
+            assert_eq!(keys.missing(0, StreamId::MAX), [gone]);
         }
     }
 }

@@ -4,10 +4,12 @@
 //! - `backlog`: finds out when a lane has read the messages that its stream held, and whether it got them all.
 //! - `snapshot`: delivers the values of a partition's index. `page` turns them into a batch.
 //! - `known_keys`: the message that the handler has for each key, so that it never receives an older one.
+//! - `cross_check`: makes a lane scan again if another may have missed a deletion of its keys.
 //! - `failed_keys`: the keys whose latest message the handler has not processed.
 //! - `freshness`: the time up to which the handler has every message. `prober` supplies its evidence.
 
 mod backlog;
+mod cross_check;
 mod failed_keys;
 mod freshness;
 mod known_keys;
@@ -25,6 +27,7 @@ use std::{
 
 use self::{
     backlog::Backlog,
+    cross_check::CrossCheck,
     failed_keys::FailedMessage,
     freshness::{Freshness, Handled, PartitionFreshness, Probe},
     known_keys::{KnownKeys, Reload},
@@ -33,10 +36,11 @@ use self::{
 pub(crate) use self::{prober::run_prober, status::LoadStatus};
 use super::{committer::Committer, gap_check::ReadPosition};
 use crate::{
-    base::{lock::Mutex, unwind},
+    base::{clock, lock::Mutex, unwind},
     config::StartFrom,
     consumer::lane::{
-        Control, FetchResult, FetchedBatch, Fetcher, Gap, LaneIo, LaneSpec, Oversized,
+        CHECK_INTERVAL, Control, FetchResult, FetchedBatch, Fetcher, Gap, LaneIo, LaneSpec,
+        Oversized,
     },
     error::{Error, Result},
     handler::Failure,
@@ -49,6 +53,11 @@ use crate::{
 /// How long a read blocks while workers have the last messages of the backlog. The lane follows them between reads.
 const WORKERS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// A lane that has finished its first load waits for the others between its reads, because they cannot end a blocked read.
+/// After the maximum, it blocks in its reads again.
+const WAIT_FOR_OTHERS: Duration = Duration::from_millis(10);
+const MAX_WAIT_FOR_OTHERS_MS: u64 = 1000;
+
 /// The state that the lanes of a live reader share.
 pub(crate) struct LiveReader {
     pub(crate) status: LoadStatus,
@@ -56,6 +65,7 @@ pub(crate) struct LiveReader {
     ends: Vec<Option<ReadPosition>>,
     /// Set for [`StartFrom::LatestPerKey`].
     keys: Option<Arc<KnownKeys>>,
+    cross_check: Arc<CrossCheck>,
     freshness: Freshness,
 }
 
@@ -87,6 +97,7 @@ impl LiveReader {
             status: LoadStatus::new(if has_backlog { streams.len() } else { 0 }),
             ends,
             keys: is_latest.then(|| Arc::new(KnownKeys::new(streams.len()))),
+            cross_check: Arc::new(CrossCheck::new(streams.len())),
             freshness: Freshness::default(),
         })
     }
@@ -107,7 +118,10 @@ impl LiveReader {
 
     fn add_probes(&self, probes: Vec<Probe>) {
         let time = self.freshness.add_probes(probes);
-        self.freshness.advance(time);
+        // After a scan, one lane's time also depends on the others.
+        if self.cross_check.is_settled() {
+            self.freshness.advance(time);
+        }
     }
 }
 
@@ -126,6 +140,10 @@ pub(super) struct LiveLane {
     partition: u32,
     /// Set during a load.
     backlog: Option<Backlog>,
+    /// Why the last load is incomplete.
+    problem: Option<String>,
+    /// Set while that result awaits the [`CrossCheck`] of the first loads: the end of the load, on the coarse clock.
+    unchecked_since_ms: Option<u64>,
     /// While a failed message holds the partition: the index in the batch after that message.
     held_until: Option<usize>,
     snapshot: Option<Snapshot>,
@@ -150,6 +168,8 @@ impl LiveLane {
                 .status
                 .is_loading(partition)
                 .then(|| Backlog::new(end)),
+            problem: None,
+            unchecked_since_ms: None,
             held_until: None,
             freshness: reader.freshness.partition(partition),
             has_rollback: false,
@@ -157,14 +177,16 @@ impl LiveLane {
             snapshot: reader
                 .keys
                 .as_ref()
-                .map(|keys| Snapshot::new(keys, env, partition)),
+                .map(|keys| Snapshot::new(keys, &reader.cross_check, env, partition)),
         }
     }
 
     /// Returns `true` if the lane must call [`step`](Self::step) before its next read, so it cannot read ahead.
     pub(super) fn has_step(&self) -> bool {
         match &self.snapshot {
-            Some(snapshot) => self.backlog.is_some() || snapshot.has_step(),
+            Some(snapshot) => {
+                self.backlog.is_some() || self.unchecked_since_ms.is_some() || snapshot.has_step()
+            }
             None => self.backlog.as_ref().is_some_and(Backlog::lacks_end),
         }
     }
@@ -185,12 +207,19 @@ impl LiveLane {
         match &self.snapshot {
             _ if self.backlog.is_some() => self.workers_poll_interval().unwrap_or(Duration::ZERO),
             Some(snapshot) if snapshot.is_requested() => Duration::ZERO,
+            Some(_) if self.waits_for_others() => Duration::ZERO,
+            Some(_) if self.unchecked_since_ms.is_some() => CHECK_INTERVAL,
             // The handler's values are outdated until a check finds the gap.
             Some(_) => MAX_BRIEF_BLOCK,
             // Like the first read of any lane. Until the background services have connected, only it detects silence.
             None if self.has_just_finished => MAX_BRIEF_BLOCK,
             None => Duration::MAX,
         }
+    }
+
+    fn waits_for_others(&self) -> bool {
+        let is_recent = |since| clock::coarse_ms() < since + MAX_WAIT_FOR_OTHERS_MS;
+        self.backlog.is_none() && self.unchecked_since_ms.is_some_and(is_recent)
     }
 
     /// Makes the requests that precede a read. No read may be outstanding.
@@ -202,6 +231,12 @@ impl LiveLane {
         control: &Control,
         committer: &mut Committer,
     ) -> Result<LiveStep> {
+        if self.waits_for_others() && self.snapshot.as_ref().is_some_and(Snapshot::is_idle) {
+            self.reader
+                .cross_check
+                .wait_for_first_loads(WAIT_FOR_OTHERS);
+        }
+
         if let Some(snapshot) = &mut self.snapshot {
             snapshot.check_index(&mut fetcher.io, control)?;
             if snapshot.due_load().is_some() {
@@ -214,12 +249,19 @@ impl LiveLane {
                 let (start, reload) = snapshot.begin(&mut fetcher.io, control)?;
                 if reload == Reload::All && has_loaded {
                     self.reader.status.restart(self.partition);
+                    self.unchecked_since_ms = None;
                 }
 
                 committer.set(start.id, start.ordinal);
                 committer.seek(fetcher, control);
                 committer.report_base(control);
                 return Ok(LiveStep::ReadAfterSeek);
+            }
+
+            if self.backlog.is_none()
+                && let Some(end) = snapshot.begin_rescan(&mut fetcher.io, control)?
+            {
+                self.backlog = Some(Backlog::new(Some(end)));
             }
         }
 
@@ -307,6 +349,14 @@ impl LiveLane {
         }
 
         if let Some(snapshot) = &self.snapshot {
+            let is_checked =
+                |_: &mut u64| self.reader.cross_check.covers_first_loads(self.partition);
+            if self.unchecked_since_ms.take_if(is_checked).is_some() {
+                self.reader
+                    .status
+                    .finish(self.partition, self.problem.clone());
+            }
+
             let Position { id, ordinal, .. } = committer.position();
             let head = snapshot.settled_head().filter(|_| self.backlog.is_none());
             let handled = ordinal
@@ -349,21 +399,26 @@ impl LiveLane {
             if problem.is_some() && missed.is_none() && reload == Reload::Changes {
                 snapshot.report_loss(control, None); // Neither the stream nor the index has these messages.
             }
-            problem = missed.or(problem);
+
+            // A rescan does not replace the result of the load before it.
+            let earlier = self.problem.take().filter(|_| snapshot.is_rescan());
+            self.problem = missed.or(problem).or(earlier);
+            self.unchecked_since_ms = Some(clock::coarse_ms());
+            self.reader.cross_check.end_load(self.partition);
         } else {
             let skipped = control.stats().get(LaneCounter::Skipped);
             let skips =
                 || format!("{skipped} messages were skipped after a failure; fix the handler");
             problem = problem.or_else(|| (skipped > 0).then(skips));
+            self.reader.status.finish(self.partition, problem);
         }
-
-        self.reader.status.finish(self.partition, problem);
         self.has_just_finished = true;
     }
 
     fn reload_all(&mut self) {
         if let Some(snapshot) = &mut self.snapshot {
             snapshot.request(Reload::All);
+            self.unchecked_since_ms = None;
             self.reader.status.restart(self.partition);
         }
     }

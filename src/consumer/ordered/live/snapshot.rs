@@ -2,10 +2,14 @@
 //!
 //! A load moves the cursor to the point that the index has reached, and scans the index. The lane reads the stream between
 //! the pages, so that a long scan cannot fall behind the retention. [`KnownKeys`] puts the two sources in order.
+//!
+//! A *rescan* follows up the load of another lane; see [`CrossCheck`]. It does not move the cursor. The lane first reads up
+//! to the point that the index has reached, and the scan leaves all later messages to the stream.
 
 use std::{mem, ops::Range, sync::Arc, time::Duration};
 
 use super::{
+    cross_check::{CrossCheck, FollowUp},
     known_keys::{Candidate, KnownKeys, Reload, StartedBatch},
     page::{Page, parse_scan},
 };
@@ -41,6 +45,8 @@ const PAGES_PER_READ: u32 = 4;
 const DELETIONS_PER_PAGE: usize = 500;
 
 enum Stage {
+    /// A rescan waits for the lane to read the entries that the index has.
+    Waiting,
     /// Holds the cursor of `HSCAN`.
     Scanning(Vec<u8>),
     /// The lane has yet to read the entries that the index lacks.
@@ -50,9 +56,31 @@ enum Stage {
     Complete,
 }
 
+/// The last scan that has begun.
+#[derive(Default)]
+struct Scan {
+    /// See [`CrossCheck::due`].
+    after_scans: u64,
+    /// Until the scan ends.
+    follow_up: FollowUp,
+    /// [`IndexHead::removals`] at its start.
+    removals: u64,
+    /// For a rescan, the point that the index had reached then.
+    up_to: Option<StreamId>,
+}
+
 /// Loads the index of one partition.
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(super) struct Snapshot {
     keys: Arc<KnownKeys>,
+    cross_check: Arc<CrossCheck>,
+    scan: Scan,
+    /// The topic's partition count at the last load.
+    loaded_partitions: Option<u32>,
+    /// Whether the lane may have delivered a value whose deletion [`KnownKeys`] has forgotten.
+    is_outdated: bool,
+    /// Whether the last read has reached the end of the stream.
+    is_caught_up: bool,
     partition: u32,
     index: String,
     stage: Stage,
@@ -77,10 +105,20 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    pub(super) fn new(keys: &Arc<KnownKeys>, env: &ConsumerEnv, partition: u32) -> Self {
+    pub(super) fn new(
+        keys: &Arc<KnownKeys>,
+        cross_check: &Arc<CrossCheck>,
+        env: &ConsumerEnv,
+        partition: u32,
+    ) -> Self {
         let co_located = env.topic_settings.co_locate_partitions;
         Self {
             keys: Arc::clone(keys),
+            cross_check: Arc::clone(cross_check),
+            scan: Scan::default(),
+            loaded_partitions: None,
+            is_outdated: false,
+            is_caught_up: false,
             partition,
             index: env
                 .key_names
@@ -117,11 +155,22 @@ impl Snapshot {
     /// Returns the head as of the last load, unless another load is requested or running.
     pub(super) fn settled_head(&self) -> Option<IndexHead> {
         self.head
-            .filter(|_| self.is_complete() && !self.is_requested())
+            .filter(|_| self.is_complete() && !self.is_requested() && !self.is_outdated)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.is_caught_up && !self.is_requested()
+    }
+
+    pub(super) fn is_rescan(&self) -> bool {
+        self.scan.up_to.is_some()
     }
 
     pub(super) fn has_step(&self) -> bool {
-        self.requested.is_some() || clock::coarse_ms() >= self.check_ms
+        self.requested.is_some()
+            || self.is_outdated
+            || clock::coarse_ms() >= self.check_ms
+            || self.cross_check.due(self.partition).0 != FollowUp::None
     }
 
     /// Returns the load that must begin now. A reload of the changes follows the current load, which could otherwise never
@@ -144,6 +193,7 @@ impl Snapshot {
 
     fn read_head(&mut self, io: &mut LaneIo, control: &Control) -> Result<IndexHead> {
         let timeout = control.settings().read_timeout;
+        let last_batch = self.keys.last_batch();
         let head = IndexHead::read(
             io.connection(OPERATION)?,
             control.key(),
@@ -151,7 +201,9 @@ impl Snapshot {
             timeout,
         );
         self.check_ms = clock::coarse_ms() + CHECK_INTERVAL_MS;
-        head.map_err(|e| self.add_context(control, e))
+        let head = head.map_err(|e| self.add_context(control, e))?;
+        self.keys.record_partitions(head.partitions, last_batch);
+        Ok(head)
     }
 
     fn add_context(&self, control: &Control, e: Error) -> Error {
@@ -162,17 +214,59 @@ impl Snapshot {
     /// entries.
     pub(super) fn check_index(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
         let is_due = self.is_complete() && clock::coarse_ms() >= self.check_ms;
-        let Some(loaded) = self.head.filter(|_| is_due) else {
-            return Ok(());
-        };
+        if is_due && self.head.is_some() {
+            self.compare_head(io, control)?;
+        }
+        Ok(())
+    }
 
+    fn compare_head(&mut self, io: &mut LaneIo, control: &Control) -> Result<IndexHead> {
         let head = self.read_head(io, control)?;
+        let loaded = self.head.unwrap_or(head);
         if head.has_restarted_since(loaded) || self.failed.is_some_and(|failed| failed != head) {
             self.request(Reload::All);
         } else if head.missed < loaded.missed {
             self.request(Reload::Changes);
         }
-        Ok(())
+        Ok(head)
+    }
+
+    /// Follows up the scans of other lanes. If that begins a rescan, returns the end up to which the lane must read first.
+    pub(super) fn begin_rescan(
+        &mut self,
+        io: &mut LaneIo,
+        control: &Control,
+    ) -> Result<Option<ReadPosition>> {
+        let (due, after_scans) = self.cross_check.due(self.partition);
+        if due == FollowUp::None && !self.is_outdated {
+            return Ok(None);
+        }
+
+        let head = self.compare_head(io, control)?;
+        let follow_up = match due {
+            _ if self.is_requested() => return Ok(None),
+            _ if mem::take(&mut self.is_outdated) => FollowUp::Rescan,
+            // This lane needs the deletions that its index has now, so it can miss one as in a load.
+            FollowUp::Rescan => FollowUp::Check,
+            _ if head.removals != self.scan.removals => FollowUp::None,
+            _ => {
+                self.cross_check
+                    .finish(self.partition, after_scans, FollowUp::None);
+                return Ok(None);
+            }
+        };
+
+        self.keys.begin_load(self.partition, Reload::Changes);
+        self.scan = Scan {
+            after_scans,
+            follow_up,
+            removals: head.removals,
+            up_to: Some(head.last),
+        };
+        self.head = Some(head);
+        self.is_retry = false;
+        self.stage = Stage::Waiting;
+        Ok(Some(position_of(head)))
     }
 
     /// Begins the requested load. Returns the position after which the lane must read, and the kind of the load.
@@ -186,6 +280,7 @@ impl Snapshot {
         ));
         self.load_ms = clock::coarse_ms() + MIN_LOAD_INTERVAL_MS;
 
+        let (_, after_scans) = self.cross_check.due(self.partition);
         let head = self.read_head(io, control)?;
         // Another server may have lost messages, and trimmed the evidence.
         let server = io.connection(OPERATION)?.history_id();
@@ -198,6 +293,19 @@ impl Snapshot {
             .unwrap_or(Reload::All);
         self.keys.begin_load(self.partition, reload);
 
+        // A gap just before a growth can hide a value whose deletion another lane has read, and forgotten.
+        let earlier = self.loaded_partitions.replace(head.partitions);
+        let follow_up = match earlier {
+            Some(count) if count < head.partitions => FollowUp::Rescan,
+            _ => FollowUp::Check,
+        };
+        self.scan = Scan {
+            after_scans,
+            follow_up: self.scan.follow_up.max(follow_up),
+            removals: head.removals,
+            up_to: None,
+        };
+
         self.is_retry = self.failed.take() == Some(head);
         self.head = Some(head);
         self.reads_until_page = 0;
@@ -206,11 +314,7 @@ impl Snapshot {
         } else {
             Stage::Scanned
         };
-        let start = ReadPosition {
-            id: head.last,
-            ordinal: Some(head.ordinal),
-        };
-        Ok((start, reload))
+        Ok((position_of(head), reload))
     }
 
     /// Call after a load whose entries in the stream were incomplete. Requests another and returns `true`, unless this one
@@ -231,6 +335,9 @@ impl Snapshot {
         control: &Control,
         has_read_backlog: bool,
     ) -> Result<bool> {
+        if matches!(self.stage, Stage::Waiting) && has_read_backlog {
+            self.stage = Stage::Scanning(b"0".to_vec());
+        }
         if self.reads_until_page > 0 && matches!(self.stage, Stage::Scanning(_)) {
             return Ok(false);
         }
@@ -245,7 +352,12 @@ impl Snapshot {
         match &mut self.stage {
             Stage::Scanning(_) => self.scan(io, control)?,
             Stage::Deleting(missing) if missing.is_empty() => {
-                self.keys.end_load(self.partition);
+                let mut follow_up = mem::take(&mut self.scan.follow_up);
+                if self.keys.may_have_uncovered_values(self.partition) {
+                    follow_up = FollowUp::Rescan;
+                }
+                self.cross_check
+                    .finish(self.partition, self.scan.after_scans, follow_up);
                 self.stage = Stage::Complete;
             }
             Stage::Deleting(missing) => {
@@ -261,7 +373,7 @@ impl Snapshot {
                 });
                 self.wait_for(&started, control);
             }
-            Stage::Scanned | Stage::Complete => {}
+            Stage::Waiting | Stage::Scanned | Stage::Complete => {}
         }
 
         let has_messages = self.page.move_to(batch);
@@ -306,10 +418,14 @@ impl Snapshot {
         if let Some(newest) = entries.iter().map(|entry| entry.id).max() {
             control.spec().history.record_if_newer(newest);
         }
-        let page = &mut self.page;
+        let (page, up_to) = (&mut self.page, self.scan.up_to);
         let started = self.keys.start_batch(self.partition, |admit| {
             for ((key, _), entry) in values.iter().zip(&entries) {
-                if admit(Candidate::stored(key, entry.id, entry.is_deletion())) {
+                let candidate = match up_to {
+                    Some(up_to) if entry.id > up_to => Candidate::present(key),
+                    _ => Candidate::stored(key, entry.id, entry.is_deletion()),
+                };
+                if admit(candidate) {
                     page.push(entry);
                 }
             }
@@ -337,7 +453,9 @@ impl Snapshot {
             return Ok(());
         }
         if head.missed == 0 {
-            self.stage = Stage::Deleting(self.keys.missing(self.partition));
+            // The lane may have read entries before a rescan that the index still lacks.
+            let up_to = self.scan.up_to.unwrap_or(StreamId::MAX);
+            self.stage = Stage::Deleting(self.keys.missing(self.partition, up_to));
             return Ok(());
         }
 
@@ -369,6 +487,7 @@ impl Snapshot {
     }
 
     pub(super) fn on_read(&mut self, is_caught_up: bool) {
+        self.is_caught_up = is_caught_up;
         self.reads_until_page = if is_caught_up {
             0
         } else {
@@ -378,12 +497,8 @@ impl Snapshot {
         self.pages_until_read = if is_caught_up { PAGES_PER_READ } else { 1 };
 
         let has_all_keys = self.is_complete() && self.requested.is_none();
-        if self
-            .keys
-            .record_read(self.partition, is_caught_up && has_all_keys)
-        {
-            self.request(Reload::Changes);
-        }
+        self.keys
+            .record_read(self.partition, is_caught_up && has_all_keys);
     }
 
     /// Removes the messages of a read that are not new to the handler. A message without a key always is.
@@ -448,7 +563,7 @@ impl Snapshot {
 
     pub(super) fn end_batch(&mut self) {
         if mem::take(&mut self.has_batch) {
-            self.keys.end_batch(self.partition);
+            self.is_outdated |= self.keys.end_batch(self.partition);
         }
     }
 }
@@ -457,6 +572,13 @@ impl Snapshot {
 impl Drop for Snapshot {
     fn drop(&mut self) {
         self.end_batch();
+    }
+}
+
+fn position_of(head: IndexHead) -> ReadPosition {
+    ReadPosition {
+        id: head.last,
+        ordinal: Some(head.ordinal),
     }
 }
 

@@ -9,6 +9,7 @@ mod gaps;
 mod interrupted;
 mod ledger;
 mod lookup;
+mod moved_keys;
 mod publishing;
 mod reading;
 mod retention;
