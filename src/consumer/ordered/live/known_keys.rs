@@ -4,14 +4,20 @@
 //! A message is delivered only if it is newer than that one. After a gap, the keys that an index no longer has are the
 //! ones whose deletion the reader has missed.
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::HashMap,
+    hash::{BuildHasher, Hasher},
+    time::Duration,
+};
 
 use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
     base::{
         clock,
         lock::{Condvar, Mutex},
+        random,
     },
     wire::StreamId,
 };
@@ -107,9 +113,43 @@ pub(super) struct KnownKeys {
     batch_ended: Condvar,
 }
 
+/// Short keys need no allocation.
+type Key = SmallVec<u8, 24>;
+
+/// Hashes one byte string. Holds a random seed, and then the hash.
+#[derive(Clone, Copy)]
+struct KeyHasher(u64);
+
+impl Default for KeyHasher {
+    fn default() -> Self {
+        Self(u64::from_le_bytes(random::bytes()))
+    }
+}
+
+impl BuildHasher for KeyHasher {
+    type Hasher = Self;
+
+    fn build_hasher(&self) -> Self {
+        *self
+    }
+}
+
+impl Hasher for KeyHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = xxh3_64_with_seed(bytes, self.0);
+    }
+
+    /// Ignores the length prefix.
+    fn write_usize(&mut self, _: usize) {}
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
+
 #[derive(Default)]
 struct KeyTable {
-    keys: HashMap<Box<[u8]>, KnownKey>,
+    keys: HashMap<Key, KnownKey, KeyHasher>,
     lanes: Vec<LaneProgress>,
     /// The number of the last batch, over all lanes.
     batches: u64,
@@ -294,7 +334,7 @@ impl KnownKeys {
             .iter()
             .filter(|(_, known)| known.is_missing(partition, lane) && known.id <= up_to);
         missing
-            .map(|(key, known)| (key.clone(), known.id))
+            .map(|(key, known)| (key[..].into(), known.id))
             .collect()
     }
 

@@ -2,7 +2,7 @@
 //!
 //! - `status`: whether each partition is loaded. The consumer's handle waits for it.
 //! - `backlog`: finds out when a lane has read the messages that its stream held, and whether it got them all.
-//! - `snapshot`: delivers the values of a partition's index. `page` turns them into a batch.
+//! - `snapshot`: delivers the values of a partition's index. `scanner` reads them, and `page` turns them into a batch.
 //! - `known_keys`: the message that the handler has for each key, so that it never receives an older one.
 //! - `cross_check`: makes a lane scan again if another may have missed a deletion of its keys.
 //! - `failed_keys`: the keys whose latest message the handler has not processed.
@@ -15,6 +15,7 @@ mod freshness;
 mod known_keys;
 mod page;
 mod prober;
+mod scanner;
 mod snapshot;
 mod status;
 
@@ -222,6 +223,11 @@ impl LiveLane {
         self.backlog.is_none() && self.unchecked_since_ms.is_some_and(is_recent)
     }
 
+    /// Returns `true` if the outstanding request is for a page, which [`step`](Self::step) must receive.
+    pub(super) fn awaits_page(&mut self, io: &LaneIo) -> bool {
+        self.snapshot.as_mut().is_some_and(|s| s.awaits_page(io))
+    }
+
     /// Makes the requests that precede a read. No read may be outstanding.
     #[cold]
     pub(super) fn step(
@@ -237,7 +243,9 @@ impl LiveLane {
                 .wait_for_first_loads(WAIT_FOR_OTHERS);
         }
 
-        if let Some(snapshot) = &mut self.snapshot {
+        if let Some(snapshot) = &mut self.snapshot
+            && !snapshot.awaits_page(&fetcher.io)
+        {
             snapshot.check_index(&mut fetcher.io, control)?;
             if snapshot.due_load().is_some() {
                 // The index has usually passed an end that is read first, so the load waits for no later message.
@@ -269,10 +277,13 @@ impl LiveLane {
             return Ok(LiveStep::Read);
         };
         backlog.find_end(&mut fetcher.io, control)?;
-        if let Some(snapshot) = &mut self.snapshot
-            && snapshot.next_page(&mut fetcher.io, batch, control, backlog.is_read())?
-        {
-            return Ok(LiveStep::DeliverPage);
+        while let Some(snapshot) = &mut self.snapshot {
+            if snapshot.next_page(&mut fetcher.io, batch, control, backlog.is_read())? {
+                return Ok(LiveStep::DeliverPage);
+            }
+            if !snapshot.awaits_page(&fetcher.io) {
+                break;
+            }
         }
         Ok(LiveStep::Read)
     }

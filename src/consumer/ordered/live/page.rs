@@ -2,33 +2,9 @@
 
 use crate::{
     consumer::lane::FetchedBatch,
-    error::Result,
     message::{Filter, ParseProgress},
-    wire::{
-        DELETION, Entry, LatestEntry, MAX_ID_BYTES, StreamId,
-        resp::{self, Cursor, Head, Reply, invalid_reply},
-    },
+    wire::{DELETION, Entry, LatestEntry, MAX_ID_BYTES, StreamId, resp},
 };
-
-/// A key and its value.
-pub(super) type Value<'a> = (&'a [u8], &'a [u8]);
-
-/// Parses the reply to `HSCAN`. Returns the next cursor, and the values without the index's head.
-pub(super) fn parse_scan(reply: Reply<'_>) -> Result<(&[u8], Vec<Value<'_>>)> {
-    let bytes = reply.bytes();
-    let mut c = Cursor::new(bytes, 0);
-    let text = |c: &mut Cursor<'_>| Some(c.text().ok()??.of(bytes));
-
-    let mut parse = || {
-        c.head().ok().filter(|head| *head == Head::Array(2))?;
-        let cursor = text(&mut c)?;
-        let pairs = c.head().ok()?.following_values() / 2;
-        let values = (0..pairs).map(|_| text(&mut c).zip(text(&mut c)));
-        let values = values.filter(|value| value.is_none_or(|(key, _)| !key.is_empty()));
-        Some((cursor, values.collect::<Option<_>>()?))
-    };
-    parse().ok_or_else(|| invalid_reply("something other than a page of a hash"))
-}
 
 /// Collects messages in the form of a reply to `XREAD`.
 #[derive(Default)]

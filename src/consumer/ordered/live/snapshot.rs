@@ -11,7 +11,8 @@ use std::{mem, ops::Range, sync::Arc, time::Duration};
 use super::{
     cross_check::{CrossCheck, FollowUp},
     known_keys::{Candidate, KnownKeys, Reload, StartedBatch},
-    page::{Page, parse_scan},
+    page::Page,
+    scanner::Scanner,
 };
 use crate::{
     base::clock,
@@ -19,13 +20,13 @@ use crate::{
         lane::{CHECK_INTERVAL, Control, FetchedBatch, Gap, GapCause, INTERRUPTS, LaneIo},
         ordered::gap_check::ReadPosition,
     },
-    error::{Error, ErrorKind, Result},
+    error::{Error, Result},
     message::IndexEntry,
     metrics::Loss,
     net::{HistoryId, commands},
     services::ConsumerEnv,
-    topic::latest::{IndexHead, PageSize, describe_missed},
-    wire::{DELETION, LatestEntry, StreamId, resp},
+    topic::latest::{IndexHead, describe_missed},
+    wire::{DELETION, LatestEntry, StreamId},
 };
 
 const OPERATION: &str = "read the latest messages";
@@ -39,16 +40,17 @@ const MIN_LOAD_INTERVAL_MS: u64 = 100;
 /// While the lane is behind, this many reads of the stream precede each page.
 const MAX_READS_PER_PAGE: u32 = 8;
 
-/// While the lane keeps up, this many pages follow each read.
+/// While the lane keeps up, this many pages follow each read, and more until this time has passed. The server is idle
+/// during the page before a read.
 const PAGES_PER_READ: u32 = 4;
+const MIN_READ_INTERVAL_MS: u64 = 10;
 
 const DELETIONS_PER_PAGE: usize = 500;
 
 enum Stage {
     /// A rescan waits for the lane to read the entries that the index has.
     Waiting,
-    /// Holds the cursor of `HSCAN`.
-    Scanning(Vec<u8>),
+    Scanning(Scanner),
     /// The lane has yet to read the entries that the index lacks.
     Scanned,
     /// Holds the keys that the handler has and the index does not.
@@ -98,7 +100,8 @@ pub(super) struct Snapshot {
     load_ms: u64,
     reads_until_page: u32,
     pages_until_read: u32,
-    page_size: PageSize,
+    /// Until this time on the coarse clock, pages continue even if a read is due.
+    pages_until_ms: u64,
     page: Page,
     has_batch: bool,
     batch_number: u64,
@@ -133,7 +136,7 @@ impl Snapshot {
             load_ms: 0,
             reads_until_page: 0,
             pages_until_read: 0,
-            page_size: PageSize::default(),
+            pages_until_ms: 0,
             page: Page::default(),
             has_batch: false,
             batch_number: 0,
@@ -310,7 +313,7 @@ impl Snapshot {
         self.head = Some(head);
         self.reads_until_page = 0;
         self.stage = if head.has_values {
-            Stage::Scanning(b"0".to_vec())
+            Stage::Scanning(Scanner::new())
         } else {
             Stage::Scanned
         };
@@ -327,6 +330,14 @@ impl Snapshot {
         !self.is_retry
     }
 
+    /// See [`Scanner::awaits_page`].
+    pub(super) fn awaits_page(&mut self, io: &LaneIo) -> bool {
+        match &mut self.stage {
+            Stage::Scanning(scanner) => scanner.awaits_page(io),
+            _ => false,
+        }
+    }
+
     /// Continues the load if it is its turn. Returns `true` if `batch` then has messages to deliver.
     pub(super) fn next_page(
         &mut self,
@@ -336,13 +347,13 @@ impl Snapshot {
         has_read_backlog: bool,
     ) -> Result<bool> {
         if matches!(self.stage, Stage::Waiting) && has_read_backlog {
-            self.stage = Stage::Scanning(b"0".to_vec());
+            self.stage = Stage::Scanning(Scanner::new());
         }
         if self.reads_until_page > 0 && matches!(self.stage, Stage::Scanning(_)) {
             return Ok(false);
         }
         self.pages_until_read = self.pages_until_read.saturating_sub(1);
-        if self.pages_until_read == 0 {
+        if self.pages_until_read == 0 && clock::coarse_ms() >= self.pages_until_ms {
             self.reads_until_page = MAX_READS_PER_PAGE;
         }
 
@@ -385,7 +396,7 @@ impl Snapshot {
 
     /// Reads one page of the index, and keeps its values that are new to the handler.
     fn scan(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
-        let Stage::Scanning(cursor) = &self.stage else {
+        let Stage::Scanning(scanner) = &mut self.stage else {
             return Ok(());
         };
         // A cursor is valid only in the process that returned it.
@@ -393,50 +404,28 @@ impl Snapshot {
             self.request(Reload::All);
             return Ok(());
         }
-        // After a failure, the pages start small again.
-        let mut page_size = mem::take(&mut self.page_size);
-        let count = page_size.get().to_string();
-        let command = [
-            b"HSCAN",
-            self.index.as_bytes(),
-            cursor,
-            b"COUNT",
-            count.as_bytes(),
-        ];
-        let reply = io
-            .connection(OPERATION)?
-            .request(control.settings().read_timeout, |out| {
-                resp::encode_command(out, &command);
-            })
-            .map_err(|e| self.add_context(control, e))?;
 
-        let (cursor, values) = parse_scan(reply).map_err(|e| self.add_context(control, e))?;
-        let entries: Option<Vec<_>> = values.iter().map(|(_, v)| LatestEntry::parse(v)).collect();
-        let entries = entries.ok_or_else(|| self.add_context(control, corrupt_value_error()))?;
+        let prefetch = self.reads_until_page == 0;
+        let timeout = control.settings().read_timeout;
+        let values = scanner.next_page(io, self.index.as_bytes(), prefetch, timeout);
+        if scanner.is_done() {
+            self.stage = Stage::Scanned;
+        }
+        let mut values = values.map_err(|e| self.add_context(control, e))?;
 
         // The lane has not read this entry yet, but must notice if a failover loses it.
-        if let Some(newest) = entries.iter().map(|entry| entry.id).max() {
+        if let Some(newest) = values.iter().map(|(_, entry)| entry.id).max() {
             control.spec().history.record_if_newer(newest);
         }
-        let (page, up_to) = (&mut self.page, self.scan.up_to);
         let started = self.keys.start_batch(self.partition, |admit| {
-            for ((key, _), entry) in values.iter().zip(&entries) {
-                let candidate = match up_to {
-                    Some(up_to) if entry.id > up_to => Candidate::present(key),
-                    _ => Candidate::stored(key, entry.id, entry.is_deletion()),
-                };
-                if admit(candidate) {
-                    page.push(entry);
-                }
-            }
+            values.retain(|(key, entry)| match self.scan.up_to {
+                Some(up_to) if entry.id > up_to => admit(Candidate::present(key)),
+                _ => admit(Candidate::stored(key, entry.id, entry.is_deletion())),
+            });
         });
-
-        page_size.update(page_size.get(), reply.bytes().len());
-        self.page_size = page_size;
-        self.stage = match cursor {
-            b"0" => Stage::Scanned,
-            next => Stage::Scanning(next.to_vec()),
-        };
+        for (_, entry) in &values {
+            self.page.push(entry);
+        }
         self.wait_for(&started, control);
         Ok(())
     }
@@ -495,6 +484,12 @@ impl Snapshot {
         };
 
         self.pages_until_read = if is_caught_up { PAGES_PER_READ } else { 1 };
+        let is_paging = is_caught_up && !self.is_complete();
+        self.pages_until_ms = if is_paging {
+            clock::coarse_ms() + MIN_READ_INTERVAL_MS
+        } else {
+            0
+        };
 
         let has_all_keys = self.is_complete() && self.requested.is_none();
         self.keys
@@ -584,9 +579,4 @@ fn position_of(head: IndexHead) -> ReadPosition {
 
 fn is_deletion(bytes: &[u8], record: &IndexEntry) -> bool {
     record.message_type.of(bytes) == DELETION.as_bytes()
-}
-
-fn corrupt_value_error() -> Error {
-    let message = "the hash has a value that is not a message; delete that field";
-    Error::new(ErrorKind::Malformed, OPERATION, message)
 }
