@@ -409,6 +409,8 @@ impl ConsumerBuilder {
     /// that it has read after the report. If it has read past a gap, the report
     /// can be [delayed](crate::guide::guarantees#limits-of-detection).
     ///
+    /// A reader from `StartFrom::LatestPerKey` also calls the hook for a gap that it then heals, which is no loss.
+    ///
     /// # Examples
     ///
     /// ```no_run

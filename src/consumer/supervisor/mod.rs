@@ -240,7 +240,7 @@ impl Supervisor {
             let (reader, env, topic) = (Arc::clone(reader), Arc::clone(env), Arc::clone(topic));
             let interrupt = Arc::clone(&self.flush_interrupt);
             self.spawn(ThreadRole::Background("prober"), move || {
-                run_prober(&reader, &env, &topic, &interrupt)
+                run_prober(&reader, &env, &topic, &interrupt);
             })
         })
     }

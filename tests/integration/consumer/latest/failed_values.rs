@@ -17,6 +17,9 @@ impl MessageType for Price {
 const BAD: &str = "\"secret\"";
 
 fn decode(m: &Message<'_>) -> HandlerResult {
+    if m.malformed().is_some() {
+        return Err(LedgerDown.into()); // Only a batch can have such a message.
+    }
     if !m.is_deletion() {
         m.json::<Price>()?;
     }
@@ -126,7 +129,7 @@ fn reader_is_loaded_only_while_no_latest_message_has_failed() {
         set(&streams, &[("b", "3")]);
         reader.wait_for_failure(&streams, &second);
 
-        // An entry without a type reaches no handler.
+        // An entry without a type is malformed.
         let add = ["XADD", &stream_key("t", 0), "*", "b", "1", "k", "c"];
         reader.wait_for_failure(&streams, &command_text(&server, &add));
         match kind {
@@ -206,4 +209,31 @@ fn blocked_or_stopped_lane_is_not_loaded() {
         e.kind() == ErrorKind::Stopped && e.to_string().contains(&id),
         "{e}"
     );
+}
+
+#[test]
+fn message_above_the_size_limit_is_named() {
+    let server = server();
+    let streams = open_latest(&server.url(), short_topic(1, 100));
+    set(&streams, &[("a", "1")]);
+    let viewer = Settings::default()
+        .url(server.url())
+        .max_message_bytes(1000);
+    let viewer = Streams::open(viewer).unwrap();
+    let mirror = Mirror::start(&viewer);
+    mirror.loaded();
+
+    let (stream, body) = (stream_key("t", 0), "x".repeat(2 << 20));
+    let id = command_text(
+        &server,
+        &["XADD", &stream, "*", "b", &body, "t", "T", "k", "a"],
+    );
+    wait_until("the error to name the message", || {
+        let result = mirror.reader.wait_until_loaded(Duration::ZERO);
+        result.is_err_and(|e| e.to_string().contains(&id))
+    });
+
+    run_command(&server, &["XDEL", &stream, &id]);
+    set(&streams, &[("a", "2")]);
+    mirror.wait_for(&values([("a", "2")]));
 }

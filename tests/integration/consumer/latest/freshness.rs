@@ -26,7 +26,7 @@ fn time_never_passes_a_message_that_the_handler_lacks() {
     type Disturb = fn(&PrivateServer, &Streams);
     let cases: [(&str, Disturb); 5] = [
         ("backlog", |_, streams| {
-            set(streams, &[("a", "2"), ("b", "2")])
+            set(streams, &[("a", "2"), ("b", "2")]);
         }),
         ("gap before a later message", |server, streams| {
             set(streams, &[("a", "2"), ("b", "2")]);

@@ -1,8 +1,18 @@
 //! A reader deletes a moved key, although upkeep has removed its deletion before the reader got there.
 
+use std::time::Instant;
+
 use streamlane::consumer::LaneState;
 
 use super::*;
+
+/// Does at once what takes upkeep several passes: removes keys from two indexes, and changes `removals` in the first.
+const UPKEEP: &str = "
+    redis.call('HDEL', KEYS[1], unpack(ARGV))
+    redis.call('HDEL', KEYS[2], unpack(ARGV))
+    local head = {cmsgpack.unpack(redis.call('HGET', KEYS[1], ''))}
+    head[11] = head[11] + 1
+    redis.call('HSET', KEYS[1], '', cmsgpack.pack(unpack(head)))";
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Miss {
@@ -46,15 +56,14 @@ fn reader_deletes_the_keys_whose_deletion_another_lane_has_missed() {
         }
 
         let grown = open_latest(&server.url(), TopicSettings::default());
-        let _publisher = grown.publisher("t").unwrap();
         for key in &keys[1..] {
             delete(&grown, key);
         }
         run_command(&server, &["XTRIM", &stream_key("t", 1), "MAXLEN", "0"]);
-        let is_stored = |p, key| command_int(&server, &["HEXISTS", &index_key(p), key]) == 1;
-        wait_until("the upkeep", || {
-            (keys[1..].iter()).all(|key| !is_stored(0, key) && !is_stored(1, key))
-        });
+        let (old, new) = (index_key(0), index_key(1));
+        let mut upkeep = vec!["EVAL", UPKEEP, "2", &old, &new];
+        upkeep.extend(keys[1..].iter().map(String::as_str));
+        run_command(&server, &upkeep);
 
         may_load.turn_on();
         mirror.reader.resume_partition(1);
@@ -62,7 +71,11 @@ fn reader_deletes_the_keys_whose_deletion_another_lane_has_missed() {
         if miss == Miss::FirstLoad {
             assert_eq!(mirror.loaded(), expected);
         }
-        mirror.wait_for(&expected);
+        let now = Instant::now();
+        wait_until("a current reader", || {
+            mirror.reader.current_as_of().unwrap() >= Some(now)
+        });
+        assert_eq!(*mirror.values.lock().unwrap(), expected, "{miss:?}");
         assert_eq!(mirror.calls.len(), 2 * keys.len() - 1, "{miss:?}");
     }
 }
