@@ -2,12 +2,13 @@
 //!
 //! Use [`Admin::entry`] for one entry, [`Admin::entries`] to page through a partition, and
 //! [`Admin::tail`] to follow new entries. Each message of a [packed topic](crate::guide::publishing#packed-topics) appears as an
-//! entry of its own.
+//! entry of its own. For a topic with `keep_latest`, [`Admin::latest`] reads one key, and [`Admin::latest_entries`] all keys.
 
 // `stored` has the entry type, `tail` follows new entries, and `gaps` counts those that it misses. `payloads` selects
-// the external payloads that fit in a page, and `payload_fetch` reads them in chunks.
+// the external payloads that fit in a page, and `payload_fetch` reads them in chunks. `latest` reads the latest messages.
 
 mod gaps;
+mod latest;
 mod payload_fetch;
 mod payloads;
 mod stored;
@@ -16,19 +17,20 @@ mod tail;
 use std::cmp::Reverse;
 
 use self::payloads::page_len;
-pub use self::{gaps::TailGap, payload_fetch::PayloadState, stored::StoredEntry, tail::Tail};
+pub use self::{
+    gaps::TailGap, latest::LatestEntries, payload_fetch::PayloadState, stored::StoredEntry,
+    tail::Tail,
+};
 pub(super) use self::{payloads::fetch_page, stored::parse_entry};
 use super::{
     Admin, Page,
     client::{StoredLayout, TopicClient},
-    latest::with_topic,
     operation::Operation,
     paging::{INITIAL_COUNT, MAX_PAGE_BYTES, fields_size, next_count},
 };
 use crate::{
     error::Result,
     net::commands,
-    topic::latest::{LOOKUP, find_latest, not_kept_error},
     wire::{PartitionStream, StreamId},
 };
 
@@ -59,44 +61,6 @@ impl Admin {
                 entry.as_mut_slice(),
                 self.context.timeout,
             )?;
-            Ok(entry)
-        })
-    }
-
-    /// Returns the latest message with `key` of a topic with `keep_latest`, or `None` if the key is unknown or was deleted.
-    ///
-    /// Blocks for a few round trips, at most the [timeout](Admin::with_timeout). In a service, use a
-    /// [`LatestReader`](crate::state::LatestReader), which keeps its connections.
-    ///
-    /// # Errors
-    ///
-    /// As for [`LatestReader::get`](crate::state::LatestReader::get), but an entry that is not a valid message is returned.
-    pub fn latest(
-        &self,
-        topic: impl AsRef<str>,
-        key: impl AsRef<[u8]>,
-    ) -> Result<Option<StoredEntry>> {
-        Operation::new(self, topic.as_ref()).run(LOOKUP, |client| {
-            let layout = client.require_layout()?;
-            if !layout.keeps_latest {
-                return Err(not_kept_error(client.keys, client.topic));
-            }
-
-            let found = with_topic(client, &layout, |c, topic, by| {
-                find_latest(c, topic, layout.partitions, key.as_ref(), by)
-            })?;
-            let mut entry = found.filter(|found| !found.is_deletion).map(|found| {
-                let partition = found.partition;
-                let source = PartitionStream {
-                    topic: client.topic,
-                    partition,
-                    key: layout.streams[partition as usize].as_bytes(),
-                };
-                parse_entry(client.keys, source, None, found.entry)
-            });
-
-            let timeout = client.timeout();
-            fetch_page(client.connection, entry.as_mut_slice(), timeout)?;
             Ok(entry)
         })
     }

@@ -12,8 +12,8 @@ use crate::{
     message::{Text, decode_entry},
     net::commands::StreamEntry,
     wire::{
-        DecodeError, Entry, FieldMap, Headers, Keys, PartitionStream, PayloadRef, REFERENCE,
-        StreamId,
+        DELETION, DecodeError, Entry, FieldMap, Headers, Keys, PartitionStream, PayloadRef,
+        REFERENCE, StreamId,
     },
 };
 
@@ -98,6 +98,11 @@ impl StoredEntry {
     /// Returns the message type set by the publisher.
     pub fn message_type(&self) -> Text<'_> {
         self.standard_field(b"t").unwrap_or_default().into()
+    }
+
+    /// Returns `true` if the entry is the [deletion](crate::Record::deletion) of its key.
+    pub fn is_deletion(&self) -> bool {
+        self.message_type() == DELETION
     }
 
     /// Returns the partitioning key, which is empty if none was set.

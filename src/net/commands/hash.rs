@@ -28,6 +28,14 @@ pub(crate) fn hgetall<T: FromRedisValue>(key: impl AsRef<[u8]>) -> Request<T> {
     request("HGETALL", key.as_ref())
 }
 
+/// The names and values of fields.
+pub(crate) type Fields = Vec<(Vec<u8>, Vec<u8>)>;
+
+/// Returns the next cursor, and about `count` fields.
+pub(crate) fn hscan(key: &str, cursor: u64, count: usize) -> Request<(u64, Fields)> {
+    request("HSCAN", (key, cursor, "COUNT", count))
+}
+
 pub(crate) fn hkeys(key: impl AsRef<[u8]>) -> Request<Vec<Vec<u8>>> {
     request("HKEYS", key.as_ref())
 }

@@ -24,6 +24,10 @@
 
 mod deletions;
 mod growth;
+#[cfg(feature = "admin")]
+mod index_scan;
+#[cfg(feature = "admin")]
+mod listing;
 mod lookup;
 mod upkeep;
 
@@ -31,7 +35,11 @@ use std::time::Duration;
 
 pub(super) use self::growth::fence_indexes;
 #[cfg(feature = "admin")]
-pub(crate) use self::lookup::find_latest;
+pub(crate) use self::{
+    index_scan::LISTING,
+    listing::{Listing, ListingIo},
+    lookup::find_latest,
+};
 pub(crate) use self::{
     lookup::{LOOKUP, Latest, Lookup},
     upkeep::Upkeep,

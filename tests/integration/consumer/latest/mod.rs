@@ -10,6 +10,7 @@ mod interrupted;
 mod ledger;
 mod lookup;
 mod moved_keys;
+mod listing;
 mod publishing;
 mod reading;
 mod retention;
