@@ -1,6 +1,6 @@
 //! The commands for a topic with `keep_latest`.
 
-use streamlane::{Settings, Streams, testing::PrivateServer};
+use streamlane::{Record, Settings, Streams, testing::PrivateServer};
 
 use crate::support::*;
 
@@ -57,6 +57,73 @@ fn keys_are_read_deleted_copied_and_purged() {
     tool("topics delete a --yes").stdout(0);
 }
 
+/// Returns the messages of `latest` without their place in the topic.
+fn table(server: &PrivateServer, topic: &str) -> Vec<String> {
+    let mut messages = run(server, &["latest", topic]).objects(0);
+    for message in &mut messages {
+        for name in ["topic", "partition", "id", "at"] {
+            message[name].take();
+        }
+    }
+    let mut lines: Vec<_> = messages.iter().map(ToString::to_string).collect();
+    lines.sort();
+    lines
+}
+
+#[test]
+fn trimmed_table_is_copied_whole_to_another_partition_count() {
+    let server = server();
+    let tool = |line: &str| tool(&server, line);
+    tool("topics create a --partitions 2 --keep-latest").stdout(0);
+    tool("topics create b --partitions 5 --keep-latest").stdout(0);
+    assert_eq!(tool("latest a").stdout(0), "");
+
+    let plain = (0..100).map(|n| Record::new("T", n.to_string()).key(n.to_string()));
+    let mut records: Vec<_> = plain.collect();
+    records.extend([
+        Record::new("Binary", &b"\xff\0\n"[..]).key(&b"\xfe\r\n"[..]),
+        Record::new("Empty", "").key("\u{1b}[2J"),
+        Record::new("Large", vec![1; 900_000]).key("large"),
+        Record::new("T", "new").key("7").correlation_id("c"),
+        Record::new("T", "").key("8").header("h", &b"\xff"[..]),
+        Record::deletion("9"),
+    ]);
+    let streams = Streams::connect(server.url()).unwrap();
+    let publisher = streams.publisher("a").unwrap();
+    publisher
+        .send_batch_into(&records, &mut Vec::new())
+        .unwrap();
+    drop((publisher, streams));
+    assert_eq!(tool("tail a --key none").stdout(0), "");
+    tool("trim a --max-len 1 --discard --yes").stdout(0);
+
+    let listed = tool("latest a").stdout(0);
+    run_with(&server, &["publish", "b", "--from-json"], listed.as_bytes()).stdout(0);
+    let copy = table(&server, "b");
+    assert!(copy.len() == 102 && copy == table(&server, "a"));
+    for text in ["fe0d0a", "ff000a", r#""value_hex":"ff""#, r#""body":"new""#] {
+        assert!(copy.iter().any(|line| line.contains(text)), "{text}");
+    }
+
+    for (options, status) in [
+        ("--from start", 2),
+        ("--from start --allow-trimmed", 0),
+        ("--key none", 0),
+    ] {
+        let output = tool(&format!("tail a {options}"));
+        let has_hint = output.err.contains("latest a`");
+        assert!(output.status == status && has_hint, "{}", output.err);
+    }
+
+    // Another client's body has expired.
+    let reference = "0123456789abcdef0123456789abcdef 3";
+    let entry = ["b", "", "t", "T", "k", "x", "x", reference];
+    let append = [&["XADD", "re:s:{a}:0", "*"][..], &entry].concat();
+    server.command(&append).unwrap();
+    let output = tool("latest a");
+    assert!(output.status == 2 && output.err.contains("body unavailable"));
+}
+
 #[test]
 fn missed_messages_are_reported_until_they_are_accepted() {
     let server = server();
@@ -73,6 +140,7 @@ fn missed_messages_are_reported_until_they_are_accepted() {
     assert!(tool("topics describe t").stdout(0).contains(remedy));
     assert!(tool("status").stdout(0).contains(remedy));
     assert!(tool("latest t b").stderr(2).contains(remedy));
+    assert!(tool("latest t").stderr(2).contains(remedy));
     assert_eq!(
         tool(&format!("{remedy} --yes --json")).object(0)["latest"]["missed"],
         1

@@ -80,7 +80,10 @@ impl Admin {
             let mut client =
                 TopicClient::new(&self.context, &topic, &mut connection, deadline, false);
             let StoredLayout {
-                streams, field_map, ..
+                streams,
+                field_map,
+                keeps_latest,
+                ..
             } = client.require_layout()?;
             let infos = client.stream_infos(&streams)?.into_iter();
             let infos: Vec<_> = infos.map(Option::unwrap_or_default).collect();
@@ -106,6 +109,7 @@ impl Admin {
                 positions,
                 initial_ends: infos.iter().map(|info| info.last).collect(),
                 counters,
+                may_lack_keys: keeps_latest && infos.iter().any(|info| info.removed > 0),
                 next_refresh: Deadline::after(REFRESH_INTERVAL),
                 connection: Some(connection),
                 used_ms: clock::coarse_ms(),
@@ -130,6 +134,7 @@ pub struct Tail {
     positions: Vec<StreamId>,
     initial_ends: Vec<StreamId>,
     counters: Vec<GapCounter>,
+    may_lack_keys: bool,
     /// The entries that follow each position.
     buffers: Vec<ReadAhead>,
     /// When to check for new partitions.
@@ -178,6 +183,13 @@ fn take_merged(buffers: &mut [ReadAhead]) -> Vec<StoredEntry> {
 }
 
 impl Tail {
+    /// Returns `true` if the topic has `keep_latest`, and was trimmed before the tail began. Does not block.
+    ///
+    /// Its streams can then lack keys that [`Admin::latest_entries`] returns.
+    pub fn may_lack_keys(&self) -> bool {
+        self.may_lack_keys
+    }
+
     /// Returns the next entries of all partitions. Entries that are already stored are sorted by ID, also across calls.
     ///
     /// Returns an empty vector if none arrive within `wait`; a zero `wait` polls. Blocks for at

@@ -77,7 +77,7 @@ pub(crate) struct MessageArgs {
     #[arg(long, value_name = "ID")]
     correlation_id: Option<String>,
 
-    /// Publish to this partition instead of routing by key
+    /// Publish to this partition instead of routing by key; refused with `keep_latest`
     #[arg(long, value_name = "N")]
     pub(crate) partition: Option<u32>,
 }

@@ -26,6 +26,7 @@ use crate::{
         format::{format_time, with_commas},
         stderr::print_err,
     },
+    suggestion::command_line,
 };
 
 /// The `BLOCK` timeout of each read. It is also the retry delay, so it limits how often an outage prints an error.
@@ -50,6 +51,7 @@ const MAX_RECENT: usize = 1000;
 /// that on stderr and exits with status 2. Redis does not record which IDs it has
 /// trimmed, so a position before the oldest message of a trimmed partition counts
 /// too. With --allow-trimmed, it exports the retained messages with status 0.
+/// Those can lack keys of a topic with keep_latest, so export that with `latest`.
 ///
 /// It also exits with status 2 if messages are deleted while it runs, before it
 /// reads them. On a busy topic with when_full = "drop_oldest", even a fast reader
@@ -159,6 +161,7 @@ impl Tail {
         let is_start_missing = !trimmed.is_empty() && !self.allow_trimmed;
         if !trimmed.is_empty() {
             print_err(format_args!("{}", describe_trimmed_start(&trimmed)));
+            self.suggest_latest(&reader);
         }
 
         let mut printed = Printed::up_to(self.from.and(self.lines));
@@ -188,6 +191,16 @@ impl Tail {
         } else {
             Exit::Incomplete
         })
+    }
+
+    fn suggest_latest(&self, reader: &TailReader) {
+        if reader.may_lack_keys() {
+            print_err(format_args!(
+                "the topic was trimmed, so keys can be missing here; to print or copy the latest message of every key, \
+                 run `{}`",
+                command_line("latest {T}", &self.topic, "")
+            ));
+        }
     }
 
     fn take_gaps(&self, reader: &mut TailReader) -> Vec<TailGap> {
@@ -348,6 +361,10 @@ impl Tail {
             print_err(format_args!(
                 "only the newest {read} messages were read; use --from to read more"
             ));
+        }
+
+        if recent.len() < wanted && (self.key.is_none() || recent.is_empty()) {
+            self.suggest_latest(reader);
         }
 
         recent.truncate(wanted);

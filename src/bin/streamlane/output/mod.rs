@@ -74,6 +74,11 @@ impl Output {
         }
     }
 
+    /// Selects JSON mode, for an output that has no other format.
+    pub(crate) fn use_json(&mut self) {
+        self.json = true;
+    }
+
     /// Flushes after every write.
     pub(crate) fn disable_buffering(&mut self) {
         self.auto_flush = true;

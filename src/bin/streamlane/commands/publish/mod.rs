@@ -41,6 +41,7 @@ const BATCH_LINES: usize = 2048;
 ///   streamlane publish orders --type Reminder --delay 10m '{"id":1}'
 ///   streamlane publish prices --key sku-7 --delete
 ///   streamlane tail a --from start --json | streamlane publish b --from-json
+///   streamlane latest prices | streamlane publish copy --from-json
 ///
 /// Lines end in LF or CR LF, and blank lines are skipped. A byte order mark is
 /// removed, and UTF-16 that has one is converted to UTF-8. A single body is
@@ -49,9 +50,11 @@ const BATCH_LINES: usize = 2048;
 /// While the topic is full, lines wait and keep their order per key. After an
 /// error or Ctrl-C, standard error shows which lines were published.
 ///
-/// A copy is incomplete if `tail` fails, so run that pipe with `set -o pipefail`.
-/// If `a` was trimmed, pass --allow-trimmed on the first run, because a second
-/// run would copy the messages again.
+/// A copy is incomplete if `tail` or `latest` fails, so run the pipe with
+/// `set -o pipefail`. Copy a topic with keep_latest with `latest`, because `tail`
+/// lacks the keys whose messages were trimmed. If another topic was trimmed, pass
+/// --allow-trimmed on the first run, because a second run would copy the messages
+/// again.
 ///
 /// --from-json stops at a request, because reply handlers skip it after its
 /// deadline. If the input can have requests, pass --without-deadline or
@@ -86,7 +89,7 @@ pub(crate) struct Publish {
     #[arg(long, group = "by_line", conflicts_with_all = ["body", "key"])]
     keyed: bool,
 
-    /// Read one message per line, as `tail --json` prints them; they get new IDs and are routed by key
+    /// Read one message per line, as `tail --json` and `latest` print them; they get new IDs and are routed by key
     #[arg(long, group = "by_line", conflicts_with_all = ["body", "message_type", "key", "headers", "correlation_id", "delay"])]
     from_json: bool,
 
