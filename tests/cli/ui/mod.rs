@@ -5,6 +5,7 @@ mod deployments;
 mod diagnosis;
 mod interaction;
 mod items;
+mod latest;
 mod lists;
 mod metrics;
 

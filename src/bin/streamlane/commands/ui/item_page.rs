@@ -16,6 +16,7 @@ const MAX_SHOWN_BYTES: usize = 2 << 20;
 pub(super) fn title(item: &Item) -> &'static str {
     match item {
         Item::Message(..) => "Message",
+        Item::Latest(_) => "Latest message",
         Item::Delayed(_) => "Delayed message",
         Item::DeadLetter(_) => "Dead letter",
         Item::Retry(_) => "Retry",
@@ -68,9 +69,10 @@ pub(super) fn render(scope: &Scope, item: &Item, details: &Details) -> Markup {
 pub(super) fn missing(scope: &Scope, item: &Item) -> Markup {
     let reason = match item {
         Item::Message(..) | Item::DeadLetter(_) => "It may have been trimmed or deleted.",
+        Item::Latest(_) => "The key is unknown or was deleted.",
         Item::Delayed(_) | Item::Retry(_) => "It may have become due, or been cancelled.",
     };
-    let text = format!("{} {} does not exist. {reason}", title(item), item.id());
+    let text = format!("{} {} does not exist. {reason}", title(item), item.label());
     widgets::error(
         "Not found",
         &text,
@@ -81,7 +83,7 @@ pub(super) fn missing(scope: &Scope, item: &Item) -> Markup {
 
 /// Returns the name of the file for a part. It has only characters that are safe in a header and in a path.
 pub(super) fn file_name(item: &Item, bytes: &[u8]) -> String {
-    let name = format!("{} {}", title(item).to_lowercase(), item.id());
+    let name = format!("{} {}", title(item).to_lowercase(), item.label());
     let safe = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
     let name: String = name.chars().map(safe).take(100).collect();
     format!("{name}.{}", Format::of(bytes).file_extension())

@@ -47,15 +47,9 @@ pub(super) fn read(
     let (topic, consumer) = scope.names();
     match item {
         Item::Message(partition, id) => {
-            let entry = admin.entry(topic, *partition, *id)?;
-            Ok(entry.map(|entry| {
-                let mut details = Details::default();
-                details.add("ID", id.to_string());
-                details.add_time("Published", id.checked_timestamp());
-                details.add_message(&entry);
-                details
-            }))
+            Ok(admin.entry(topic, *partition, *id)?.as_ref().map(message))
         }
+        Item::Latest(key) => Ok(admin.latest(topic, key)?.as_ref().map(message)),
         Item::DeadLetter(id) => {
             let query = admin.dead_letters(topic, consumer);
             Ok(query.get(*id)?.map(|letter| Details {
@@ -66,6 +60,14 @@ pub(super) fn read(
         Item::Delayed(id) => read_scheduled(admin, scope, &admin.delayed(topic), id),
         Item::Retry(id) => read_scheduled(admin, scope, &admin.retries(topic, consumer), id),
     }
+}
+
+fn message(entry: &StoredEntry) -> Details {
+    let mut details = Details::default();
+    details.add("ID", entry.id().to_string());
+    details.add_time("Published", entry.id().checked_timestamp());
+    details.add_message(entry);
+    details
 }
 
 fn read_scheduled(

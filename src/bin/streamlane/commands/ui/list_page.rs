@@ -3,12 +3,16 @@
 use maud::{Markup, html};
 
 use super::{
+    latest::Current,
     lists::{PAGE_LEN, Page},
     route::{List, Order, Progress, Scope},
     rows::Row,
     widgets::{self, empty},
 };
-use crate::output::format::{escape, format_time, with_commas};
+use crate::{
+    output::format::{escape, format_time, with_commas},
+    suggestion::command_line,
+};
 
 /// The number of partition links on each side of the current partition.
 const PARTITION_LINKS: u32 = 16;
@@ -20,6 +24,8 @@ pub(super) struct ListPage<'a> {
     pub(super) find: &'a str,
     pub(super) earlier: Progress,
     pub(super) partitions: u32,
+    /// Whether the list has the messages of a topic with `keep_latest`.
+    pub(super) keeps_latest: bool,
     /// The number of items in the whole list, if it is known.
     pub(super) total: Option<u64>,
 }
@@ -28,14 +34,17 @@ impl ListPage<'_> {
     pub(super) fn render(&self, page: &Page) -> Markup {
         html! {
             (self.search_form())
-            @if self.find.is_empty() { (self.selector()) (self.listing(page)) } @else { (self.search(page)) }
+            @if let Some(current) = &page.current { (self.current(current)) }
+            @if self.find.is_empty() { (self.selector()) (self.listing(page)) }
+            @else if !matches!(self.list, List::Latest(_)) { (self.search(page)) }
         }
     }
 
     fn search_form(&self) -> Markup {
-        let list = match self.list {
-            List::Messages(..) => List::MESSAGES,
-            List::DeadLetters(..) => self.list.first_page(),
+        let (list, label) = match self.list {
+            List::Messages(..) => (List::MESSAGES, "Key or ID"),
+            List::Latest(_) => (self.list.first_page(), "Key"),
+            List::DeadLetters(..) => (self.list.first_page(), "Key or ID"),
             List::Delayed(_) | List::Retries(_) => return html! {},
         };
         html! {
@@ -43,8 +52,28 @@ impl ListPage<'_> {
                 @for (name, value) in form_urlencoded::parse(&self.scope.url(Some(list)).as_bytes()[1..]) {
                     input type="hidden" name=(name) value=(value);
                 }
-                input type="search" name="find" value=(self.find) placeholder="Key or ID" aria-label="Key or ID";
+                input type="search" name="find" value=(self.find) placeholder=(label) aria-label=(label);
                 button { "Search" }
+            }
+        }
+    }
+
+    /// Renders the state of the key that was searched for.
+    fn current(&self, current: &Current) -> Markup {
+        html! {
+            section.card #current {
+                h2 { "Current value" }
+                @match current {
+                    Current::Value(row) => (self.row(row)),
+                    Current::Deleted(time) => p.row { "The key was deleted at " (time) "." },
+                    Current::Unknown => p.row {
+                        "The key has no value. It is unknown, or it was deleted and the deletion is no longer stored."
+                    },
+                    Current::Failed(error) => div.row { p.error { (escape(error)) } },
+                }
+                @if let List::Latest(_) = self.list {
+                    nav { a href=(self.scope.search_url(Some(List::MESSAGES), self.find)) { "Search the retained messages" } }
+                }
             }
         }
     }
@@ -78,6 +107,7 @@ impl ListPage<'_> {
         let (title, if_empty) = match self.list {
             List::Messages(None, _) => ("Newest first", "No messages"),
             List::Messages(..) => ("Newest first", "No messages in this partition"),
+            List::Latest(_) => ("In no particular order", "No key has a value"),
             List::Delayed(_) => ("By due time", "No delayed messages"),
             List::DeadLetters(..) => ("Dead letters", "No dead letters"),
             List::Retries(_) => ("By due time", "No scheduled retries"),
@@ -92,6 +122,12 @@ impl ListPage<'_> {
             section.card {
                 h2 { @if page.items.is_empty() { "End of the list" } @else { (title) } }
                 @for item in &page.items { (self.row(item)) }
+                @if page.is_cut_off {
+                    div.row {
+                        p { "The topic has more keys than this list can show. Search for a key, or print all of them:" }
+                        (widgets::command(&command_line("latest {T}", self.scope.names().0, "")))
+                    }
+                }
                 @if !is_only_page {
                     nav {
                         @if self.list != first { a href=(self.scope.url(Some(first))) { "← First page" } }
@@ -120,7 +156,7 @@ impl ListPage<'_> {
         html! {
             section.card #results {
                 div.heading #progress {
-                    h2 { (with_commas(progress.found)) " found " }
+                    h2 { (with_commas(progress.found)) " found " @if self.keeps_latest { "in the retained messages" } }
                     @if let Some(next @ (List::Messages(_, Some(id)) | List::DeadLetters(_, Some(id)))) = page.next {
                         @let total = self.total.map(|total| total.max(progress.searched));
                         small {
@@ -147,7 +183,7 @@ impl ListPage<'_> {
                 div {
                     @if !row.message_type.is_empty() { strong { (row.message_type) } }
                     @if !row.key.is_empty() { span { small { "key " } code { (row.key) } } }
-                    a.item href=(self.scope.item_url(&row.item)) { small { "ID " } code { (escape(row.item.id())) } }
+                    a.item href=(self.scope.item_url(&row.item)) { small { "ID " } code { (row.id) } }
                     small { (row.time) }
                     small { (row.note) }
                     @if row.is_replayed { span.badge.ok { "replayed" } }

@@ -8,6 +8,7 @@ use streamlane::{
 };
 
 use super::{
+    latest::{self, Current, Rest},
     route::{List, MAX_OFFSET, Order, Scope},
     rows::Row,
 };
@@ -29,6 +30,10 @@ pub(super) struct Page {
     pub(super) searched: u64,
     /// Whether a search has found an item by its ID.
     pub(super) has_id_match: bool,
+    /// The state of the key of a search, if the topic has `keep_latest`.
+    pub(super) current: Option<Current>,
+    /// Whether the list has more items, but no next page.
+    pub(super) is_cut_off: bool,
 }
 
 /// Reads the items with the key or ID `find`, or all items if it is empty.
@@ -41,6 +46,7 @@ pub(super) fn read(
     let (topic, consumer) = scope.names();
     let (schedule, from, at): (_, _, fn(_) -> _) = match list {
         List::Messages(only, from) => return read_messages(admin, topic, only, from, find),
+        List::Latest(from) => return read_latest(admin, topic, from.unwrap_or(0), find),
         List::DeadLetters(order, from) => {
             return read_dead_letters(admin, scope, order, from, find);
         }
@@ -56,6 +62,24 @@ pub(super) fn read(
             .map(|e| Row::scheduled(e, scope))
             .collect(),
         next: page.next.filter(|n| *n <= MAX_OFFSET).map(|n| at(Some(n))),
+        ..Page::default()
+    })
+}
+
+fn read_latest(admin: &Admin, topic: &str, from: u64, find: &str) -> streamlane::Result<Page> {
+    if !find.is_empty() {
+        return Ok(Page {
+            current: Some(Current::read(admin, topic, find)?),
+            ..Page::default()
+        });
+    }
+
+    let end = from + PAGE_LEN as u64;
+    let (items, rest) = latest::read(admin, topic, from..end)?;
+    Ok(Page {
+        items,
+        next: (rest == Rest::NextPage).then_some(List::Latest(Some(end))),
+        is_cut_off: rest == Rest::CutOff,
         ..Page::default()
     })
 }
@@ -112,7 +136,8 @@ fn read_messages(
     find: &str,
 ) -> streamlane::Result<Page> {
     let ends_ns = clock::now_ns() + MAX_STEP_TIME.as_nanos() as u64;
-    let partitions = admin.describe(topic)?.map_or(Vec::new(), |d| d.partitions);
+    let description = admin.describe(topic)?;
+    let (partitions, latest) = description.map_or_default(|d| (d.partitions, d.latest));
     let id = find.trim().parse().ok().filter(|_| from.is_none());
 
     let mut items = Vec::new();
@@ -131,6 +156,12 @@ fn read_messages(
     }
 
     let has_id_match = !items.is_empty();
+    let mut current = None;
+    if latest.is_some() && !find.is_empty() && from.is_none() {
+        let state = Current::read(admin, topic, find)?;
+        current = Some(state).filter(|state| !has_id_match || !matches!(state, Current::Unknown));
+    }
+
     let readable = unread.len().max(1);
     let max_limit = if find.is_empty() {
         PAGE_LEN
@@ -190,5 +221,7 @@ fn read_messages(
         next: next.map(|id| List::Messages(only, Some(id))),
         searched: complete.iter().filter(|id| Some(**id) > next).count() as u64,
         has_id_match,
+        current,
+        is_cut_off: false,
     })
 }

@@ -1,8 +1,8 @@
 //! `streamlane ui`: serves a read-only web dashboard.
 //!
 //! - `access` and `route` validate a request.
-//! - `monitor` and `reader` read from Redis at rates that do not depend on the number of viewers. `reader` calls `lists`,
-//!   which returns `rows`, and `items`.
+//! - `monitor` and `reader` read from Redis at rates that do not depend on the number of viewers. `reader` calls `lists`
+//!   and `latest`, which return `rows`, and `items`.
 //! - `pages` renders the data with `layout`, `list_page`, `item_page`, `body`, `widgets` and `chart`. `metrics` renders
 //!   it for Prometheus.
 
@@ -11,6 +11,7 @@ mod body;
 mod chart;
 mod item_page;
 mod items;
+mod latest;
 mod layout;
 mod list_page;
 mod lists;

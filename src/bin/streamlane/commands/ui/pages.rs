@@ -60,7 +60,7 @@ pub(super) fn render(
 
     let frame = Frame {
         title: match (scope, view) {
-            (_, View::Item(item)) => format!("{} {}", item_page::title(item), item.id()),
+            (_, View::Item(item)) => format!("{} {}", item_page::title(item), item.label()),
             (Scope::All, _) => "Overview".into(),
             (Scope::Topic(name) | Scope::Consumer(_, name), _) => name.clone(),
         },
@@ -98,8 +98,8 @@ fn content(
         None => None,
     };
     let description = topic.description.as_ref();
-    let tabs = match progress {
-        Some(c) => [
+    let mut tabs = match progress {
+        Some(c) => vec![
             (
                 "Dead letters",
                 List::DEAD_LETTERS,
@@ -111,7 +111,7 @@ fn content(
                 with_commas(c.scheduled_retries),
             ),
         ],
-        None => [
+        None => vec![
             (
                 "Messages",
                 List::MESSAGES,
@@ -124,6 +124,15 @@ fn content(
             ),
         ],
     };
+
+    if let (None, Some(latest)) = (consumer, description.and_then(|d| d.latest.as_ref())) {
+        // The count includes deletions, and a key once for each partition that has it.
+        let count = match latest.keys {
+            0 => "0".into(),
+            n => format!("about {}", with_commas(n)),
+        };
+        tabs.insert(1, ("Latest per key", List::Latest(None), count));
+    }
 
     let is_relevant = |p: &&Problem| p.affects(name, consumer.map(String::as_str), None);
     let problems: Vec<_> = overview.problems.iter().filter(is_relevant).collect();
@@ -180,6 +189,7 @@ fn view(
                 find,
                 earlier: address.progress,
                 partitions: topic.map_or(0, |d| d.partitions.len() as u32),
+                keeps_latest: consumer.is_none() && topic.is_some_and(|d| d.latest.is_some()),
                 total: consumer.map(|c| c.dead_letters).or(messages),
             };
             list_page.render(page)

@@ -7,8 +7,10 @@ use std::{collections::BTreeMap, str::FromStr};
 
 use streamlane::StreamId;
 
+use crate::output::format::escape;
+
 const MAX_PARAMETER_BYTES: usize = 1024;
-/// Redis may have to read all scheduled messages up to the offset.
+/// Redis may have to read all scheduled or latest messages up to the offset.
 pub(super) const MAX_OFFSET: u64 = 10_000;
 
 /// The subject of a page.
@@ -24,6 +26,8 @@ pub(super) enum Scope {
 pub(super) enum List {
     /// The messages of one partition, or of all.
     Messages(Option<u32>, Option<StreamId>),
+    /// The latest message of each key.
+    Latest(Option<u64>),
     Delayed(Option<u64>),
     DeadLetters(Order, Option<StreamId>),
     Retries(Option<u64>),
@@ -39,6 +43,8 @@ pub(super) enum Order {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(super) enum Item {
     Message(u32, StreamId),
+    /// The latest message of this key.
+    Latest(Vec<u8>),
     Delayed(String),
     DeadLetter(StreamId),
     Retry(String),
@@ -78,6 +84,7 @@ impl List {
     pub(super) fn first_page(self) -> Self {
         match self {
             Self::Messages(partition, _) => Self::Messages(partition, None),
+            Self::Latest(_) => Self::Latest(None),
             Self::Delayed(_) => Self::Delayed(None),
             Self::DeadLetters(order, _) => Self::DeadLetters(order, None),
             Self::Retries(_) => Self::Retries(None),
@@ -86,9 +93,23 @@ impl List {
 }
 
 impl Item {
+    /// Returns `None` if the key is too long for an address.
+    pub(super) fn latest(key: &[u8]) -> Option<Self> {
+        (2 * key.len() <= MAX_PARAMETER_BYTES).then(|| Self::Latest(key.into()))
+    }
+
+    /// Returns the text that follows the item's title.
+    pub(super) fn label(&self) -> String {
+        match self {
+            Self::Latest(key) => format!("of key {}", escape(key)),
+            _ => self.id(),
+        }
+    }
+
     pub(super) fn id(&self) -> String {
         match self {
             Self::Message(_, id) | Self::DeadLetter(id) => id.to_string(),
+            Self::Latest(key) => hex::encode(key),
             Self::Delayed(id) | Self::Retry(id) => id.clone(),
         }
     }
@@ -97,6 +118,7 @@ impl Item {
     pub(super) fn list(&self) -> List {
         match self {
             Self::Message(..) => List::MESSAGES,
+            Self::Latest(_) => List::Latest(None),
             Self::Delayed(_) => List::Delayed(None),
             Self::DeadLetter(_) => List::DEAD_LETTERS,
             Self::Retry(_) => List::Retries(None),
@@ -150,6 +172,7 @@ impl Scope {
                     query.extend_pairs(partition.map(|p| ("partition", p.to_string())));
                     ("messages", from.map(|id| id.to_string()))
                 }
+                List::Latest(from) => ("latest", from.map(|n| n.to_string())),
                 List::Delayed(from) => ("delayed", from.map(|n| n.to_string())),
                 List::DeadLetters(order, from) => {
                     if order == Order::OldestFirst {
@@ -260,6 +283,9 @@ pub(super) fn parse(query: &str) -> Option<PageAddress> {
                     (list, find) => View::List(list, find),
                 }
             }
+            (None, List::Latest(_)) => {
+                View::List(list, parameters.take("find").unwrap_or_default())
+            }
             (None, _) => View::List(list, String::new()),
         };
         address.is_frame_only = address.download.is_none() && parameters.take_flag("only", "frame");
@@ -274,6 +300,7 @@ fn parse_list(scope: &Scope, name: &str, parameters: &mut Parameters) -> Option<
             let partition = parameters.parse("partition").ok()?;
             List::Messages(partition, parameters.parse("from").ok()?)
         }
+        (Scope::Topic(_), "latest") => List::Latest(parameters.parse("from").ok()?),
         (Scope::Topic(_), "delayed") => List::Delayed(parameters.parse("from").ok()?),
         (Scope::Consumer(..), "retries") => List::Retries(parameters.parse("from").ok()?),
         (Scope::Consumer(..), "dead-letters") => {
@@ -287,14 +314,14 @@ fn parse_list(scope: &Scope, name: &str, parameters: &mut Parameters) -> Option<
         _ => return None,
     };
 
-    let is_too_far =
-        matches!(list, List::Delayed(Some(n)) | List::Retries(Some(n)) if n > MAX_OFFSET);
+    let is_too_far = matches!(list, List::Latest(Some(n)) | List::Delayed(Some(n)) | List::Retries(Some(n)) if n > MAX_OFFSET);
     (!is_too_far).then_some(list)
 }
 
 fn parse_item(list: List, id: String) -> Option<Item> {
     Some(match list {
         List::Messages(partition, _) => Item::Message(partition?, id.parse().ok()?),
+        List::Latest(_) => Item::Latest(hex::decode(id).ok().filter(|key| !key.is_empty())?),
         List::Delayed(_) => Item::Delayed(id),
         List::DeadLetters(..) => Item::DeadLetter(id.parse().ok()?),
         List::Retries(_) => Item::Retry(id),

@@ -21,6 +21,7 @@ const MAX_TEXT_CHARS: usize = 500;
 /// One item, as text of bounded length.
 pub(super) struct Row {
     pub(super) item: Item,
+    pub(super) id: String,
     pub(super) time: String,
     pub(super) message_type: String,
     pub(super) key: String,
@@ -36,6 +37,7 @@ impl Row {
         let time = entry.id().checked_timestamp();
         Self {
             item: Item::Message(entry.partition(), entry.id()),
+            id: entry.id().to_string(),
             time: time.map_or_default(format_time),
             message_type: text(entry.message_type()),
             key: text(entry.key()),
@@ -51,6 +53,15 @@ impl Row {
         }
     }
 
+    /// Links to the key, because the message may have been trimmed from its stream.
+    pub(super) fn latest(entry: &StoredEntry) -> Self {
+        let row = Self::message(entry);
+        Self {
+            item: Item::latest(entry.key().as_bytes()).unwrap_or(row.item),
+            ..row
+        }
+    }
+
     pub(super) fn scheduled(entry: &ScheduledEntry, scope: &Scope) -> Self {
         let partition = entry.message.partition();
         Self {
@@ -58,6 +69,7 @@ impl Row {
                 Scope::Consumer(..) => Item::Retry(entry.id.clone()),
                 _ => Item::Delayed(entry.id.clone()),
             },
+            id: escape(&entry.id),
             time: format!("due {}", format_time(entry.due)),
             note: match entry.attempts {
                 0 => format!("partition {partition}"),
@@ -85,6 +97,7 @@ impl Row {
         let time = letter.id.checked_timestamp();
         Self {
             item: Item::DeadLetter(letter.id),
+            id: letter.id.to_string(),
             time: time.map_or_default(format_time),
             message_type: text(letter.message_type().unwrap_or_default()),
             key: text(letter.key().unwrap_or_default()),
