@@ -6,14 +6,16 @@ use std::{
     ops::Range,
     slice,
     sync::{Arc, Weak},
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
+    load::Load,
     message::{TestMessage, encode_reply},
     publisher::MemoryPublisher,
+    report::{DeliveryReport, Disposition},
     transactions::{MemoryTransactions, text_of},
 };
 use crate::{
@@ -67,6 +69,8 @@ struct SharedState {
 struct Lanes {
     resources: Arc<LaneResources>,
     by_id: BTreeMap<LaneId, OfflineLane>,
+    /// Set for a live reader.
+    load: Option<Load>,
 }
 
 /// The parts of a consumer that take no more messages during one call of the test.
@@ -76,44 +80,6 @@ struct Halts {
     keys: BTreeSet<(LaneId, Vec<u8>)>,
     workers: u32,
     is_consumer_halted: bool,
-}
-
-/// The result of delivering one message to a [`TestConsumer`].
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[must_use = "the handler may have failed or panicked"]
-#[non_exhaustive]
-pub struct DeliveryReport {
-    /// The final state of the message.
-    pub disposition: Disposition,
-    /// The error of each failed attempt, with its causes.
-    pub errors: Vec<String>,
-    /// The delay before each retry, including jitter.
-    pub retry_delays: Vec<Duration>,
-}
-
-/// The final state of a message in a [`TestConsumer`].
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
-#[non_exhaustive]
-pub enum Disposition {
-    /// The handler succeeded, possibly after retries.
-    Processed,
-    /// The message type does not match the filter.
-    Filtered,
-    /// The message is a request whose timeout passed before a call of the handler.
-    Expired,
-    /// The message failed and was skipped.
-    Skipped,
-    /// The message failed and was dead-lettered.
-    DeadLettered,
-    /// The message was still blocked or deferred after 10 calls. A real consumer would keep retrying.
-    Blocked,
-    /// The message failed and stopped its partition.
-    PartitionStopped,
-    /// The message failed and stopped the consumer (`on_error = "fail"`).
-    ConsumerFailed,
-    /// The message is unprocessed, because another message blocked or stopped the delivery.
-    #[default]
-    Pending,
 }
 
 impl TestConsumer {
@@ -165,8 +131,9 @@ impl TestConsumer {
 
     /// Like [`new`](Self::new), for a [live reader](crate::Streams::reader).
     ///
-    /// For [`StartFrom::LatestPerKey`](crate::config::StartFrom::LatestPerKey), deliver
-    /// [`MemoryPublisher::latest_messages`] first.
+    /// Unless it starts from now, its first delivery is its [load](Self::is_loaded). For
+    /// [`StartFrom::LatestPerKey`](crate::config::StartFrom::LatestPerKey), deliver [`MemoryPublisher::latest_messages`]
+    /// first. [`reader_of`](Self::reader_of) selects the messages itself, and also checks the topic's settings.
     ///
     /// # Errors
     ///
@@ -178,6 +145,27 @@ impl TestConsumer {
         Self::build(SharedState::new(&Settings::default()), |context| {
             configure(ConsumerBuilder::for_live_reader(context, topic.into()))
         })
+    }
+
+    /// Like [`reader`](Self::reader), but starts on the topic of a [`MemoryPublisher`], with the messages that it has now.
+    ///
+    /// [`wait_until_loaded`](Self::wait_until_loaded) delivers those messages, and
+    /// [`deliver_published`](Self::deliver_published) also the later ones.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`ConsumerBuilder::start`], for example with `StartFrom::LatestPerKey` on a topic without `keep_latest`.
+    pub fn reader_of(
+        topic: &MemoryPublisher,
+        configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+    ) -> Result<Self> {
+        let (name, settings) = topic.topic_settings();
+        let reader = Self::build(SharedState::new(&settings), |context| {
+            configure(ConsumerBuilder::for_live_reader(context, name))
+        })?;
+        let load = Load::of_topic(&reader.resources.env, topic)?;
+        reader.lanes.lock().load = Some(load);
+        Ok(reader)
     }
 
     fn build(
@@ -192,6 +180,7 @@ impl TestConsumer {
         let lanes = Arc::new(Mutex::new(Lanes {
             resources: Arc::clone(&resources),
             by_id: BTreeMap::new(),
+            load: resources.env.is_live().then(|| Load::new(&resources.env)),
         }));
         shared.lock().consumers.push(Arc::downgrade(&lanes));
 
@@ -359,9 +348,88 @@ impl TestConsumer {
     /// its key, or in a work queue one worker.
     #[must_use = "the handler may have failed or panicked"]
     pub fn deliver_all(&mut self, messages: &[TestMessage]) -> Vec<DeliveryReport> {
+        self.run(messages)
+    }
+
+    fn run(&self, messages: &[TestMessage]) -> Vec<DeliveryReport> {
         let transactions = &mut self.shared.lock().transactions;
         let mut lanes = self.lanes.lock();
         lanes.deliver(messages, transactions, &mut Halts::default())
+    }
+
+    /// Delivers the messages of the topic that this reader has not processed or skipped yet, beginning with its load.
+    ///
+    /// A message that was [trimmed](MemoryPublisher::take_messages) before this call is missed, unless it is the latest of
+    /// its key and the reader has started from `LatestPerKey`.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless the reader was created with [`reader_of`](Self::reader_of).
+    #[must_use = "the handler may have failed or panicked"]
+    pub fn deliver_published(&mut self) -> Vec<DeliveryReport> {
+        let messages = self.lanes.lock().load.as_mut().and_then(Load::published);
+        self.run(
+            &messages.expect("the consumer has no topic; create it with TestConsumer::reader_of"),
+        )
+    }
+
+    /// Returns whether a live reader is loaded, like [`Consumer::is_loaded`](crate::Consumer::is_loaded). Delivers nothing.
+    ///
+    /// # Errors
+    ///
+    /// Fails like that method. With `StartFrom::LatestPerKey`, the error is [`ErrorKind::Incomplete`] from the time when
+    /// the latest message of a key is skipped after a failure, until a later message of that key is processed.
+    pub fn is_loaded(&self) -> Result<bool> {
+        let refusal = || {
+            let reason = "only a live reader has a load; use `TestConsumer::reader_of`";
+            Error::new(ErrorKind::Argument, "load", reason)
+        };
+        self.lanes.lock().load.as_ref().ok_or_else(refusal)?.check()
+    }
+
+    /// Returns how current a reader from `StartFrom::LatestPerKey` is, like `Consumer::current_as_of`.
+    ///
+    /// That is now, on the real clock, unless its topic has messages to [deliver](Self::deliver_published). The time then
+    /// stays where it was. The first call returns `None`, and so does each call while the reader is not loaded.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Argument`] for any other consumer.
+    pub fn current_as_of(&self) -> Result<Option<Instant>> {
+        let mut lanes = self.lanes.lock();
+        let load = lanes.load.as_mut().filter(|load| load.is_latest());
+        load.map(Load::current_as_of).ok_or_else(|| {
+            let reason = "only a live reader with StartFrom::LatestPerKey has this time";
+            Error::new(ErrorKind::Argument, "load", reason)
+        })
+    }
+
+    /// Delivers the unprocessed messages of a live reader's load, like
+    /// [`Consumer::wait_until_loaded`](crate::Consumer::wait_until_loaded). Does not wait for `timeout`.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`is_loaded`](Self::is_loaded). Returns [`ErrorKind::Timeout`] if a message is still
+    /// [blocked](Disposition::Blocked), or if a [`reader`](Self::reader) has had no delivery yet.
+    pub fn wait_until_loaded(&self, timeout: Duration) -> Result<()> {
+        if !self.is_loaded()? {
+            let backlog = self
+                .lanes
+                .lock()
+                .load
+                .as_mut()
+                .map_or_default(Load::backlog);
+            if !backlog.is_empty() {
+                self.run(&backlog);
+            }
+        }
+
+        self.is_loaded()?.ok_or_else(|| {
+            let reason = format!(
+                "the reader would still be loading after {timeout:?}, because a message is blocked or none was delivered"
+            );
+            Error::new(ErrorKind::Timeout, "load", reason)
+        })
     }
 }
 
@@ -449,6 +517,9 @@ impl Lanes {
             halts.is_consumer_halted = has_failed || workers == Some(halts.workers);
         }
 
+        if let Some(load) = &mut self.load {
+            load.record(messages, &reports);
+        }
         reports
     }
 }

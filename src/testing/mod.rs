@@ -22,10 +22,12 @@
 
 mod consumer;
 mod listener;
+mod load;
 mod message;
 mod publisher;
 mod relay;
 mod replies;
+mod report;
 mod requester;
 mod resp;
 mod server;
@@ -41,10 +43,11 @@ mod transactions;
 use std::time::Duration;
 
 pub use self::{
-    consumer::{DeliveryReport, Disposition, TestConsumer},
+    consumer::TestConsumer,
     message::{TestBatch, TestMessage},
     publisher::MemoryPublisher,
     relay::Relay,
+    report::{DeliveryReport, Disposition},
     requester::MemoryRequester,
     server::{Aof, PrivateServer, ServerBuilder},
 };

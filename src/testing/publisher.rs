@@ -1,7 +1,7 @@
 //! A publisher that stores messages in memory.
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::{BTreeMap, HashMap, VecDeque},
     mem,
     sync::Arc,
     time::{Duration, SystemTime},
@@ -50,7 +50,9 @@ struct MemoryTopic {
     max_message_bytes: usize,
     round_robin: RoundRobin,
     stored: Vec<TestMessage>,
-    /// By key, if the topic has `keep_latest`.
+    /// By partition, the last ID that `take_messages` has removed.
+    trimmed: BTreeMap<u32, StreamId>,
+    /// By key, if the topic has `keep_latest`. Includes deletions.
     latest: HashMap<Vec<u8>, TestMessage>,
     queued: Vec<TestMessage>,
     /// In the order in which Redis would publish them.
@@ -152,14 +154,52 @@ impl MemoryPublisher {
         );
 
         let mut messages: Vec<_> = topic.latest.values().cloned().collect();
+        messages.retain(|m| !m.message().is_deletion());
         messages.sort_by_key(|m| m.message().id());
         messages
     }
 
     /// Removes and returns the stored messages. IDs continue, dedupe IDs stay in effect, and the
-    /// [latest messages](Self::latest_messages) remain.
+    /// [latest messages](Self::latest_messages) remain. For a [reader of this topic](super::TestConsumer::reader_of), the
+    /// messages are then trimmed.
     pub fn take_messages(&self) -> Vec<TestMessage> {
-        mem::take(&mut self.0.lock().stored)
+        let mut topic = self.0.lock();
+        let taken = mem::take(&mut topic.stored);
+        let messages = taken.iter().map(TestMessage::message);
+        topic
+            .trimmed
+            .extend(messages.map(|m| (m.partition(), m.id())));
+        taken
+    }
+
+    /// Returns the topic's name, and settings that have the topic.
+    pub(super) fn topic_settings(&self) -> (String, Settings) {
+        let topic = self.0.lock();
+        let settings = Settings::default().with_topic(&topic.name, topic.settings.clone());
+        (topic.name.clone(), settings)
+    }
+
+    pub(super) fn trimmed_ends(&self) -> BTreeMap<u32, StreamId> {
+        self.0.lock().trimmed.clone()
+    }
+
+    /// Returns the stored messages after `position` in order, and the position after them. `with_latest` adds the latest
+    /// messages that were trimmed.
+    pub(super) fn read_after(
+        &self,
+        position: StreamId,
+        with_latest: bool,
+    ) -> (Vec<TestMessage>, StreamId) {
+        let topic = self.0.lock();
+        let latest = topic.latest.values().filter(|_| with_latest);
+        let all = topic
+            .stored
+            .iter()
+            .chain(latest)
+            .map(|m| (m.message().id(), m));
+        let new: BTreeMap<_, _> = all.filter(|(id, _)| *id > position).collect();
+        let end = new.last_key_value().map_or(position, |(id, _)| *id);
+        (new.into_values().cloned().collect(), end)
     }
 
     /// Returns the messages that were enqueued but not flushed. Their IDs change when they are stored.
@@ -398,11 +438,7 @@ impl MemoryTopic {
     fn append(&mut self, message: TestMessage) {
         if self.settings.keep_latest {
             let key = message.message().key().as_bytes().to_vec();
-            if message.message().is_deletion() {
-                self.latest.remove(&key);
-            } else {
-                self.latest.insert(key, message.clone());
-            }
+            self.latest.insert(key, message.clone());
         }
         self.stored.push(message);
     }

@@ -155,3 +155,62 @@ fn outputs_of_a_test_transaction_need_a_key_with_keep_latest() {
         assert_eq!(keyed.disposition, Disposition::Processed);
     }
 }
+
+#[test]
+fn first_delivery_is_the_load_of_a_reader_without_a_topic() {
+    let start = |from| {
+        let handle = |m: &Message<'_>| m.json::<u32>().map(drop).map_err(Into::into);
+        TestConsumer::reader("t", |r| r.start_from(from).handler(handle)).unwrap()
+    };
+    let state = |reader: &TestConsumer| reader.is_loaded().map_err(|e| e.kind());
+    let (waiting, incomplete) = (Ok(false), Err(ErrorKind::Incomplete));
+
+    // The states at the start, and after each message.
+    for (from, expected) in [
+        (StartFrom::Now, [Ok(true); 4]),
+        (
+            StartFrom::Beginning,
+            [waiting, incomplete, incomplete, incomplete],
+        ),
+        (
+            StartFrom::LatestPerKey,
+            [waiting, incomplete, Ok(true), incomplete],
+        ),
+    ] {
+        let mut reader = start(from);
+        assert_eq!(
+            reader.wait_until_loaded(HOUR).is_ok(),
+            from == StartFrom::Now
+        );
+        let mut states = vec![state(&reader)];
+        for body in ["bad", "1", "bad"] {
+            let _ = reader.deliver(&TestMessage::new("k", "T", body));
+            states.push(state(&reader));
+        }
+        assert_eq!(states, expected, "{from}");
+    }
+
+    let consumer = TestConsumer::new("t", |c| c.handler(|_| Ok(()))).unwrap();
+    assert_eq!(state(&consumer), Err(ErrorKind::Argument));
+}
+
+#[test]
+fn reader_of_a_topic_receives_the_changed_keys_after_a_trim() {
+    let topic = MemoryPublisher::with_settings(&latest_settings(2), "t").unwrap();
+    topic.send(&set("a", "1")).unwrap();
+    let calls = Calls::default();
+    let mut reader = TestConsumer::reader_of(&topic, |r| record_calls(r, &calls)).unwrap();
+    assert!(!reader.is_loaded().unwrap());
+
+    for record in [set("b", "1"), set("b", "2"), Record::deletion("a")] {
+        topic.send(&record).unwrap();
+    }
+    topic.take_messages();
+    assert_eq!(reader.deliver_published().len(), 3);
+    assert!(reader.is_loaded().unwrap() && reader.deliver_published().is_empty());
+    let expected = [("a", Some("1")), ("b", Some("2")), ("a", None)];
+    assert_eq!(
+        calls.all(),
+        expected.map(|(k, v)| (k.into(), v.map(String::from)))
+    );
+}
