@@ -26,6 +26,7 @@ mod idle;
 mod jobs;
 mod lifecycle;
 mod limits;
+mod loads;
 mod outages;
 mod policies;
 mod progress;
@@ -600,6 +601,28 @@ mod short_run {
         members_of_earlier_runs_are_removed: pool, leased_queue;
         stop_deletes_expired_messages_that_all_have_processed: ordered, transactional, polling, pool, leased_queue;
         stop_deletes_acknowledged_jobs: pool, leased_queue;
+    }
+}
+
+/// The rows about loads and `keep_latest`. Only a live reader has a load.
+mod load {
+    use super::{in_modes, loads};
+
+    macro_rules! rows {
+        ($($row:ident;)+) => {$(
+            in_modes!($row, loads::$row, live, double);
+        )+};
+    }
+
+    rows! {
+        load_has_the_messages_of_its_start_unless_they_were_trimmed;
+        later_messages_follow_the_latest_ones_once;
+        load_does_not_end_with_an_unprocessed_message;
+        only_a_failure_in_the_load_makes_a_history_incomplete;
+        table_is_incomplete_while_the_latest_message_of_a_key_has_failed;
+        table_is_not_loaded_while_a_message_holds_its_partition;
+        table_is_current_only_up_to_an_unprocessed_message;
+        misuse_of_keep_latest_is_refused;
     }
 }
 
