@@ -2,15 +2,15 @@
 //! faults. `lookup` tests the read of one key, `admin` also the admin calls, and `retention` the trimming.
 
 mod admin;
-mod growth;
 mod failed_values;
 mod freshness;
 mod gaps;
+mod growth;
 mod interrupted;
 mod ledger;
+mod listing;
 mod lookup;
 mod moved_keys;
-mod listing;
 mod publishing;
 mod reading;
 mod retention;
