@@ -58,7 +58,8 @@ if is_duplicate then return {'already'} end
 redis.call('SET', marker, '', 'PX', ARGV[8])
 local reply = {'forwarded'}
 for k = 1, messages do
-  local id = add_entry(partitions[KEYS[first_stream + k - 1]], ARGV[#ARGV - messages + k], true)
+  local entry = ARGV[#ARGV - messages + k]
+  local id = add_entry(partitions[KEYS[first_stream + k - 1]], entry, true, cmsgpack.unpack(entry))
   if type(id) == 'table' then
     for j = 2, #reply do redis.call('XDEL', KEYS[first_stream + j - 2], reply[j]) end
     redis.call('DEL', marker)

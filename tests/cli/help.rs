@@ -62,7 +62,7 @@ fn help_fits_into_80_columns_and_each_command_has_an_example() {
 
 #[test]
 fn table_lists_every_command_that_writes_with_its_guards() {
-    const READ_ONLY: &str = "completions, consumers list, dead-letters list, dead-letters show, delayed list, \
+    const READ_ONLY: &str = "append-script, completions, consumers list, dead-letters list, dead-letters show, delayed list, \
         delayed show, doctor, latest, pending, retries list, retries show, state export, state get, state list, status, tail, \
         topics describe, topics list, ui";
     const GUARDS: &str = "--allow-missing-payload --create --dead-letters --discard --force --keep-deadline \
