@@ -233,7 +233,11 @@ fn message_above_the_size_limit_is_named() {
         result.is_err_and(|e| e.to_string().contains(&id))
     });
 
+    // An entry that is deleted before the index has it would be a loss.
+    set(&streams, &[("a", "2"), ("b", "2")]);
+    wait_until("the index", || {
+        command_int(&server, &["HEXISTS", &index_key(0), "b"]) == 1
+    });
     run_command(&server, &["XDEL", &stream, &id]);
-    set(&streams, &[("a", "2")]);
-    mirror.wait_for(&values([("a", "2")]));
+    mirror.wait_for(&values([("a", "2"), ("b", "2")]));
 }
