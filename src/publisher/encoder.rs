@@ -36,7 +36,7 @@ use crate::{
 
 scripts! {
     APPEND = "append", [
-        map, permission, work, "../topic/latest/prelude/head", "../topic/latest/prelude/index",
+        "prelude/one_entry", map, permission, work, "../topic/latest/prelude/head", "../topic/latest/prelude/index",
         "../topic/prelude/append", "prelude/payload", "prelude/entries"
     ];
     CHECK_EXTERNAL = "check_external", "allow-oom", [permission, "prelude/payload"];
@@ -239,6 +239,7 @@ impl Encoder {
         let indexed = (0..streams.len() as u32).filter(|_| kind == AppendKind::Latest);
         let tails = context.topic.tails.for_streams(&streams, &context.target);
 
+        let count = i64::from(streams.len() as u32);
         let slots = streams.iter().map(|key| slot_of(key));
         let slots = slots.chain([context.target.slot()]);
         let watch = context.durability.watch(slots, context.write_kinds());
@@ -251,8 +252,8 @@ impl Encoder {
         Self {
             unchecked: context.write_kinds().filter(is_unchecked).collect(),
             _watch: watch,
-            append_args: append_args(&limits, streams.len() as i64),
-            append_args_in_exec: append_args(&limits, -(streams.len() as i64)),
+            append_args: append_args(&limits, count),
+            append_args_in_exec: append_args(&limits, -count),
             is_spread: streams.iter().any(|key| context.target.is_cross_slot(key)),
             kind,
             indexes: indexed.map(|p| topic.latest_index(p)).collect(),

@@ -42,7 +42,7 @@ pub(crate) fn check_routing(topic: &TopicSettings) -> Result<()> {
 fn unknown_partitioner(name: &str) -> Error {
     let reason = format!(
         "the topic's partitioner {name:?} is not built in, so a message with a key needs an \
-         explicit partition (--partition) or TopicSettings::partitioner"
+         explicit partition (--partition) or TopicSettings::partitioner; with keep_latest, only the latter works"
     );
     Error::new(ErrorKind::Config, "publish", reason)
 }

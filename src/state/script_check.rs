@@ -50,7 +50,7 @@ impl<'a> ScriptCheck<'a> {
         match *self {
             Self::Delays(update) => update.encode_check(out),
             Self::Append(encoder, partition, count) => {
-                encoder.encode_script_check(out, partition, count)
+                encoder.encode_script_check(out, partition, count);
             }
         }
     }

@@ -22,7 +22,7 @@ scripts! {
 }
 
 /// The keys of one script, which takes under a millisecond.
-const MAX_KEYS: usize = 200;
+const MAX_KEYS: usize = 128;
 
 #[derive(Debug)]
 pub(super) struct Deletion {

@@ -70,6 +70,8 @@ const START_TIME: Duration = Duration::from_secs(15);
 /// The most values in one page of an index, and their size. The server reads either in under 0.5 ms.
 const MAX_PAGE_VALUES: usize = 500;
 const PAGE_BYTES: usize = 128 * 1024;
+/// Smaller parts of a page would spend too much time on their round trips.
+const MAX_SHARES: usize = 4;
 
 /// The number of values to request in a page of an index. It follows the size of the last page.
 #[derive(Clone, Copy, Debug)]
@@ -84,6 +86,11 @@ impl Default for PageSize {
 impl PageSize {
     pub(crate) fn get(self) -> usize {
         self.0
+    }
+
+    /// Returns the number for one of several `scans` that run at once. Other clients wait for a page of each.
+    pub(crate) fn share(self, scans: usize) -> usize {
+        self.0.min(MAX_PAGE_VALUES / scans.clamp(1, MAX_SHARES))
     }
 
     /// Records the size of a page for which `count` values were requested.

@@ -234,6 +234,10 @@ impl KnownKeys {
         table.counted_at = table.counted_at.max(last_batch);
     }
 
+    pub(super) fn lane_count(&self) -> usize {
+        self.table.lock().lanes.len()
+    }
+
     /// Returns whether a lane has begun a load of this partition.
     pub(super) fn has_loaded(&self, partition: u32) -> bool {
         let lanes = &self.table.lock().lanes;

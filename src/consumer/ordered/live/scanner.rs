@@ -23,13 +23,16 @@ pub(super) struct Scanner {
     /// Selects the next page. `None` after the last.
     cursor: Option<Vec<u8>>,
     size: PageSize,
+    /// The number of lanes of the reader.
+    lanes: usize,
     /// Whether the lane's outstanding request, if it still has one, is for the next page.
     is_sent: bool,
 }
 
 impl Scanner {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(lanes: usize) -> Self {
         Self {
+            lanes,
             cursor: Some(b"0".to_vec()),
             size: PageSize::default(),
             is_sent: false,
@@ -60,7 +63,7 @@ impl Scanner {
         let mut size = mem::take(&mut self.size);
         if !self.awaits_page(io) {
             let cursor = self.cursor.as_deref().unwrap_or(b"0");
-            send(io, index, cursor, size, timeout)?;
+            send(io, index, cursor, size.share(self.lanes), timeout)?;
         }
 
         self.is_sent = false;
@@ -69,18 +72,19 @@ impl Scanner {
         c.read_each(Deadline::after(timeout), 1, |_, reply| reply.check())?;
 
         let bytes = c.last_reply().bytes();
-        size.update(size.get(), bytes.len());
+        size.update(size.share(self.lanes), bytes.len());
         let (next, count, at) = parse_head(bytes).ok_or_else(invalid_page)?;
         let next = (next != b"0").then(|| next.to_vec());
         let is_sent = prefetch && next.is_some();
         if let Some(next) = next.as_deref().filter(|_| is_sent) {
-            send(io, index, next, size, timeout)?;
+            send(io, index, next, size.share(self.lanes), timeout)?;
         }
 
         let values = parse_values(io.connection(OPERATION)?.last_reply().bytes(), at, count)?;
         *self = Self {
             cursor: next,
             size,
+            lanes: self.lanes,
             is_sent,
         };
         Ok(values)
@@ -91,10 +95,10 @@ fn send(
     io: &mut LaneIo,
     index: &[u8],
     cursor: &[u8],
-    size: PageSize,
+    count: usize,
     timeout: Duration,
 ) -> Result<()> {
-    let count = size.get().to_string();
+    let count = count.to_string();
     let encode = |out: &mut Vec<u8>| {
         resp::encode_command(out, &[b"HSCAN", index, cursor, b"COUNT", count.as_bytes()]);
         1

@@ -313,7 +313,7 @@ impl Snapshot {
         self.head = Some(head);
         self.reads_until_page = 0;
         self.stage = if head.has_values {
-            Stage::Scanning(Scanner::new())
+            Stage::Scanning(Scanner::new(self.keys.lane_count()))
         } else {
             Stage::Scanned
         };
@@ -347,7 +347,7 @@ impl Snapshot {
         has_read_backlog: bool,
     ) -> Result<bool> {
         if matches!(self.stage, Stage::Waiting) && has_read_backlog {
-            self.stage = Stage::Scanning(Scanner::new());
+            self.stage = Stage::Scanning(Scanner::new(self.keys.lane_count()));
         }
         if self.reads_until_page > 0 && matches!(self.stage, Stage::Scanning(_)) {
             return Ok(false);

@@ -84,6 +84,7 @@ fn every_way_to_publish_follows_a_growth_at_once_and_refuses_a_named_partition()
                 body,
                 partition,
             };
+            publish(message("first", None)).unwrap();
             publish(message("before", None)).unwrap();
             grow_topic(&server, "t", count);
             publish(message(name, None)).unwrap();
