@@ -9,8 +9,7 @@ for i = 1, #ARGV, 2 do
   local value = redis.call('HGET', KEYS[2], ARGV[i])
   if value then
     bytes = bytes + #value
-    local id = cmsgpack.pack(ARGV[i + 1])
-    if string.sub(value, 1, #id) == id then value = '' end
+    if select(3, pcall(cmsgpack.unpack_one, value)) == ARGV[i + 1] then value = '' end
   end
   values[#values + 1] = value
   if bytes >= MAX_BYTES then break end

@@ -21,7 +21,8 @@ pub(super) enum FollowUp {
 
 pub(super) struct CrossCheck {
     state: Mutex<State>,
-    first_loads_ended: Condvar,
+    /// Signals the end of the first loads, and of each scan.
+    ended: Condvar,
 }
 
 /// All numbers count the scans that have had a follow-up.
@@ -44,6 +45,11 @@ impl State {
         self.checked.resize(len, 0);
         &mut self.checked[partition as usize]
     }
+
+    /// Returns whether a lane has yet to end its first load, or a rescan that can restore keys.
+    fn has_loads(&self) -> bool {
+        !self.loading.is_empty() || self.checked.iter().any(|checked| *checked < self.rescan_at)
+    }
 }
 
 impl CrossCheck {
@@ -54,7 +60,7 @@ impl CrossCheck {
                 loading: (0..partitions as u32).collect(),
                 ..State::default()
             }),
-            first_loads_ended: Condvar::default(),
+            ended: Condvar::default(),
         }
     }
 
@@ -82,6 +88,7 @@ impl CrossCheck {
         if follow_up == FollowUp::Rescan {
             state.rescan_at = state.scans;
         }
+        self.ended.notify_all();
     }
 
     /// Does nothing unless this was the first load of a partition that the reader had at its start.
@@ -89,22 +96,22 @@ impl CrossCheck {
         let mut state = self.state.lock();
         if state.loading.remove(&partition) && state.loading.is_empty() {
             state.loaded_at = state.scans;
-            self.first_loads_ended.notify_all();
+            self.ended.notify_all();
         }
     }
 
-    /// Blocks for at most `timeout` while any first load is running.
-    pub(super) fn wait_for_first_loads(&self, timeout: Duration) {
+    /// Blocks for at most `timeout` while any first load or rescan is due.
+    pub(super) fn wait_for_loads(&self, timeout: Duration) {
         let mut state = self.state.lock();
-        if !state.loading.is_empty() {
-            self.first_loads_ended.wait_for(&mut state, timeout);
+        if state.has_loads() {
+            self.ended.wait_for(&mut state, timeout);
         }
     }
 
-    /// Returns whether a lane has followed up the first loads of all others.
-    pub(super) fn covers_first_loads(&self, partition: u32) -> bool {
+    /// Returns whether a lane has followed up the first loads of all others, and no rescan is due.
+    pub(super) fn covers_loads(&self, partition: u32) -> bool {
         let mut state = self.state.lock();
-        state.loading.is_empty() && *state.checked(partition) >= state.loaded_at
+        !state.has_loads() && *state.checked(partition) >= state.loaded_at
     }
 
     /// Returns whether every lane has followed up every scan.

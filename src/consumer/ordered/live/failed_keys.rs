@@ -104,7 +104,7 @@ impl FailedKeys {
             count => format!("{count} keys are"),
         };
         Some(format!(
-            "{keys} outdated; {message}; publish a valid message or a deletion for each such key"
+            "{keys} outdated; {message}; publish a valid message for each such key, or fix the handler"
         ))
     }
 }

@@ -40,8 +40,8 @@ use crate::{
     base::{clock, lock::Mutex, unwind},
     config::StartFrom,
     consumer::lane::{
-        CHECK_INTERVAL, Control, FetchResult, FetchedBatch, Fetcher, Gap, LaneIo, LaneSpec,
-        Oversized,
+        CHECK_INTERVAL, Control, FetchResult, FetchedBatch, Fetcher, Gap, Interruption, LaneExit,
+        LaneIo, LaneSpec, Oversized,
     },
     error::{Error, Result},
     handler::Failure,
@@ -54,7 +54,7 @@ use crate::{
 /// How long a read blocks while workers have the last messages of the backlog. The lane follows them between reads.
 const WORKERS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A lane that has finished its first load waits for the others between its reads, because they cannot end a blocked read.
+/// A lane that has finished a load waits for the others between its reads, because they cannot end a blocked read.
 /// After the maximum, it blocks in its reads again.
 const WAIT_FOR_OTHERS: Duration = Duration::from_millis(10);
 const MAX_WAIT_FOR_OTHERS_MS: u64 = 1000;
@@ -143,7 +143,7 @@ pub(super) struct LiveLane {
     backlog: Option<Backlog>,
     /// Why the last load is incomplete.
     problem: Option<String>,
-    /// Set while that result awaits the [`CrossCheck`] of the first loads: the end of the load, on the coarse clock.
+    /// Set while that result awaits the [`CrossCheck`]: the end of the load, on the coarse clock.
     unchecked_since_ms: Option<u64>,
     /// While a failed message holds the partition: the index in the batch after that message.
     held_until: Option<usize>,
@@ -238,9 +238,7 @@ impl LiveLane {
         committer: &mut Committer,
     ) -> Result<LiveStep> {
         if self.waits_for_others() && self.snapshot.as_ref().is_some_and(Snapshot::is_idle) {
-            self.reader
-                .cross_check
-                .wait_for_first_loads(WAIT_FOR_OTHERS);
+            self.reader.cross_check.wait_for_loads(WAIT_FOR_OTHERS);
         }
 
         if let Some(snapshot) = &mut self.snapshot
@@ -360,8 +358,7 @@ impl LiveLane {
         }
 
         if let Some(snapshot) = &self.snapshot {
-            let is_checked =
-                |_: &mut u64| self.reader.cross_check.covers_first_loads(self.partition);
+            let is_checked = |_: &mut u64| self.reader.cross_check.covers_loads(self.partition);
             if self.unchecked_since_ms.take_if(is_checked).is_some() {
                 self.reader
                     .status
@@ -435,12 +432,15 @@ impl LiveLane {
     }
 
     /// Call when the lane abandons its messages. Unless it exits, it reads them again.
-    pub(super) fn close(&mut self, exits: bool) {
+    pub(super) fn close(&mut self, cause: &Interruption) {
         if let Some(snapshot) = &mut self.snapshot {
             snapshot.end_batch();
         }
         self.freshness.lock().set_handled(None);
-        if exits {
+        if let Interruption::Exit(exit) = cause {
+            if self.snapshot.is_some() && !matches!(exit, LaneExit::Stopped) {
+                self.reader.status.resume(self.partition); // Its keys no longer follow the topic.
+            }
             self.reader.status.stop(self.partition);
             return;
         }
@@ -526,6 +526,8 @@ impl LiveLane {
 
         if let Some(backlog) = &mut self.backlog {
             backlog.forget_end(); // The load must include the newer messages.
+            self.reader.status.resume(self.partition);
+            self.unchecked_since_ms = None;
         }
         self.on_processed(usize::MAX);
         Ok(true)

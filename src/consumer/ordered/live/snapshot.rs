@@ -433,6 +433,7 @@ impl Snapshot {
     /// Checks that the scan has seen the whole index, and finds the keys that it no longer has.
     fn finish_scan(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
         let head = self.read_head(io, control)?;
+        self.is_retry &= self.head == Some(head); // Otherwise the index may have what the stream has lost meanwhile.
         if self
             .head
             .replace(head)

@@ -90,6 +90,11 @@ impl LoadStatus {
         });
     }
 
+    /// Marks a partition as loading until its next result.
+    pub(super) fn resume(&self, partition: u32) {
+        self.update(|state| _ = state.partitions.insert(partition, Partition::default()));
+    }
+
     /// Records the result of a load. `problem` is why the handler has not received every message.
     pub(super) fn finish(&self, partition: u32, problem: Option<String>) {
         let stage = Stage::Finished;
@@ -179,7 +184,7 @@ impl State {
         if let Some((number, _)) = partitions.iter().find(|(_, p)| p.stage == Stage::Stopped) {
             let message = match self.held.get(number) {
                 Some(held) => format!("a partition has stopped; {held}; start a new reader"),
-                None => format!("partition {number} has stopped before it was loaded"),
+                None => format!("partition {number} has stopped before it had every message"),
             };
             return Err(Error::new(ErrorKind::Stopped, OPERATION, message));
         }

@@ -241,3 +241,46 @@ fn message_above_the_size_limit_is_named() {
     run_command(&server, &["XDEL", &stream, &id]);
     mirror.wait_for(&values([("a", "2"), ("b", "2")]));
 }
+
+#[test]
+fn lane_that_stops_after_its_last_message_is_not_loaded() {
+    let server = server();
+    let streams = open_latest(&server.url(), short_topic(1, 100));
+    set(&streams, &[]);
+    let reader = builder(&streams).on_error(OnError::StopPartition);
+    let reader = reader.batch_handler(|batch| {
+        batch.done_all();
+        Err(LedgerDown.into())
+    });
+    let reader = reader.start().unwrap();
+    reader.wait_until_loaded(WAIT_TIMEOUT).unwrap();
+
+    set(&streams, &[("a", "1")]);
+    wait_until_stopped(&reader);
+    assert_eq!(reader.is_loaded().unwrap_err().kind(), ErrorKind::Stopped);
+}
+
+#[test]
+fn reader_that_heals_a_gap_is_loaded_only_after_the_corrected_value() {
+    let server = server();
+    let streams = open_latest(&server.url(), short_topic(1, 1));
+    set(&streams, &[("a", "1")]);
+    let gate = HandlerGate::default();
+    let corrected = gate.clone();
+    let reader = builder(&streams).handler(move |m| match &*body_text(m) {
+        BAD => Err(Failure::new(Action::Block, "no price")),
+        "2" => corrected.enter(m),
+        _ => Ok(()),
+    });
+    let reader = reader.start().unwrap();
+    reader.wait_until_loaded(WAIT_TIMEOUT).unwrap();
+
+    // One script appends both, and trims the first.
+    set(&streams, &[("a", BAD), ("b", "1")]);
+    wait_until("the block", || !reader.is_loaded().unwrap());
+    set(&streams, &[("a", "2")]);
+    gate.wait_for(0);
+    assert!(!reader.is_loaded().unwrap());
+    gate.open();
+    reader.wait_until_loaded(WAIT_TIMEOUT).unwrap();
+}

@@ -79,3 +79,29 @@ fn reader_deletes_the_keys_whose_deletion_another_lane_has_missed() {
         assert_eq!(mirror.calls.len(), 2 * keys.len() - 1, "{miss:?}");
     }
 }
+
+#[test]
+fn reader_is_loaded_after_a_rollback_only_with_the_values_that_it_uncovers() {
+    let server = server();
+    let streams = open_latest(&server.url(), short_topic(1, 1000));
+    let keys = numbers(0..40);
+    let all = |value| Vec::from_iter(keys.iter().map(|key| (&**key, value)));
+    set(&streams, &all("old"));
+    grow_topic(&server, "t", 2);
+    run_command(&server, &["SAVE"]);
+    set(&streams, &all("lost"));
+    let mirror = Mirror::start(&streams);
+    mirror.wait_for(&values(all("lost")));
+
+    server.kill();
+    server.restart().unwrap();
+    wait_until("the lost values to be replaced", || {
+        !mirror
+            .values
+            .lock()
+            .unwrap()
+            .values()
+            .any(|value| value == "lost")
+    });
+    assert_eq!(mirror.loaded(), values(all("old")));
+}
