@@ -58,7 +58,10 @@ impl fmt::Display for LatestChange {
                         "\nWarning: {trimmed} messages were already trimmed, so their keys can be missing"
                     )?;
                 }
-                f.write_str("\nWarning: RedisEvents and earlier releases of streamlane will refuse the topic")
+                f.write_str(
+                    "\nWarning: if the topic has no consumer, its messages beyond max_len are trimmed, even if they were never read\
+                     \nWarning: RedisEvents and releases of streamlane before 0.2.1 will refuse the topic",
+                )
             }
             Self::AcceptMissed(0) => f.write_str("already keeps the latest message of each key"),
             Self::AcceptMissed(missed) => write!(

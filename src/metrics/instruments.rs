@@ -295,7 +295,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     ),
     Metric::new(
         Counter.named("streams.gaps", "gaps"),
-        "Gaps detected: occasions on which messages were removed before they were read.",
+        "Gaps detected: occasions on which messages were removed before they were read, unless a reload of the latest messages has replaced them.",
         Events(|e| e.gaps),
     ),
     Metric::new(

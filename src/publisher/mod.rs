@@ -69,7 +69,7 @@ pub(crate) use self::{
         DurableWait, FIRST_WAIT, WaitStep, encode_disk_wait, encode_first_wait, exchange_write,
         needs_wait, not_durable, parse_disk_wait, replicas_of_node,
     },
-    encoder::{APPEND_ARGS, Encoder, encode_script_entry, protocol_error},
+    encoder::{APPEND, APPEND_ARGS, Encoder, encode_script_entry, protocol_error},
     group_wait::GroupWait,
     marker::{check_marker, check_ttl},
     record::Record,

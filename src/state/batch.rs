@@ -21,7 +21,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{Connection, Target, add_encoded_context, commands, scripts::EvalMode},
     publisher::{
-        DelayChange, DeliveryTime, DurableWait, EncodeBuffers, Encoder, MIN_SERVER_LIMIT,
+        APPEND, DelayChange, DeliveryTime, DurableWait, EncodeBuffers, Encoder, MIN_SERVER_LIMIT,
         PublishContext, QueueUpdate, Record, release_if_large, requires_reconnect,
     },
     services::{Context, ServerWatch, WriteKind},
@@ -98,8 +98,8 @@ struct Effects {
     updates: Vec<QueueUpdate>,
     replies: Vec<PendingReply>,
     reply_bytes: usize,
-    /// Whether a command has the source of the script that appends.
-    has_script: bool,
+    /// The offset in `encoded` of the first call of the script that appends. The commit adds the source there.
+    first_script: Option<usize>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -128,7 +128,7 @@ impl Effects {
         self.encoded.clear();
         release_if_large(&mut self.encoded);
         self.origins.clear();
-        self.has_script = false;
+        self.first_script = None;
         self.keys.clear();
         self.args.clear();
         self.timers.clear();
@@ -476,11 +476,7 @@ impl BatchTransaction {
         let encoder = &self.topics[index];
         let current = &mut self.current;
         let context = encoder.context();
-        let mode = if current.has_script || self.completed.has_script {
-            EvalMode::EvalSha
-        } else {
-            EvalMode::Eval
-        };
+        let start = current.encoded.len();
 
         let mut add = || {
             encoder.require_plain("transactions")?;
@@ -491,13 +487,13 @@ impl BatchTransaction {
                 encoder.admit(partition, deadline)?;
             }
 
-            encoder.append(&mut current.encoded, &entry, partition, mode);
+            encoder.append(&mut current.encoded, &entry, partition, EvalMode::EvalSha);
             Ok(partition)
         };
 
         let partition = add().inspect_err(|e| context.counts.count_failure(e))?;
         let has_script = encoder.appends_with_script(record.body().len());
-        current.has_script |= has_script;
+        current.first_script = current.first_script.or(has_script.then_some(start));
         current.keys.push(hash_of(encoder.stream(partition)));
         current.origins.push(Origin {
             output: Some(Output {
@@ -581,8 +577,9 @@ impl BatchTransaction {
         completed.reads.append(&mut current.reads);
 
         if let Some(message) = succeeded {
+            let first_script = current.first_script.map(|at| completed.encoded.len() + at);
+            completed.first_script = completed.first_script.or(first_script);
             completed.encoded.extend_from_slice(&current.encoded);
-            completed.has_script |= current.has_script;
             completed.keys.extend_from_slice(&current.keys);
             completed.args.extend_from_slice(&current.args);
             let origins = current.origins.iter().map(|o| Origin { message, ..*o });
@@ -731,7 +728,10 @@ impl BatchTransaction {
             for command in before {
                 command.encode(out);
             }
-            out.extend_from_slice(&effects.encoded);
+            match effects.first_script {
+                Some(at) => APPEND.copy_with_source(&effects.encoded, at, out),
+                None => out.extend_from_slice(&effects.encoded),
+            }
             for command in after {
                 command.encode(out);
             }

@@ -82,7 +82,7 @@ fn trimmed_table_is_copied_whole_to_another_partition_count() {
     let mut records: Vec<_> = plain.collect();
     records.extend([
         Record::new("Binary", &b"\xff\0\n"[..]).key(&b"\xfe\r\n"[..]),
-        Record::new("Empty", "").key("\u{1b}[2J"),
+        Record::new("", "").key("\u{1b}[2J"),
         Record::new("Large", vec![1; 900_000]).key("large"),
         Record::new("T", "new").key("7").correlation_id("c"),
         Record::new("T", "").key("8").header("h", &b"\xff"[..]),

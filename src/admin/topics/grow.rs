@@ -39,7 +39,7 @@ impl Admin {
     /// Running publishers and consumers follow within 5 s, whatever their `partitions` setting. Most keys move to
     /// another partition, where their new messages can overtake the unprocessed ones. To keep the order, stop
     /// publishing, let the consumers catch up, grow the topic and wait for those 5 s. Delayed messages wait during the
-    /// change, and follow their key.
+    /// change, and follow their key. The latest messages of a topic with `keep_latest` stay exact without a pause.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {

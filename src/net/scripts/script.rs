@@ -8,7 +8,7 @@ use crate::{
     base::Deadline,
     error::{Error, Result},
     net::Connection,
-    wire::resp::{self, Reply},
+    wire::resp::{self, Cursor, Reply},
 };
 
 /// A Lua script. Redis runs it without interleaving other commands, but does not roll it back on
@@ -130,6 +130,18 @@ impl Script {
         let keys = keys.to_redis_args();
         cmd.arg(script).arg(keys.len()).arg(keys).arg(args);
         cmd
+    }
+
+    /// Copies encoded `commands`, and changes the `EVALSHA` of this script that starts `at` that offset to `EVAL`.
+    pub(crate) fn copy_with_source(&self, commands: &[u8], at: usize, out: &mut Vec<u8>) {
+        let mut call = Cursor::new(commands, at);
+        let _ = call.head();
+        out.extend_from_slice(&commands[..call.at()]);
+        resp::arg(out, b"EVAL");
+        resp::arg(out, self.text.as_bytes());
+
+        let _ = (call.skip(), call.skip()); // The name and the hash.
+        out.extend_from_slice(&commands[call.at()..]);
     }
 
     /// Encodes the start of a script call. The caller must append `keys` keys and `args` arguments.

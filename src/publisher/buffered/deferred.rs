@@ -63,6 +63,14 @@ impl DeferredMessages {
             return self.return_to(batch);
         }
 
+        // So would one whose message is in doubt in its old partition.
+        for message in batch.iter().filter(|message| message.has_key()) {
+            let in_doubt = message.doubt.as_ref().map(|doubt| doubt.stamp.partition);
+            if in_doubt.is_some_and(|p| self.partitions.contains(&p)) {
+                self.partitions.extend(message.next_partition(encoder));
+            }
+        }
+
         let partitions = &self.partitions;
         self.messages.extend(batch.extract_if(.., |message| {
             if message.is_keyless() {

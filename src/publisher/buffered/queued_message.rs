@@ -103,6 +103,12 @@ impl QueuedMessage {
         if let Some(doubt) = &self.doubt {
             return Ok(doubt.stamp.partition);
         }
+        self.next_partition(encoder)
+    }
+
+    /// Returns the partition for another attempt. After a growth, it can differ from the one in doubt.
+    #[inline(always)]
+    pub(super) fn next_partition(&self, encoder: &Encoder) -> Result<u32> {
         match self.route {
             Route::Partition(p) => encoder.check_partition(p),
             Route::Key(hash) => Ok(partition_of_hash(hash, encoder.partitions())),
@@ -119,6 +125,10 @@ impl QueuedMessage {
 
     pub(super) fn is_keyless(&self) -> bool {
         matches!(self.route, Route::RoundRobin) && self.doubt.is_none()
+    }
+
+    pub(super) fn has_key(&self) -> bool {
+        matches!(self.route, Route::Key(_) | Route::Custom)
     }
 
     #[inline]

@@ -9,7 +9,7 @@ if ARGV[1] == 'start' then index.starts_until = now_ms() + ARGV[2] end
 
 local is_valid = count_missed(index, is_current(index))
 local missed = index.missed
-if ARGV[1] == 'accept' then index.missed = 0 end
+if ARGV[1] == 'accept' then index.missed, index.deletions = 0, index.count end
 if ARGV[1] == 'restart' or not is_valid then
   restart_index(index)
 else

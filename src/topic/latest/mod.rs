@@ -212,7 +212,7 @@ pub(crate) fn read_heads_of(
 pub(crate) enum IndexChange {
     /// Begins the time in which `keep_latest` is being turned on.
     Start,
-    /// Sets the number of missed entries to zero.
+    /// Sets the number of missed entries to zero, and makes a search for deletions due.
     AcceptMissed,
     /// Removes all values. The entries that the stream still has are applied again.
     Restart,

@@ -98,7 +98,12 @@ pub(crate) fn from_json(line: &[u8], on_request: OnRequest) -> Result<Record<'st
 
     let get = |name| json::get(&object, name);
     let require = |object, name| json::get(object, name)?.ok_or_else(|| format!("has no {name:?}"));
-    let mut record = Record::new(require(&object, "type")?, require(&object, "body")?)
+    // An export has null for an empty type.
+    let message_type = match get("type")? {
+        None if object.get("type").is_some() => Vec::new(),
+        _ => require(&object, "type")?,
+    };
+    let mut record = Record::new(message_type, require(&object, "body")?)
         .option(get("key")?, Record::key)
         .option(get("correlation_id")?, Record::correlation_id)
         .option(get("traceparent")?, Record::traceparent);

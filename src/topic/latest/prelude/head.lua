@@ -5,6 +5,8 @@ local function read_index(stream, key)
   -- The scripts of releases before 0.6 write only the first seven values.
   local epoch, last, count, missed, starts_until, deletions, cursor, partitions, floor, routes, removals =
     cmsgpack.unpack(head)
+  -- They also keep the deletions that hide a value, without counting them.
+  if not partitions and deletions == 0 then deletions = 1 end
   return {stream = stream, key = key, epoch = epoch, last = last, count = count, missed = missed,
     starts_until = starts_until, deletions = deletions, cursor = cursor, partitions = partitions or 0,
     floor = floor or '', routes = routes or '?', removals = removals or 2 * count}

@@ -7,7 +7,10 @@ end
 
 -- Stores the head, and the last value of each key that `apply_entry` has received.
 local function write_index(index)
-  redis.call('HSET', index.key, '', pack_head(index), unpack(index.values or {}))
+  -- Lua passes at most 8,000 arguments.
+  local values = index.values or {}
+  for i = 2001, #values, 2000 do redis.call('HSET', index.key, unpack(values, i, math.min(#values, i + 1999))) end
+  redis.call('HSET', index.key, '', pack_head(index), unpack(values, 1, math.min(#values, 2000)))
   index.values, index.places = nil, nil
 end
 

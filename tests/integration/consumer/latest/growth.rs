@@ -8,7 +8,7 @@ use std::{
 use streamlane::{publisher::DeliveryTime, testing::PrivateServer};
 
 use super::*;
-use crate::support::proxy::intercepting_proxy;
+use crate::support::{harness::PrivateCluster, proxy::intercepting_proxy};
 
 /// Opens a client that learns of a growth only from a refusal.
 fn open_unaware(url: &str, topic: TopicSettings) -> Streams {
@@ -63,10 +63,10 @@ impl streamlane::publisher::Partitioner for ByLastByte {
     }
 }
 
-/// Rewrites a head as the scripts of release 0.5 do.
+/// Rewrites a head as a search of release 0.5 does.
 fn write_old_head(server: &PrivateServer, partition: u32) {
     let script = "local head = {cmsgpack.unpack(redis.call('HGET', KEYS[1], ''))} \
-                  redis.call('HSET', KEYS[1], '', cmsgpack.pack(unpack(head, 1, 7)))";
+                  head[6] = 0 redis.call('HSET', KEYS[1], '', cmsgpack.pack(unpack(head, 1, 7)))";
     run_command(server, &["EVAL", script, "1", &index_key(partition)]);
 }
 
@@ -252,6 +252,51 @@ fn buffered_message_of_a_moved_key_does_not_overtake_one_that_waits() {
 }
 
 #[test]
+fn buffered_message_of_a_moved_key_does_not_overtake_one_in_doubt() {
+    let cluster = PrivateCluster::start(2, 0).unwrap();
+    for node in cluster.nodes() {
+        run_command(node, &["CONFIG", "SET", "cluster-node-timeout", "60000"]);
+    }
+    let topic = short_topic(4, 100).co_locate_partitions(false);
+    let settings = Settings::default().url(cluster.url()).topic_refresh(HOUR);
+    let streams = Streams::open(settings.publish_timeout(SECOND).with_topic("t", topic)).unwrap();
+    let mut buffered = streams.buffered("t").unwrap();
+    let publisher = streams.publisher("t").unwrap().with_timeout(WAIT_TIMEOUT);
+
+    let owner = |key: &str| cluster.owner(key).unwrap();
+    let node = |key: &str, count| owner(&format!("re:s:t:{}", partition_of(key, count)));
+    let is_home = |key: &str, count| node(key, count).port() == owner("t").port();
+    let keys = numbers(0..100);
+    let find = |was_home| {
+        keys.iter()
+            .find(|k| is_home(k, 4) == was_home && is_home(k, 7))
+            .unwrap()
+    };
+    let (key, other) = (find(false), find(true));
+    let frozen = node(key, 4);
+    buffered.enqueue(&Record::new("T", "0").key(key)).unwrap();
+    buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
+
+    Streams::connect(cluster.url())
+        .unwrap()
+        .admin()
+        .grow("t", 7)
+        .force()
+        .apply()
+        .unwrap();
+    frozen.pause().unwrap();
+    buffered.enqueue(&Record::new("T", "1").key(key)).unwrap();
+    wait_until("a failure", || buffered.flush(SOON).error.is_some());
+    publisher.publish(other, "T", "finds the growth").unwrap();
+    buffered.enqueue(&Record::new("T", "2").key(key)).unwrap();
+    buffered.flush(4 * SECOND).into_result().unwrap_err();
+
+    frozen.resume().unwrap();
+    buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
+    assert_latest(&streams, key, "2", partition_of(key, 7));
+}
+
+#[test]
 fn deleted_keys_leave_nothing_in_their_earlier_partitions() {
     let custom = || short_topic(2, 10).partitioner(ByLastByte);
     for (topic, has_old_heads) in [
@@ -281,6 +326,33 @@ fn deleted_keys_leave_nothing_in_their_earlier_partitions() {
         let mirror = Mirror::start(&streams);
         assert_eq!(mirror.loaded(), values([("0", "v")]));
         assert!(mirror.calls.all().iter().all(|(key, _)| key == "0"));
+    }
+}
+
+#[test]
+fn deletions_that_an_earlier_release_has_kept_are_freed() {
+    for count in [100, 2500] {
+        let server = server();
+        let writer = open_unaware(&server.url(), short_topic(1, 10));
+        let publisher = writer.publisher("t").unwrap();
+        let keys = numbers(0..count);
+        let records: Vec<_> = keys.iter().map(Record::deletion).collect();
+        publisher
+            .send_batch_into(&records, &mut Vec::new())
+            .unwrap();
+        write_old_head(&server, 0);
+
+        let streams = open_latest(&server.url(), short_topic(1, 10));
+        let _publisher = streams.publisher("t").unwrap();
+        if count > 1000 {
+            streams
+                .admin()
+                .alter("t")
+                .keep_latest(true)
+                .apply()
+                .unwrap();
+        }
+        wait_until("the upkeep", || stored_keys(&server, 1) == 0);
     }
 }
 

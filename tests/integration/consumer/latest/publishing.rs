@@ -353,3 +353,40 @@ fn denied_write_of_the_index_stores_nothing() {
     }
     assert_eq!(stream_len(&server, "t", 0), 0);
 }
+
+#[test]
+fn handler_output_does_not_rely_on_a_script_that_an_early_commit_has_cached() {
+    for topic in [short_topic(1, 100), claim_check_settings().partitions(1)] {
+        let server = Arc::new(server());
+        let streams = open_latest(&server.url(), topic);
+        let source = streams.publisher("source").unwrap();
+        let inputs = [(); 5].map(|()| Record::new("T", "").key("k"));
+        source.send_batch_into(&inputs, &mut Vec::new()).unwrap();
+
+        let flushed = Arc::clone(&server);
+        let consumer = streams.consumer("source").name("c");
+        let consumer = consumer.transactional_handler(move |_, tx| {
+            tx.send("t", &Record::new("T", vec![0; 70_000]).key("k"))?;
+            // This read commits the earlier messages, because they have written its key.
+            tx.read(&state::Command::new("GET").key("n"))?;
+            run_command(&flushed, &["SCRIPT", "FLUSH"]);
+            Ok(tx.command(state::Command::new("INCR").key("n"))?)
+        });
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(stream_len(&server, "t", 0), 5);
+    }
+}
+
+#[test]
+fn forward_stores_more_keys_than_a_script_can_pass_to_one_command() {
+    let server = server();
+    let streams = open_latest(&server.url(), short_topic(1, 10));
+    let keys = numbers(0..4100);
+    let records: Vec<_> = keys
+        .iter()
+        .map(|key| Record::new("T", "v").key(key))
+        .collect();
+    let source = ("s", StreamId::new(1, 0));
+    forward_at(&streams.forwarder("t").unwrap(), source, &records).unwrap();
+    assert_eq!(Mirror::start(&streams).loaded().len(), keys.len());
+}
