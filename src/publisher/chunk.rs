@@ -18,7 +18,7 @@ use crate::{
 pub(super) const CHUNK_BYTES: usize = 128 * 1024;
 const CHUNK_MESSAGES: usize = 512;
 /// With `keep_latest`, a message takes two to three times as long, and a chunk must not hold the server for longer.
-const LATEST_CHUNK_MESSAGES: usize = 160;
+const LATEST_CHUNK_MESSAGES: usize = 256;
 
 /// Under a backlog, a chunk of a packed topic can be this many times as large. That spreads the cost of its scripts,
 /// and holds the server about as long as a plain chunk.

@@ -235,7 +235,7 @@ impl Publisher {
     /// that has any room in its backlog accepts all its messages.
     ///
     /// Blocks for one round trip per 128 KiB or 512 messages, each with its own `publish_timeout`. In a packed topic, a
-    /// round trip can carry up to three times as much. With `keep_latest`, it has at most 160 messages.
+    /// round trip can carry up to three times as much. With `keep_latest`, it has at most 256 messages.
     /// The messages of concurrent batches can interleave.
     #[must_use = "individual messages may have failed"]
     pub fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
