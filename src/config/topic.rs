@@ -25,8 +25,8 @@ section! {
         format: Option<EntryFormat> = None, Opt(EntryFormat::CODEC),
             set(format: EntryFormat) Some(format);
         /// Whether the topic also keeps the latest message of each key, even after it is trimmed. Every message then needs a
-        /// key, and is stored inline. `true` is recorded with the topic, also with an existing one, and applies to all
-        /// its publishers. Only `topics alter` turns it off. A packed topic does not support it.
+        /// key, cannot name its partition, and is stored inline. `true` is recorded with the topic, also with an existing one,
+        /// and applies to all its publishers. Only `topics alter` turns it off. A packed topic does not support it.
         keep_latest: bool = false, FLAG;
 
         /// What happens when consumers fall behind. `reject` keeps every unprocessed message, and fails publishes
