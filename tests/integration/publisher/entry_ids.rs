@@ -1,13 +1,10 @@
 //! Server-generated entry IDs, including streams whose last ID is in the future or at the maximum.
 
-use std::{collections::HashMap, time::SystemTime};
+use std::time::SystemTime;
 
 use streamlane::{testing::PrivateServer, *};
 
-use crate::support::{
-    harness::{Stub, StubResponse},
-    *,
-};
+use crate::support::*;
 
 const STREAM: &str = "re:s:{orders}:0";
 
@@ -27,39 +24,20 @@ fn publish_with_each_api(streams: &Streams) -> Vec<(&'static str, Result<StreamI
 #[test]
 fn all_publish_apis_use_server_generated_ids() {
     let server = server();
-    let target = server.socket_path();
-    let mut clients = HashMap::new();
-    let stub = Stub::start(move |args, connection| {
-        let client = clients.entry(connection);
-        let client = client.or_insert_with(|| testing::Client::connect_unix(&target).unwrap());
-        client.send(args).unwrap();
-        StubResponse::Reply(client.receive().unwrap())
-    })
-    .unwrap();
-    let results = publish_with_each_api(&open(&stub.url(), "orders", 1));
+    let monitor = Monitor::of(&server);
+    let results = publish_with_each_api(&open(&server.url(), "orders", 1));
     let apis = results.len();
     for (api, result) in results {
         assert!(result.is_ok(), "{api}: {result:?}");
     }
     assert_eq!(entries(&server, "orders", 0).len(), apis);
 
-    let seen = stub.received();
-    let adds = |s: &&crate::support::harness::ReceivedCommand| {
-        let is_read_only = s
-            .args
-            .iter()
-            .any(|a| a.starts_with(b"#!lua flags=no-writes"));
-        let script = ["EVAL", "EVALSHA"].contains(&&*s.name()) && !is_read_only;
-        s.name() == "XADD" || script && s.args.iter().any(|a| a == STREAM.as_bytes())
-    };
-
-    let mut n = 0;
-    for add in seen.iter().filter(adds) {
-        let body = add.args.iter().position(|a| a == b"b").unwrap();
-        assert_eq!(add.args[body - 1], b"*", "{}", add.text());
-        n += 1;
+    let adds = monitor.commands(&server, &["XADD", STREAM]);
+    assert_eq!(adds.len(), apis);
+    for add in adds {
+        let body = add.iter().position(|arg| arg == "b").unwrap();
+        assert_eq!(add[body - 1], "*", "{add:?}");
     }
-    assert!(n > apis, "{n}");
 }
 
 /// Adds an entry with an explicit ID, like a client with a wrong clock.

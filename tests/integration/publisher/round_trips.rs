@@ -509,7 +509,7 @@ fn timeout_of_a_call_does_not_cancel_the_setup() {
 #[test]
 fn call_moves_its_topic_ahead_and_does_not_repeat_the_setup() {
     const TOPICS: u64 = 40;
-    const SCRIPTS_PER_SETUP: u64 = 7;
+    const SCRIPTS_PER_SETUP: u64 = 6;
 
     let server = server();
     let relay = Relay::to(&server).unwrap();
