@@ -153,11 +153,14 @@ impl Upkeep {
         let args = (ENTRY_WORK.per_round_trip(), searched);
         let progress: Progress = UPDATE_INDEX.invoke(c, keys, args, timeout)?;
 
-        if progress.3 > 0 {
-            page.update(searched, progress.3);
+        let (.., bytes, _) = progress;
+        if bytes > 0 {
+            page.update(searched, bytes);
         }
         self.record(partition, page, &progress);
-        found.extend(progress.4.into_iter().filter_map(|pair| {
+
+        let (.., candidates) = progress;
+        found.extend(candidates.into_iter().filter_map(|pair| {
             let [key, value] = pair.try_into().ok()?;
             let id = LatestEntry::parse(&value)
                 .filter(LatestEntry::is_deletion)?
