@@ -14,7 +14,8 @@
 
 // Publishers: `shared` (over the `multiplexer`) and `buffered`. All topics share
 // the `connections`. Blocking calls that are not multiplexed use a `topic_writer`. It and the buffered
-// sender fill each `chunk`, run it in a `pipeline` on a `topic_connection`, and use `recovery` before they resend.
+// sender are each a `chunk_source`. They fill each `chunk`, run it in a `pipeline` on a `topic_connection`, and use
+// `recovery` before they resend.
 // `recovery` runs a `search`. The callers of a multiplexer run one together, in `shared_search`.
 // `call_slots` limits the concurrent calls of a handle.
 // Input: `record` and `body`, validated by `context` and `marker`. `routing` selects the
@@ -28,6 +29,7 @@ mod body;
 mod buffered;
 mod call_slots;
 mod chunk;
+mod chunk_source;
 mod claim_check;
 mod connections;
 mod context;

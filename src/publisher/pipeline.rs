@@ -44,7 +44,7 @@ const OTHER_NODES_TIMEOUT: Duration = Duration::from_millis(250);
 const MAX_ROUND_TRIP_TO_GROW_MS: u64 = 50;
 
 /// The messages of one attempt. Call [`begin`](Self::begin), [admit](Self::admit) and push messages to `next`, and call
-/// [`run`](Self::run). To fill `next` again during the round trip, call the three steps of `run` instead.
+/// [`run`](Self::run). A [source](super::chunk_source) calls the three steps of `run` itself, to fill `next` again meanwhile.
 #[derive(Debug, Default)]
 pub(super) struct Pipeline {
     /// The chunk that is not sent yet.
@@ -161,24 +161,27 @@ impl Pipeline {
     }
 
     /// Fails unless the partition has room. All messages of a batch for one partition get the same result, which
-    /// keeps them in order.
+    /// keeps them in order. Without a `deadline`, returns `false` instead of blocking.
     #[inline]
     pub(super) fn admit(
         &mut self,
         encoder: &Encoder,
         partition: u32,
-        deadline: Deadline,
+        deadline: Option<Deadline>,
         interrupt: Option<&Interrupt>,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         if let Some(Some(Ok(()))) = self.admissions.get(partition as usize) {
-            return Ok(());
+            return Ok(true);
         }
-        let len = self.admissions.len().max(encoder.partitions() as usize);
-        self.admissions.resize(len, None);
-        let admission = &mut self.admissions[partition as usize];
-        admission
-            .get_or_insert_with(|| encoder.admit_interruptibly(partition, deadline, interrupt))
-            .clone()
+
+        let admission = self.admission(encoder, partition);
+        let result = match deadline {
+            Some(by) => admission
+                .get_or_insert_with(|| encoder.admit_interruptibly(partition, by, interrupt)),
+            None if encoder.is_admitted(partition) => admission.get_or_insert(Ok(())),
+            None => return Ok(false),
+        };
+        result.clone().map(|()| true)
     }
 
     /// Like [`Self::admit`], for a message that needs no room in the partition. Its server must still keep it.
@@ -188,9 +191,7 @@ impl Pipeline {
         partition: u32,
         deadline: Deadline,
     ) -> Result<()> {
-        let len = self.admissions.len().max(encoder.partitions() as usize);
-        self.admissions.resize(len, None);
-        match &mut self.admissions[partition as usize] {
+        match self.admission(encoder, partition) {
             Some(Err(e)) if e.kind() != ErrorKind::TopicFull => Err(e.clone()),
             admission => encoder
                 .check_server(partition, deadline)
@@ -198,23 +199,10 @@ impl Pipeline {
         }
     }
 
-    /// Like [`Self::admit`], but returns `false` instead of waiting or failing.
-    #[inline]
-    pub(super) fn try_admit(&mut self, encoder: &Encoder, partition: u32) -> bool {
-        match self.admissions.get(partition as usize) {
-            Some(Some(admission)) => admission.is_ok(),
-            _ => self.admit_if_known(encoder, partition),
-        }
-    }
-
-    fn admit_if_known(&mut self, encoder: &Encoder, partition: u32) -> bool {
-        if !encoder.is_admitted(partition) {
-            return false;
-        }
+    fn admission(&mut self, encoder: &Encoder, partition: u32) -> &mut Option<Result<()>> {
         let len = self.admissions.len().max(encoder.partitions() as usize);
         self.admissions.resize(len, None);
-        self.admissions[partition as usize] = Some(Ok(()));
-        true
+        &mut self.admissions[partition as usize]
     }
 
     /// Returns whether the partitions that were admitted to this batch still have credit.

@@ -2,7 +2,9 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    mem, slice,
+    mem,
+    ops::ControlFlow::{Break, Continue},
+    slice,
     sync::Arc,
     time::Duration,
 };
@@ -10,6 +12,7 @@ use std::{
 use super::{
     call_slots::CallSlot,
     chunk::CHUNK_BYTES,
+    chunk_source::{Added, ChunkSource},
     context::{EncodeBuffers, PublishContext},
     dedupe::PublishAck,
     encoder::Encoder,
@@ -22,6 +25,7 @@ use crate::{
     base::Deadline,
     error::{Error, ErrorKind, Outcome, Result},
     net::{RedirectState, is_redirect, retry_until},
+    trace::OpenSpan,
 };
 
 /// Publishes to one topic, for one caller at a time.
@@ -157,130 +161,22 @@ impl TopicWriter {
         deadline: Deadline,
         results: &mut Vec<Result<PublishAck>>,
     ) {
-        if self.context().trace.has_spans() {
-            let context = Arc::clone(self.context());
-            let first = results.len();
-            let publish = || {
-                self.publish_all(messages, deadline, results);
-                results[first..].iter().find_map(error_of)
-            };
-            context.with_span(messages, publish, Option::clone);
-        } else {
-            self.publish_all(messages, deadline, results);
+        let context = self
+            .context()
+            .trace
+            .has_spans()
+            .then(|| Arc::clone(self.context()));
+        let mut batch = Batch {
+            writer: self,
+            rest: messages,
+            results,
+        };
+        match context {
+            Some(context) => {
+                drop(context.with_span(messages, || batch.publish(deadline), Option::clone))
+            }
+            None => drop(batch.publish(deadline)),
         }
-    }
-
-    fn publish_all(
-        &mut self,
-        mut rest: &[Record<'_>],
-        mut deadline: Deadline,
-        results: &mut Vec<Result<PublishAck>>,
-    ) {
-        let first = results.len();
-        self.begin_batch();
-        // The encoder of a chunk that was prepared during the last round trip.
-        let mut prepared: Option<Arc<Encoder>> = None;
-        let mut count = None;
-
-        while !rest.is_empty() {
-            let encoder = match self.repeat(deadline, |w| w.connection.ensure_ready(deadline)) {
-                Ok(encoder) => encoder,
-                Err(e) => {
-                    results.extend(rest.iter().map(|_| Err(e.clone())));
-                    break;
-                }
-            };
-
-            // A key that has moved could overtake its message that the caller may retry.
-            let has_grown = count
-                .replace(encoder.partitions())
-                .is_some_and(|n| n != encoder.partitions());
-            if let Some(e) = self.blocked.values().next().filter(|_| has_grown) {
-                results.extend(rest.iter().map(|_| Err(e.clone())));
-                break;
-            }
-
-            if !prepared
-                .take()
-                .is_some_and(|known| Arc::ptr_eq(&known, &encoder))
-            {
-                self.pipeline.begin(&encoder);
-                for record in rest {
-                    if self.pipeline.next.is_full(record.size()) {
-                        break;
-                    }
-                    self.push(&encoder, record, deadline);
-                }
-            }
-
-            let (chunk, later) = rest.split_at(self.pipeline.len());
-            rest = later;
-
-            let mut outage = None;
-            if self.exchange(&encoder, later, deadline) {
-                prepared = (self.pipeline.len() > 0).then_some(encoder);
-            } else {
-                self.recover(chunk, deadline);
-                outage = self.block_failed_partitions(&encoder);
-            }
-
-            results.extend(
-                self.results
-                    .drain(..)
-                    .map(|routed| routed.result.into_result()),
-            );
-            if let Some(e) = outage {
-                results.extend(rest.iter().map(|_| Err(e.clone())));
-                break;
-            }
-            deadline = Deadline::after(deadline.timeout());
-        }
-
-        self.connection.mark_idle();
-        for e in results[first..].iter().filter_map(|r| r.as_ref().err()) {
-            self.context().counts.count_failure(e);
-        }
-    }
-
-    /// Sends the chunk, and prepares the next one from `later` while the server works. Returns whether every message has
-    /// succeeded. If not, the next chunk must be discarded.
-    fn exchange(&mut self, encoder: &Encoder, later: &[Record<'_>], deadline: Deadline) -> bool {
-        let timeouts = timeouts(self.pipeline.next.bytes_without_growth(), deadline);
-        let in_flight = self
-            .pipeline
-            .send(&mut self.connection, encoder, timeouts, true);
-
-        // The time counts towards the timeout of the chunk in flight.
-        if self.blocked.is_empty() && !deadline.is_short() {
-            self.prepare(encoder, later);
-        }
-
-        let received = self
-            .pipeline
-            .receive(in_flight, &mut self.connection, encoder);
-        self.pipeline
-            .finish(received, &mut self.connection, encoder, &mut self.results)
-    }
-
-    /// Fills the next chunk, up to the first message that would fail or need a wait.
-    fn prepare(&mut self, encoder: &Encoder, records: &[Record<'_>]) {
-        let pipeline = &mut self.pipeline;
-        for record in records {
-            if pipeline.next.is_full(record.size()) || record.dedupe_marker().is_some() {
-                break;
-            }
-
-            let Ok(entry) = encoder.context().entry(record, &mut self.encode_buffers) else {
-                break;
-            };
-            match encoder.route(record, || encoder.next_partition()) {
-                Ok(partition) if pipeline.try_admit(encoder, partition) => {
-                    pipeline.next.push(encoder, partition, &entry, None);
-                }
-                _ => break,
-            }
-        }
-        pipeline.next.seal(encoder);
     }
 
     fn begin_batch(&mut self) {
@@ -290,37 +186,36 @@ impl TopicWriter {
         self.without_dedupe.clear();
     }
 
-    /// Adds a message to the chunk.
+    /// See [`ChunkSource::add`].
     #[inline(always)]
-    fn push(&mut self, encoder: &Encoder, record: &Record<'_>, deadline: Deadline) {
-        let partition = match encoder.route(record, || encoder.next_partition()) {
-            Ok(partition) => partition,
-            Err(e) => {
-                self.pipeline.next.push_rejected(0, e);
-                return;
-            }
-        };
-        if record.dedupe_marker().is_some()
-            && let Err(e) = self.check_dedupe(encoder, partition, deadline)
-        {
-            self.pipeline.next.push_rejected(partition, e);
-            return;
+    fn add(&mut self, encoder: &Encoder, record: &Record<'_>, deadline: Option<Deadline>) -> Added {
+        let routed = encoder.route(record, || encoder.next_partition());
+        let partition = routed.map_err(|e| (0, e))?;
+        let reject = |e| (partition, e);
+        if record.dedupe_marker().is_some() {
+            let Some(deadline) = deadline else {
+                return Ok(Break(()));
+            };
+            self.check_dedupe(encoder, partition, deadline)
+                .map_err(reject)?;
         }
 
         let entry = encoder
             .context()
             .entry_with_dedupe(record, &mut self.encode_buffers);
-        let pushed = entry.and_then(|(entry, dedupe)| {
-            if let Some(e) = self.blocked.get(&partition) {
-                return Err(e.clone());
-            }
-            self.pipeline.admit(encoder, partition, deadline, None)?;
-            self.pipeline.next.push(encoder, partition, &entry, dedupe);
-            Ok(())
-        });
-        if let Err(e) = pushed {
-            self.pipeline.next.push_rejected(partition, e);
+        let (entry, dedupe) = entry.map_err(reject)?;
+        if let Some(e) = self.blocked.get(&partition) {
+            return Err(reject(e.clone()));
         }
+        if !self
+            .pipeline
+            .admit(encoder, partition, deadline, None)
+            .map_err(reject)?
+        {
+            return Ok(Break(()));
+        }
+        self.pipeline.next.push(encoder, partition, &entry, dedupe);
+        Ok(Continue(()))
     }
 
     /// Fails if the partition's server would lose dedupe markers. A batch checks each partition at most once.
@@ -420,7 +315,9 @@ impl TopicWriter {
                 .result
                 .limit_sends(record.size(), &mut failed_sends[i]);
             if self.retry_cause(routed).is_some() {
-                self.push(encoder, record, deadline);
+                if let Err((partition, e)) = self.add(encoder, record, Some(deadline)) {
+                    self.pipeline.next.push_rejected(partition, e);
+                }
                 resent.push(i);
             }
         }
@@ -474,6 +371,108 @@ impl TopicWriter {
         }
 
         outage
+    }
+}
+
+/// One call that publishes several messages.
+struct Batch<'a, 'r> {
+    writer: &'a mut TopicWriter,
+    /// The messages that are not in `results` yet.
+    rest: &'a [Record<'r>],
+    results: &'a mut Vec<Result<PublishAck>>,
+}
+
+impl Batch<'_, '_> {
+    /// Appends a result for each message, and returns the first error.
+    fn publish(&mut self, deadline: Deadline) -> Option<Error> {
+        let first = self.results.len();
+        self.writer.begin_batch();
+        if let Err(e) = self.send_all(deadline) {
+            self.results
+                .extend(self.rest.iter().map(|_| Err(e.clone())));
+        }
+
+        self.writer.connection.mark_idle();
+        let errors = self.results[first..]
+            .iter()
+            .filter_map(|r| r.as_ref().err());
+        errors
+            .clone()
+            .for_each(|e| self.writer.context().counts.count_failure(e));
+        errors.clone().next().cloned()
+    }
+
+    /// An error applies to all remaining messages.
+    fn send_all(&mut self, mut deadline: Deadline) -> Result<()> {
+        let mut count = None;
+        while !self.rest.is_empty() {
+            let writer = &mut *self.writer;
+            let encoder = writer.repeat(deadline, |w| w.connection.ensure_ready(deadline))?;
+
+            // A key that has moved could overtake its message that the caller may retry.
+            let has_grown = count
+                .replace(encoder.partitions())
+                .is_some_and(|n| n != encoder.partitions());
+            if let Some(e) = writer.blocked.values().next().filter(|_| has_grown) {
+                return Err(e.clone());
+            }
+
+            writer.pipeline.begin(&encoder);
+            self.fill(&encoder, Some(deadline));
+            let mut outage = None;
+            if !self.send_chunks(&encoder, &mut deadline) {
+                self.writer
+                    .recover(&self.rest[..self.writer.results.len()], deadline);
+                outage = self.writer.block_failed_partitions(&encoder);
+            }
+
+            self.complete_settled();
+            outage.map_or(Ok(()), Err)?;
+            deadline = Deadline::after(deadline.timeout());
+        }
+        Ok(())
+    }
+}
+
+impl ChunkSource for Batch<'_, '_> {
+    const CHUNKS_PER_WAIT: usize = 1;
+
+    fn parts(&mut self) -> (&mut Pipeline, &mut TopicConnection, &mut Vec<RoutedResult>) {
+        let writer = &mut *self.writer;
+        (
+            &mut writer.pipeline,
+            &mut writer.connection,
+            &mut writer.results,
+        )
+    }
+
+    fn size(&mut self, index: usize, _: bool) -> Option<usize> {
+        self.rest.get(index).map(Record::size)
+    }
+
+    #[inline(always)]
+    fn add(&mut self, index: usize, encoder: &Encoder, deadline: Option<Deadline>) -> Added {
+        self.writer.add(encoder, &self.rest[index], deadline)
+    }
+
+    fn has_backlog(&mut self) -> bool {
+        self.writer.blocked.is_empty()
+    }
+
+    fn may_continue(&self, _: &Encoder) -> bool {
+        true // A partition that has any room accepts the whole batch.
+    }
+
+    fn start_chunk(&mut self, _: &Encoder, deadline: Deadline) -> (Timeouts, Option<OpenSpan>) {
+        let bytes = self.writer.pipeline.next.bytes_without_growth();
+        (timeouts(bytes, deadline), None)
+    }
+
+    fn complete_settled(&mut self) {
+        self.rest = &self.rest[self.writer.results.len()..];
+        let results = self.writer.results.drain(..);
+        self.results
+            .extend(results.map(|routed| routed.result.into_result()));
     }
 }
 

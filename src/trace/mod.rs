@@ -50,7 +50,8 @@ pub enum SpanKind {
     /// reply.
     ///
     /// A [`BufferedPublisher`](crate::publisher::BufferedPublisher) creates a span on its sender thread for
-    /// each batch and each retry.
+    /// each batch and each retry. Under a backlog, several batches share a wait for the replicas. Only the span of the last
+    /// includes that wait and its error.
     Publish,
     /// A handler call, with one message or a batch.
     Process,

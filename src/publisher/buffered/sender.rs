@@ -3,7 +3,12 @@
 //!
 //! The [`Pipeline`] and [`resolve`] determine the result of each message. This module decides whether and when to retry.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    ops::ControlFlow::{Break, Continue},
+    sync::Arc,
+    time::Duration,
+};
 
 use super::{
     accounting::{CompletedRange, Completion},
@@ -17,13 +22,14 @@ use crate::{
     metrics::PublishCounter,
     net::STOP,
     publisher::{
-        chunk::CHUNK_BYTES,
+        chunk_source::{Added, ChunkSource},
         encoder::Encoder,
         pipeline::Pipeline,
         recovery::{RoutedResult, SendResult, resolve},
         topic_connection::{Timeouts, TopicConnection},
     },
     services::is_server_refusal,
+    trace::OpenSpan,
 };
 
 /// Limits how long buffered messages wait after the server has recovered.
@@ -38,12 +44,6 @@ const REPLICA_WAIT: Duration = Duration::from_millis(500);
 /// The same for `wait_for_fsync`, which can take up to 2 s with `appendfsync everysec`.
 const FSYNC_WAIT: Duration = Duration::from_secs(2);
 
-/// Under a backlog, this many chunks share one wait. The replicas then apply a chunk while the primary stores the next.
-const MAX_CHUNKS_PER_WAIT: usize = 8;
-
-/// Only a chunk with a large message exceeds this size. Its write can block for long, so earlier messages complete first.
-const LARGE_CHUNK_BYTES: usize = 4 * CHUNK_BYTES;
-
 /// How often an idle sender checks the queue while a cluster node is unreachable.
 /// New messages for the other nodes wait up to this long.
 const OUTAGE_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -56,6 +56,8 @@ pub(super) struct BatchSender {
     deferred: DeferredMessages,
     /// Unless this is set, no message in `batch` or `deferred` is in doubt.
     may_have_doubts: bool,
+    /// Messages that were queued until then need no room. It is fixed for a chunk, so that none overtakes a rejected one.
+    exempt_until_ms: u64,
     pipeline: Pipeline,
     /// The partition and result of each message that was attempted. They are the first of the batch.
     results: Vec<RoutedResult>,
@@ -76,6 +78,7 @@ impl BatchSender {
             batch: Vec::with_capacity(shared.settings.batch_size as usize),
             deferred: DeferredMessages::default(),
             may_have_doubts: false,
+            exempt_until_ms: 0,
             pipeline: Pipeline::default(),
             results: Vec::new(),
             retries: Vec::new(),
@@ -185,8 +188,7 @@ impl BatchSender {
     /// Makes one attempt for the next messages of the batch. Those in doubt come first, because they precede the
     /// others of their partition.
     fn send_chunk(&mut self) {
-        let deadline = Deadline::after(self.timeout());
-        let mut started_ms = deadline.started_ms();
+        let mut deadline = Deadline::after(self.timeout());
         let is_connected = match self.connection.ensure_ready(deadline) {
             Ok(encoder) => {
                 if self.deferred.is_active() {
@@ -200,19 +202,16 @@ impl BatchSender {
                     self.resolve_doubts(&encoder);
                 } else {
                     self.pipeline.begin(&encoder);
-                    self.fill_pipeline(&encoder, deadline);
+                    self.pipeline.begin_batch();
+                    self.exempt_until_ms = self.shared.exempt_until_ms();
+                    self.fill(&encoder, Some(deadline));
                     if self.is_stopped() {
                         return; // A write to the closed socket could leave unsent messages in doubt.
                     }
-
-                    if self.shared.context.trace.has_spans() {
-                        self.with_span(|sender| sender.exchange(&encoder));
-                    } else {
-                        self.exchange_backlog(&encoder, &mut started_ms);
-                    }
+                    self.send_chunks(&encoder, &mut deadline);
                 }
 
-                self.defer_failed_partitions(&encoder, started_ms);
+                self.defer_failed_partitions(&encoder, deadline.started_ms());
                 true
             }
             Err(e) if e.kind() == ErrorKind::Stopped => return,
@@ -284,176 +283,12 @@ impl BatchSender {
         resolve(&mut self.connection, encoder, &mut self.results, &timeouts);
     }
 
-    /// Encodes the commands of one chunk.
-    fn fill_pipeline(&mut self, encoder: &Encoder, deadline: Deadline) {
-        let exempt_until_ms = self.shared.exempt_until_ms();
-        let interrupt = Some(&*self.shared.interrupt);
-        self.pipeline.begin_batch();
-        for message in &self.batch {
-            if self.pipeline.next.is_full(message.len()) {
-                break;
-            }
-
-            let routed = if self.deferred.is_active() {
-                self.deferred.route(message, encoder)
-            } else {
-                message.partition(encoder)
-            };
-            match routed {
-                Ok(partition) => {
-                    let admitted = if message.queued_ms > exempt_until_ms {
-                        self.pipeline.admit(encoder, partition, deadline, interrupt)
-                    } else {
-                        self.pipeline
-                            .admit_beyond_backlog(encoder, partition, deadline)
-                    };
-                    match admitted {
-                        Ok(()) => message.push_to(&mut self.pipeline.next, encoder, partition),
-                        Err(e) => self.pipeline.next.push_rejected(partition, e),
-                    }
-                }
-                Err(e) => self.pipeline.next.push_rejected(0, e),
-            }
-
-            if message.is_external(encoder) {
-                break; // Its script can fail alone, and must not be overtaken.
-            }
-        }
-    }
-
-    /// Sends the chunk, and further ones for as long as there is a backlog and all messages succeed. Leaves the results of
-    /// the last attempt, and sets `started_ms` to its start.
-    fn exchange_backlog(&mut self, encoder: &Encoder, started_ms: &mut u64) {
-        let mut unconfirmed_chunks = 0;
-        loop {
-            unconfirmed_chunks += 1;
-            let shares_wait = unconfirmed_chunks < MAX_CHUNKS_PER_WAIT
-                && self.connection.needs_wait()
-                && self.has_backlog();
-
-            let timeouts = self.start_attempt(encoder);
-            let in_flight =
-                self.pipeline
-                    .send(&mut self.connection, encoder, timeouts, !shares_wait);
-
-            if !self.results.is_empty() {
-                self.complete(true);
-            }
-            // After a failed write, messages stay in the queue, where `reclaim` and `drop_oldest` can remove them.
-            if self.has_backlog() && self.connection.connection().is_ok() {
-                self.prepare_next(encoder);
-            }
-
-            let received = self
-                .pipeline
-                .receive(in_flight, &mut self.connection, encoder);
-            if shares_wait && received.is_stored && self.may_send_next(encoder) {
-                continue;
-            }
-
-            let has_succeeded =
-                self.pipeline
-                    .finish(received, &mut self.connection, encoder, &mut self.results);
-            if !has_succeeded || !self.may_send_next(encoder) {
-                return;
-            }
-            if self.pipeline.next.bytes() > LARGE_CHUNK_BYTES {
-                self.complete(true);
-            }
-            unconfirmed_chunks = 0;
-            *started_ms = clock::coarse_ms();
-        }
-    }
-
-    /// Returns whether there are messages for another chunk.
-    fn has_backlog(&mut self) -> bool {
-        let has_waiting = self.batch.len() > self.results.len() + self.pipeline.len();
-        !self.deferred.is_active() && (has_waiting || self.can_take_batch())
-    }
-
     /// Returns whether a whole batch is queued, and the sender has room for it.
     fn can_take_batch(&mut self) -> bool {
         let size = self.shared.settings.batch_size as usize;
         let held = self.batch.len() - self.results.len();
         let max = max_held(&self.shared.settings, self.connection.needs_wait());
         held + size <= max && self.shared.queue.len() >= size
-    }
-
-    /// Fills the next chunk. Takes a batch from the queue only when the chunk needs it, which bounds the memory.
-    fn prepare_next(&mut self, encoder: &Encoder) {
-        self.pipeline.begin_batch();
-
-        while self.push_waiting(encoder) && self.can_take_batch() {
-            let shared = &self.shared;
-            let max = self.batch.len() + shared.settings.batch_size as usize;
-            shared.accounting.lock().take_into(&mut self.batch, max);
-            shared.completed.notify_all();
-        }
-        self.pipeline.next.seal(encoder);
-    }
-
-    /// Like [`Self::fill_pipeline`], but ends the chunk before a message that would fail or need a wait. Returns whether
-    /// more can follow.
-    fn push_waiting(&mut self, encoder: &Encoder) -> bool {
-        let pipeline = &mut self.pipeline;
-
-        for message in &self.batch[pipeline.len()..] {
-            if pipeline.next.is_full(message.len()) {
-                return false;
-            }
-            match message.partition(encoder) {
-                Ok(partition) if pipeline.try_admit(encoder, partition) => {
-                    message.push_to(&mut pipeline.next, encoder, partition);
-                }
-                _ => return false,
-            }
-            if message.is_external(encoder) {
-                return false;
-            }
-        }
-        !pipeline.next.is_full(0)
-    }
-
-    /// Returns whether a chunk is prepared and still valid. The previous one may have used up a partition's credit.
-    fn may_send_next(&self, encoder: &Encoder) -> bool {
-        self.pipeline.next.len() > 0
-            && self.pipeline.is_still_admitted(encoder)
-            && !self.is_stopped()
-            && !encoder.is_stale()
-            && !self.shared.context.trace.has_spans()
-    }
-
-    fn start_attempt(&mut self, encoder: &Encoder) -> Timeouts {
-        if let Ok(connection) = self.connection.connection_mut() {
-            connection.time_only_silence();
-        }
-        timeouts(&self.shared, encoder, self.timeout())
-    }
-
-    /// Runs `exchange` inside a trace span that records the chunk's results.
-    #[cold]
-    fn with_span(&mut self, exchange: impl FnOnce(&mut Self)) {
-        let shared = Arc::clone(&self.shared);
-        let topic = &shared.context.topic.name;
-        let trace = &shared.context.trace;
-        let chunk = self.batch[..self.pipeline.len()].iter();
-        let entries = chunk.map(|message| message.entry());
-        let message_type = entries.clone().next().unwrap_or_default().message_type;
-        let parents = entries.map(|entry| entry.traceparent.unwrap_or_default());
-        let span = trace.start_send(topic, message_type, &parents);
-        exchange(self);
-
-        let failed = self.results.iter().find_map(|routed| routed.result.error());
-        if let Some(span) = span {
-            span.end(failed.map(|e| e as _));
-        }
-    }
-
-    /// Sends the chunk and reads its replies.
-    fn exchange(&mut self, encoder: &Encoder) {
-        let timeouts = self.start_attempt(encoder);
-        self.pipeline
-            .run(&mut self.connection, encoder, timeouts, &mut self.results);
     }
 
     /// Defers the partitions that accept no messages while others do. The attempt began at `started_ms`.
@@ -592,6 +427,102 @@ impl BatchSender {
 
         let delay = jittered(self.backoff.next_delay());
         self.shared.interrupt.sleep(delay, STOP);
+    }
+}
+
+impl ChunkSource for BatchSender {
+    /// The replicas then apply a chunk while the primary stores the next.
+    const CHUNKS_PER_WAIT: usize = 8;
+
+    fn parts(&mut self) -> (&mut Pipeline, &mut TopicConnection, &mut Vec<RoutedResult>) {
+        (&mut self.pipeline, &mut self.connection, &mut self.results)
+    }
+
+    /// Takes a batch from the queue only when a chunk needs it, which bounds the memory.
+    #[inline]
+    fn size(&mut self, index: usize, is_ahead: bool) -> Option<usize> {
+        if index == self.batch.len()
+            && is_ahead
+            && !self.pipeline.next.is_full(0)
+            && self.can_take_batch()
+        {
+            let max = index + self.shared.settings.batch_size as usize;
+            self.shared
+                .accounting
+                .lock()
+                .take_into(&mut self.batch, max);
+            self.shared.completed.notify_all();
+        }
+        self.batch.get(index).map(|message| message.len())
+    }
+
+    #[inline(always)]
+    fn add(&mut self, index: usize, encoder: &Encoder, deadline: Option<Deadline>) -> Added {
+        let message = &self.batch[index];
+        let routed = if self.deferred.is_active() {
+            self.deferred.route(message, encoder)
+        } else {
+            message.partition(encoder)
+        };
+        let partition = routed.map_err(|e| (0, e))?;
+
+        let pipeline = &mut self.pipeline;
+        let admitted = match deadline.filter(|_| message.queued_ms <= self.exempt_until_ms) {
+            Some(by) => pipeline
+                .admit_beyond_backlog(encoder, partition, by)
+                .map(|()| true),
+            None => pipeline.admit(encoder, partition, deadline, Some(&self.shared.interrupt)),
+        };
+        if !admitted.map_err(|e| (partition, e))? {
+            return Ok(Break(()));
+        }
+
+        message.push_to(&mut pipeline.next, encoder, partition);
+        // The script of an external body can fail alone, and must not be overtaken.
+        Ok(if message.is_external(encoder) {
+            Break(())
+        } else {
+            Continue(())
+        })
+    }
+
+    fn has_backlog(&mut self) -> bool {
+        let has_waiting = self.batch.len() > self.results.len() + self.pipeline.len();
+        !self.deferred.is_active() && (has_waiting || self.can_take_batch())
+    }
+
+    /// The previous chunk may have used up a partition's credit.
+    fn may_continue(&self, encoder: &Encoder) -> bool {
+        self.pipeline.is_still_admitted(encoder) && !self.is_stopped()
+    }
+
+    fn start_chunk(&mut self, encoder: &Encoder, _: Deadline) -> (Timeouts, Option<OpenSpan>) {
+        self.pipeline.begin_batch(); // The next chunk needs its own admissions.
+        if let Ok(connection) = self.connection.connection_mut() {
+            connection.time_only_silence();
+        }
+
+        let context = &self.shared.context;
+        let span = context.trace.has_spans().then(|| {
+            let end = self.results.len() + self.pipeline.len();
+            let chunk = self.batch[end - self.pipeline.next.len()..end].iter();
+            let entries = chunk.map(|message| message.entry());
+            let message_type = entries.clone().next().unwrap_or_default().message_type;
+            let parents = entries.map(|entry| entry.traceparent.unwrap_or_default());
+            context
+                .trace
+                .start_send(&context.topic.name, message_type, &parents)
+        });
+        (
+            timeouts(&self.shared, encoder, self.timeout()),
+            span.flatten(),
+        )
+    }
+
+    fn complete_settled(&mut self) {
+        if !self.results.is_empty() {
+            self.complete(true);
+        }
     }
 }
 

@@ -51,6 +51,21 @@ impl Backlog<'_> {
     }
 }
 
+/// Records the number of messages at the start of each span, and `None` at its end.
+#[derive(Clone, Default)]
+struct SpanCounts(Seen<Option<usize>>);
+
+impl trace::SpanHooks for SpanCounts {
+    fn start(&self, span: &trace::Span<'_>) -> u64 {
+        self.0.push(Some(span.messages));
+        0
+    }
+
+    fn end(&self, _: u64, _: &trace::SpanEnd<'_>) {
+        self.0.push(None);
+    }
+}
+
 fn partition_of(n: u32) -> u32 {
     n % (PARTITIONS - u32::from(n < FIRST_OF_LAST_PARTITION))
 }
@@ -58,6 +73,10 @@ fn partition_of(n: u32) -> u32 {
 /// Asserts that a backlog is stored once, in order and with the IDs of its receipts, although `disturb` runs first.
 /// Returns the number of `WAIT`s for each of [`TOPICS`].
 fn send_backlogs(disturb: impl Fn(&mut Backlog<'_>)) -> [u64; 2] {
+    send_traced_backlogs(None, disturb)
+}
+
+fn send_traced_backlogs(spans: Option<SpanCounts>, disturb: impl Fn(&mut Backlog<'_>)) -> [u64; 2] {
     let pair = Replicated::start();
     let relay = Relay::to(&pair.primary).unwrap();
     let mut settings = Settings::default().url(relay.url());
@@ -69,6 +88,9 @@ fn send_backlogs(disturb: impl Fn(&mut Backlog<'_>)) -> [u64; 2] {
         settings = settings.with_topic(name, topic);
     }
     let (streams, _publisher) = open_in_sync(&pair.primary, settings.publish_timeout(TOO_LONG));
+    if let Some(spans) = spans {
+        streams.trace_spans(spans).unwrap();
+    }
 
     TOPICS.map(|topic| {
         let buffered = streams.buffered(topic).unwrap();
@@ -121,10 +143,24 @@ fn send_backlogs(disturb: impl Fn(&mut Backlog<'_>)) -> [u64; 2] {
 
 #[test]
 fn backlog_needs_fewer_waits_than_chunks() {
-    for (topic, waits) in TOPICS.into_iter().zip(send_backlogs(|_| ())) {
-        let expected = 1..u64::from(CHUNKS);
-        assert!(expected.contains(&waits), "{topic}: {waits} WAITs");
+    let spans = SpanCounts::default();
+    for hooks in [None, Some(spans.clone())] {
+        let is_traced = hooks.is_some();
+        for (topic, waits) in TOPICS.into_iter().zip(send_traced_backlogs(hooks, |_| ())) {
+            let expected = 1..u64::from(CHUNKS);
+            assert!(
+                expected.contains(&waits),
+                "{topic}: {waits} WAITs, traced: {is_traced}"
+            );
+        }
     }
+
+    // Each message is in one span, and no span is inside another.
+    let starts = spans.0.all();
+    let (open, closed): (Vec<_>, Vec<_>) = starts.chunks(2).map(|pair| (pair[0], pair[1])).unzip();
+    assert!(closed.iter().all(Option::is_none));
+    let messages: usize = open.into_iter().map(Option::unwrap).sum();
+    assert_eq!(messages, TOPICS.len() * (1 + CHUNKS * CHUNK) as usize);
 }
 
 #[test]
