@@ -4,8 +4,8 @@ use std::{sync::mpsc, thread, time::Duration};
 
 use serde::Deserialize;
 use streamlane::{
-    Batch, Message, MessageType, Record, Settings, Streams,
-    config::BufferedPublisherSettings,
+    Batch, Message, MessageType, Publisher, Record, Settings, Streams,
+    config::{BufferedPublisherSettings, EntryFormat, TopicSettings, WhenFull},
     consumer::ConsumerBuilder,
     handler::{Schema, typed},
     message::Json,
@@ -52,7 +52,7 @@ pub(crate) struct Path {
     run: fn(&Streams, u64) -> BenchResult<()>,
 }
 
-pub(crate) const PATHS: [Path; 6] = [
+pub(crate) const PATHS: [Path; 7] = [
     Path {
         name: "drain-batches",
         run: batches,
@@ -76,6 +76,10 @@ pub(crate) const PATHS: [Path; 6] = [
     Path {
         name: "publish-buffered",
         run: buffered,
+    },
+    Path {
+        name: "publish-packed",
+        run: packed,
     },
 ];
 
@@ -116,9 +120,14 @@ pub(crate) fn run(name: &str, messages: &str, url: &str) -> BenchResult<()> {
         .ok_or("no such path")?;
     // Only a flush sends a buffered batch, so that its size does not depend on thread scheduling.
     let buffered = BufferedPublisherSettings::default().linger(TIMEOUT);
+    let packed = TopicSettings::default()
+        .partitions(1)
+        .format(EntryFormat::Packed)
+        .when_full(WhenFull::DropOldest);
     let streams = Streams::open(
         Settings::default()
             .url(url)
+            .with_topic("packed", packed)
             .with_buffered_publisher("plain", buffered),
     )?;
     (path.run)(&streams, messages.parse()?)?;
@@ -224,12 +233,30 @@ fn shared(streams: &Streams, n: u64) -> BenchResult<()> {
 }
 
 fn publish_batches(streams: &Streams, n: u64) -> BenchResult<()> {
-    let publisher = streams.publisher("plain")?;
     let messages = vec![Record::new(TYPE, PLAIN).key(KEY); BATCH as usize];
+    send_batches(&streams.publisher("plain")?, &messages, n)
+}
+
+/// The bodies differ in their numbers, so that the compressor has typical work.
+fn packed(streams: &Streams, n: u64) -> BenchResult<()> {
+    let mut rng = fastrand::Rng::with_seed(1);
+    let mut vary = |byte: &u8| {
+        if byte.is_ascii_digit() {
+            rng.u8(b'1'..=b'9')
+        } else {
+            *byte
+        }
+    };
+    let order = |_| Record::new(TYPE, Vec::from_iter(JSON.iter().map(&mut vary))).key(KEY);
+    let messages = Vec::from_iter((0..BATCH).map(order));
+    send_batches(&streams.publisher("packed")?, &messages, n)
+}
+
+fn send_batches(publisher: &Publisher, messages: &[Record<'_>], n: u64) -> BenchResult<()> {
     let mut ids = Vec::with_capacity(messages.len());
     for _ in 0..n / u64::from(BATCH) {
         ids.clear();
-        publisher.send_batch_into(&messages, &mut ids)?;
+        publisher.send_batch_into(messages, &mut ids)?;
     }
     Ok(())
 }

@@ -152,7 +152,7 @@ impl Chunk {
     }
 
     /// Adds a message whose `pairs` fields are already encoded.
-    #[inline]
+    #[inline(always)]
     pub(super) fn push_encoded(
         &mut self,
         encoder: &Encoder,

@@ -432,7 +432,7 @@ impl Encoder {
     }
 
     /// Like [`Self::admit`], but stops waiting when `interrupt` is aborted.
-    #[inline]
+    #[inline(always)]
     pub(super) fn admit_interruptibly(
         &self,
         partition: u32,
@@ -569,7 +569,7 @@ impl Encoder {
     }
 
     /// Encodes the part of an `XADD` that precedes its `pairs` fields.
-    #[inline]
+    #[inline(always)]
     pub(super) fn head(&self, out: &mut Vec<u8>, pairs: usize, partition: u32) {
         resp::command(out, 2 + self.trim_args + 2 * pairs);
         out.extend_from_slice(&self.heads[partition as usize]);

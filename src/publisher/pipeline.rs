@@ -162,7 +162,7 @@ impl Pipeline {
 
     /// Fails unless the partition has room. All messages of a batch for one partition get the same result, which
     /// keeps them in order. Without a `deadline`, returns `false` instead of blocking.
-    #[inline]
+    #[inline(always)]
     pub(super) fn admit(
         &mut self,
         encoder: &Encoder,

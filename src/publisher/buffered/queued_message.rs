@@ -137,7 +137,7 @@ impl QueuedMessage {
     }
 
     /// Adds the command that appends this message to `partition`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn push_to(&self, chunk: &mut Chunk, encoder: &Encoder, partition: u32) {
         if self.is_external(encoder) {
             self.push_external_to(chunk, encoder, partition);

@@ -439,7 +439,7 @@ impl ChunkSource for BatchSender {
     }
 
     /// Takes a batch from the queue only when a chunk needs it, which bounds the memory.
-    #[inline]
+    #[inline(always)]
     fn size(&mut self, index: usize, is_ahead: bool) -> Option<usize> {
         if index == self.batch.len()
             && is_ahead
