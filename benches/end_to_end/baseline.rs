@@ -2,6 +2,7 @@
 //! replies that the benchmarks need and shares no code with the library.
 
 use std::{
+    fmt::NumBuffer,
     io::{self, ErrorKind, Read, Write},
     net::TcpStream,
     os::unix::net::UnixStream,
@@ -320,13 +321,25 @@ fn entry(bytes: &[u8], at: usize) -> Option<Entry> {
 
 /// Encodes a command as RESP.
 pub(crate) fn command(args: &[&[u8]]) -> Vec<u8> {
-    let mut out = format!("*{}\r\n", args.len()).into_bytes();
+    let mut out = Vec::new();
+    push_command(&mut out, args);
+    out
+}
+
+/// Appends a command to `out`.
+pub(crate) fn push_command(out: &mut Vec<u8>, args: &[&[u8]]) {
+    push_header(out, b'*', args.len());
     for arg in args {
-        out.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
+        push_header(out, b'$', arg.len());
         out.extend_from_slice(arg);
         out.extend_from_slice(b"\r\n");
     }
-    out
+}
+
+fn push_header(out: &mut Vec<u8>, kind: u8, n: usize) {
+    out.push(kind);
+    out.extend_from_slice(n.format_into(&mut NumBuffer::new()).as_bytes());
+    out.extend_from_slice(b"\r\n");
 }
 
 /// Encodes a write and a `WAIT` for one replica, which then has every entry that the connection has read.

@@ -23,7 +23,6 @@ use crate::{
 const TOPIC: &str = "bulk";
 const PARTITIONS: u32 = 4;
 const BATCH: usize = 1000;
-const ORDER_BYTES: usize = 1024;
 /// More than fit in one request, so that compression finds no repeated message.
 const ORDERS: usize = 4 * BATCH;
 
@@ -63,7 +62,7 @@ pub(crate) fn workloads() -> Vec<Workload> {
         ("packed", EntryFormat::Packed),
         ("plain", EntryFormat::Plain),
     ] {
-        for (size, messages) in [("100 B", packed::ticks()), ("1 KiB", orders())] {
+        for (size, messages) in [("100 B", packed::ticks()), ("1 KiB", orders(1024))] {
             workloads.push(Workload {
                 label: format!("{name} {size}"),
                 format,
@@ -74,8 +73,8 @@ pub(crate) fn workloads() -> Vec<Workload> {
     workloads
 }
 
-/// Returns orders with repeated field names, words from a small vocabulary, and random IDs and numbers.
-fn orders() -> Vec<Tick> {
+/// Returns orders of this size, with repeated field names, words from a small vocabulary, and random IDs and numbers.
+pub(crate) fn orders(bytes: usize) -> Vec<Tick> {
     let mut rng = fastrand::Rng::with_seed(1);
     let word = |_| (0..rng.usize(4..10)).map(|_| rng.lowercase()).collect();
     let words: Vec<String> = (0..500).map(word).collect();
@@ -90,7 +89,7 @@ fn orders() -> Vec<Tick> {
             word(&mut rng),
             word(&mut rng),
         );
-        while json.len() < ORDER_BYTES - 120 {
+        while json.len() < bytes - 120 {
             // Writing to a `String` cannot fail.
             let _ = write!(
                 json,
@@ -105,10 +104,10 @@ fn orders() -> Vec<Tick> {
 
         json.pop();
         json.push_str(r#"],"note":""#);
-        while json.len() < ORDER_BYTES {
+        while json.len() < bytes {
             json.extend([word(&mut rng), " "]);
         }
-        json.truncate(ORDER_BYTES - 2);
+        json.truncate(bytes - 2);
         json.push_str(r#""}"#);
         (customer, json.into_bytes())
     };

@@ -7,11 +7,14 @@ use streamlane::config::{BufferedPublisherSettings, ConsumerSettings, Delivery};
 use crate::{
     Bench, BenchResult,
     buffered::LINGER,
+    headline::RUN_SECONDS,
     paced::{self, Client, Durability, Latencies, Load, PARTITIONS, RATE},
     report::{Case, compare},
 };
 
 const WORKERS: u32 = 4;
+/// Messages per second. With `--cores 1`, they keep the core busy for most of the time.
+const HIGH_RATE: u64 = 10_000;
 /// Longer than the time between two messages, so that the lane never sleeps.
 const SPIN: Duration = Duration::from_micros(2_000_000 / RATE);
 pub(crate) const COLUMNS: [&str; 5] = [
@@ -57,6 +60,33 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         1,
         &[("spinning", consuming(|c| c.spin(SPIN)))],
     )
+}
+
+/// Compares the defaults with bare sockets at [`HIGH_RATE`].
+pub(crate) fn measure_high_rate(bench: &Bench) -> BenchResult<()> {
+    for threads in [1, 4] {
+        let load = Load {
+            threads,
+            partitions: PARTITIONS,
+            is_busy: false,
+            duration: bench.options.event_second * RUN_SECONDS,
+            rate: HIGH_RATE,
+            event: None,
+            durability: Durability::Primary,
+        };
+        let cases = vec![
+            Case::baseline("bare sockets", move || {
+                Ok(columns(&paced::bare(bench, load)?))
+            }),
+            Case::new("streamlane", move || round(bench, load, &Client::default())),
+        ];
+        let title = format!(
+            "high rate: {}, {HIGH_RATE} messages/s, from the due time",
+            load.label()
+        );
+        compare(&bench.options, &title, &COLUMNS, cases)?;
+    }
+    Ok(())
 }
 
 fn consuming(configure: fn(ConsumerSettings) -> ConsumerSettings) -> Client {

@@ -38,6 +38,7 @@ mod overhead;
 mod overload;
 mod paced;
 mod packed;
+mod paths;
 mod pauses;
 mod persistence;
 mod publish;
@@ -84,6 +85,7 @@ const GROUPS: &[fn(&Bench) -> BenchResult<()>] = &[
     pauses::measure,
     drain::measure,
     publish::measure,
+    paths::measure,
     buffered::measure,
     backlog::measure,
     packed::measure,
@@ -101,6 +103,7 @@ const GROUPS: &[fn(&Bench) -> BenchResult<()>] = &[
     transactions::measure,
     timers::measure,
     latency::measure,
+    latency::measure_high_rate,
     requests::measure,
     outage::measure,
     holds::measure,

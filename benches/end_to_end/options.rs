@@ -32,8 +32,9 @@ With --only or --all:
 Groups for --only:
 
   publishing       'one publisher:' 'shared publisher:' buffered: enqueue: outage: 'full topics:' packed: durable:
-                   replicas: bulk:
+                   replicas: bulk: paths:
   consuming        drain: group: polling: JSON: read-ahead: lanes: large: workers: spin: 'slow jobs:' requests:
+                   'high rate:'
   state            transactions: wallet timers: positions: latest: markers:
   operations       pauses: holds: persistence: 'round trips:' scale: fleet: idle: renewals: cluster:
 
