@@ -17,7 +17,7 @@
 // Connecting: `url` parses and masks the server address.
 // Security: `tls`, `credentials`, `secret` and `acl`.
 // Output: `validate` collects `problem`s, and `display` formats the summary and the key table.
-// `suggestion` names the server in suggested commands.
+// `durability` decides what each kind of write waits for. `suggestion` names the server in suggested commands.
 
 #[macro_use]
 mod section;
@@ -27,6 +27,7 @@ mod consumer;
 mod credentials;
 pub(crate) mod display;
 pub(crate) mod document;
+mod durability;
 pub(crate) mod file;
 mod load;
 mod problem;
@@ -60,9 +61,10 @@ pub(crate) use self::{
     codec::{FormattedDuration, FormattedSize},
     consumer::{PartitionFilter, ResolvedSettings},
     credentials::CredentialsProvider,
+    durability::Durability,
     root::Settings,
     suggestion::command_builder,
-    topic::{Durability, expiry_interval},
+    topic::expiry_interval,
     url::{Address, ConnectOptions},
 };
 pub use crate::base::thread::{ThreadRole, on_thread_start};

@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
-use super::codec::{
-    FLAG, FRACTION, Opt, SECOND, STRING, SettingCodec, StringList, TEN_YEARS, duration, integer,
-    size,
+use super::{
+    Durability,
+    codec::{
+        FLAG, FRACTION, Opt, SECOND, STRING, SettingCodec, StringList, TEN_YEARS, duration,
+        integer, size,
+    },
 };
 use crate::{
     error::{Error, Result},
@@ -183,39 +186,6 @@ impl TopicSettings {
     pub(crate) fn max_inline(&self) -> usize {
         self.claim_check_above
             .map_or(usize::MAX, |bytes| bytes as usize)
-    }
-}
-
-/// What a write waits for before it is acknowledged.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Durability {
-    /// `None` for the replicas that are in sync.
-    pub(crate) replicas: Option<u32>,
-    pub(crate) fsync: bool,
-}
-
-impl Durability {
-    /// The default.
-    pub(crate) const IN_SYNC: Self = Self {
-        replicas: None,
-        fsync: false,
-    };
-
-    #[inline]
-    pub(crate) fn follows_in_sync(self) -> bool {
-        self.replicas.is_none()
-    }
-
-    /// Returns whether a number of replicas is required.
-    #[inline]
-    pub(crate) fn counts_replicas(self) -> bool {
-        self.replicas > Some(0)
-    }
-
-    /// Returns whether a write waits even on a server without replicas.
-    #[inline]
-    pub(crate) fn always_waits(self) -> bool {
-        self.counts_replicas() || self.fsync
     }
 }
 

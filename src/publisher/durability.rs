@@ -279,8 +279,7 @@ impl<'a> InSync<'a> {
 /// that write, so check again afterwards.
 #[inline]
 pub(crate) fn needs_wait(durability: Durability, connection: &Connection) -> bool {
-    durability.always_waits()
-        || durability.follows_in_sync() && connection.all_replicas().any(|set| set.required() > 0)
+    durability.needs_wait(|| connection.all_replicas().any(|set| set.required() > 0))
 }
 
 /// Encodes the first part of a wait, to follow writes in their pipeline, unless none is needed.

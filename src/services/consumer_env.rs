@@ -208,12 +208,8 @@ impl ConsumerEnv {
     ///
     /// The commit of a transactional handler is replicated after its input, so a failover keeps both or undoes both.
     pub(crate) fn read_durability(&self, is_transactional: bool) -> Option<Durability> {
-        let replicas = self.topic_settings.wait_for_replicas;
-        let waits = replicas != Some(0) && !self.is_live() && !is_transactional;
-        waits.then_some(Durability {
-            replicas,
-            fsync: false,
-        })
+        let durability = self.topic_settings.durability().for_read();
+        durability.filter(|_| !self.is_live() && !is_transactional)
     }
 
     /// Returns the time limit for connecting, including the wait for a turn.

@@ -797,13 +797,10 @@ impl BatchTransaction {
     }
 
     /// Waits until the last commit is as durable as the settings of every output topic require.
-    ///
-    /// By default there is no wait, because a failover loses the outputs only together with the mark.
     pub(crate) fn wait_until_durable(&mut self) -> Result<()> {
         let deadline = self.deadline();
         for context in self.topics.iter().map(|encoder| encoder.context()) {
-            let durability = context.topic.settings.durability();
-            if durability.always_waits() {
+            if let Some(durability) = context.topic.settings.durability().for_handler() {
                 let result = DurableWait::new(durability, &mut self.connection).run(deadline);
                 context.counts.count_confirmation(result.is_ok());
                 result.map_err(|e| context.add_context(e))?;

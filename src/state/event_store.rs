@@ -153,7 +153,7 @@ impl EventStore {
             let primaries = context.target.tracked_primaries();
             primaries.is_empty() || primaries.iter().any(|(_, set)| set.required() > 0)
         };
-        if !(durability.always_waits() || durability.follows_in_sync() && may_have_replicas()) {
+        if !durability.needs_wait(may_have_replicas) {
             return Ok(true);
         }
         let check = self

@@ -685,9 +685,6 @@ pub(super) fn wait_for_dead_letter(io: &mut LaneIo, control: &Control) -> Result
     }
 
     let connection = io.connection("store a dead letter")?;
-    let durability = Durability {
-        replicas: Some(replicas_of_node(connection, key, env.timeout)?),
-        fsync: false,
-    };
+    let durability = Durability::of_replicas(replicas_of_node(connection, key, env.timeout)?);
     DurableWait::new(durability, connection).run(env.timeout.into())
 }

@@ -78,21 +78,18 @@ pub(super) fn send_reject(
 /// Returns the topic's durability. In a cluster, it defaults to the replicas of the lease node, and the next wait
 /// applies only to that node.
 fn required_durability(group: &GroupContext, c: &mut Connection) -> Result<Durability> {
-    let mut durability = group.env.topic_settings.durability();
-    if c.is_in_cluster() {
-        let replicas = replicas_of_node(c, &group.env.keys.ownership, group.env.timeout)?;
-        if !durability.always_waits() {
-            durability.replicas = Some(replicas);
-        }
-    }
-    Ok(durability)
+    let env = &group.env;
+    let node_replicas = if c.is_in_cluster() {
+        replicas_of_node(c, &env.keys.ownership, env.timeout)?
+    } else {
+        0
+    };
+    let durability = env.topic_settings.durability();
+    Ok(durability.for_queue_copy(node_replicas))
 }
 
-/// Waits for the lane's latest writes, if `durability` has a number of replicas or fsync.
+/// Waits for the lane's latest writes.
 fn wait_until_durable(group: &GroupContext, durability: Durability, io: &mut LaneIo) -> Result<()> {
-    if !durability.always_waits() {
-        return Ok(());
-    }
     let connection = io.connection(OPERATION)?;
     DurableWait::new(durability, connection)
         .run(Deadline::after(group.env.timeout))
