@@ -544,10 +544,10 @@ impl ForwardState {
     /// Sends the buffered command and reads its reply. The mark makes it safe to repeat.
     fn exchange(&mut self, deadline: Deadline) -> Result<Value> {
         self.connection.ensure_ready(deadline)?;
-        let has_wait = self.connection.append_wait(&mut self.out, deadline);
+        let wait = self.connection.append_wait(&mut self.out, deadline);
         self.connection.request(Repeat::Always, deadline, |c, by| {
             c.time_only_silence();
-            let replies = exchange_write(c, &self.out, 1, has_wait, by);
+            let replies = exchange_write(c, &self.out, 1, wait, by);
             self.has_lost_reply |= matches!(&replies, Err(e) if e.outcome() == Outcome::Unknown);
             replies?.remove(0)
         })

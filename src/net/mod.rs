@@ -60,12 +60,12 @@ pub(crate) use self::{
         retry_on_dead_socket,
     },
     replicas::{
-        Evidence, PeerList, REPLICA_POLL_INTERVAL, Refusal, ReplicaSet, ReplicationReport,
-        WaitStart, encode_barrier,
+        Evidence, FIRST_WAIT, PeerList, REPLICA_POLL_INTERVAL, Refusal, ReplicaSet,
+        ReplicationReport, Wait, WaitCommand, WaitReply, WaitStep, encode_barrier,
     },
     routing::{
-        Dialer, IN_SYNC, IN_SYNC_THEN_MORE, RedirectState, Target, TopologyProblem,
-        follow_redirects, is_redirect, retry_until, retry_write,
+        Dialer, RedirectState, Target, TopologyProblem, follow_redirects, is_redirect, retry_until,
+        retry_write,
     },
     transport::{DialTicket, Interrupt, MIN_UPLOAD_BYTES, STOP, signals},
 };

@@ -13,8 +13,8 @@ use std::{
 use super::{
     call_slots::CallSlots,
     context::PublishContext,
+    durability::missing_replicas,
     encoder::{Encoder, parse_xadd_reply},
-    group_wait::GroupWait,
     multiplexer::{Multiplexer, Transport},
     shared_search::SharedSearch,
     topic_connection::{check_waits, requires_reconnect},
@@ -23,7 +23,7 @@ use crate::{
     base::{Deadline, MIN_SILENCE, attempt_timeout, lock::Mutex},
     config::{Address, Durability},
     error::{Error, Result},
-    net::{Connection, Dialer, Duplex, Pool, Target},
+    net::{Connection, Dialer, Duplex, Pool, Target, Wait, WaitStep},
     services::Context,
     wire::{
         StreamId,
@@ -133,7 +133,8 @@ impl PublisherConnections {
         let transport = XaddTransport {
             connection: Duplex::new(connection),
             is_in_cluster,
-            wait: GroupWait::new(durability.replicas),
+            step: WaitStep::replicas(durability),
+            wait: Mutex::new(Wait::new(WaitStep::replicas(durability))),
             search: SharedSearch::new(self.pool(durability)),
         };
         let multiplexer = Arc::new(Multiplexer::new(transport, self.max_silence));
@@ -202,7 +203,10 @@ impl TopicRoutes {
 pub(super) struct XaddTransport {
     connection: Duplex,
     is_in_cluster: bool,
-    wait: GroupWait,
+    /// The step of `wait`, which each call reads without the lock.
+    step: WaitStep,
+    /// Follows each group of writes. The length of its parts does not depend on the callers' timeouts.
+    wait: Mutex<Wait>,
     /// Used once the connection has failed.
     pub(super) search: SharedSearch,
 }
@@ -219,8 +223,14 @@ impl XaddTransport {
     /// Returns the cause of a call that has timed out behind a wait.
     #[cold]
     pub(super) fn missing_replicas(&self, timeout: Duration) -> Error {
-        self.wait
-            .missing_replicas(self.connection.replicas(), timeout)
+        let set = self.connection.replicas();
+        let acknowledged = self.wait.lock().shortfall();
+        missing_replicas(
+            acknowledged,
+            self.step.required(set),
+            timeout,
+            &mut set.into_iter(),
+        )
     }
 }
 
@@ -260,11 +270,11 @@ impl Transport for XaddTransport {
 
     #[inline]
     fn needs_wait(&self) -> bool {
-        self.wait.required(self.connection.replicas()) > 0
+        self.step.required(self.connection.replicas()) > 0
     }
 
     fn encode_wait(&self, out: &mut Vec<u8>) -> Duration {
-        self.wait.encode(self.connection.replicas(), out)
+        self.wait.lock().encode(out, self.connection.replicas())
     }
 
     fn watch_wait(&self, timeout: Duration) {
@@ -272,6 +282,7 @@ impl Transport for XaddTransport {
     }
 
     fn parse_wait(&self, reply: Reply<'_>) -> Result<bool> {
-        self.wait.parse(self.connection.replicas(), reply)
+        let reply = self.step.parse_reply(reply, self.connection.replicas())?;
+        Ok(self.wait.lock().on_reply(reply))
     }
 }

@@ -1,6 +1,6 @@
 //! Waits until a connection's writes have reached replicas (`WAIT`) or disk (`WAITAOF`).
 
-use std::{fmt::NumBuffer, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use redis::Value;
 
@@ -10,26 +10,16 @@ use crate::{
     config::Durability,
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     net::{
-        Connection, IN_SYNC, IN_SYNC_THEN_MORE, Refusal, ReplicaSet, WaitStart, commands,
+        Connection, Refusal, ReplicaSet, Wait, WaitCommand, WaitReply, WaitStep, commands,
         encode_barrier,
         scripts::{NO_ARGS, scripts},
     },
-    wire::{
-        StreamId, decimal,
-        resp::{self, Reply},
-    },
+    wire::StreamId,
 };
 
 scripts! {
     BARRIER = "barrier", "allow-oom", [];
 }
-
-/// Longer waits are split, so that a change of primary ends them. The parts double up to [`MAX_WAIT`], because
-/// Redis 7.0 also waits for the writes that other clients have made since, so one part must cover the replica's lag.
-pub(crate) const FIRST_WAIT: Duration = Duration::from_millis(500);
-pub(super) const MAX_WAIT: Duration = Duration::from_secs(2);
-/// The length of a part while a replica may be about to leave the replicas in sync. Publishing resumes only after it.
-pub(super) const STALLED_WAIT: Duration = Duration::from_millis(100);
 
 /// By default, an idle server checks the timeouts of blocked commands only every 100 ms.
 const REPLY_MARGIN: Duration = Duration::from_millis(250);
@@ -88,7 +78,7 @@ pub(crate) fn not_durable(
 #[cold]
 pub(super) fn missing_replicas(
     acknowledged: Option<u64>,
-    required: u64,
+    required: u32,
     timeout: Duration,
     in_sync: &mut dyn Iterator<Item = &ReplicaSet>,
 ) -> Error {
@@ -130,148 +120,24 @@ pub(crate) fn replicas_of_node(c: &mut Connection, key: &str, timeout: Duration)
     Ok(in_sync.max(has_replica.into()))
 }
 
-/// Appends a `WAIT`.
-pub(super) fn encode_wait(out: &mut Vec<u8>, replicas: u32, time: Duration) {
-    let mut digits = NumBuffer::new();
-    encode_command(
-        out,
-        &[b"WAIT", replicas.format_into(&mut digits).as_bytes()],
-        time,
-    );
-}
+/// Adds the setting that needs this step to the error of a check.
+fn explain_rejection(step: WaitStep, e: Error) -> Error {
+    let is_unsupported = e.server_error_kind() == Some(ServerErrorKind::UnknownCommand)
+        || e.reply_contains("appendonly");
+    let cause = e.message();
+    let message = match step {
+        WaitStep::Disks(_) if is_unsupported => format!(
+            "wait_for_fsync requires Redis 7.2 or Valkey, and an AOF: {cause}; if the AOF is off, {ENABLE_AOF}"
+        ),
+        WaitStep::Disks(_) => format!("wait_for_fsync requires the WAITAOF command: {cause}"),
+        _ => format!("wait_for_replicas requires the WAIT command: {cause}"),
+    };
+    let e = e.with_outcome(Outcome::NotApplied);
 
-fn encode_command(out: &mut Vec<u8>, args: &[&[u8]], time: Duration) {
-    resp::command(out, args.len() + 1);
-    for arg in args {
-        resp::arg(out, arg);
-    }
-    resp::arg_number(out, clock::ceil_ms(time).max(1)); // Zero would mean no limit.
-}
-
-/// One step of a wait.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum WaitStep {
-    /// `WAIT` for the replicas that are in sync. It is skipped if there are none, or if the server refuses it.
-    InSync,
-    /// `WAIT` for a number of replicas.
-    Replicas(u32),
-    /// `WAITAOF` for the primary and a number of replicas.
-    Disks(u32),
-}
-
-impl WaitStep {
-    /// Returns the steps of a wait, in order.
-    ///
-    /// A replica that receives the request of `WAITAOF` together with the write replies before its fsync, and then not
-    /// again for up to a second. After `WAIT`, it already has the write.
-    ///
-    /// A cluster must skip that step, because its router sends no further wait to a node that has confirmed a number.
-    fn all(durability: Durability, connection: &Connection) -> impl Iterator<Item = Self> + use<> {
-        let Durability { replicas, fsync } = durability;
-        let memory = match replicas {
-            None => Some(Self::InSync),
-            Some(0) => None,
-            Some(_) if fsync && connection.is_in_cluster() => None,
-            Some(n) => Some(Self::Replicas(n)),
-        };
-        let disks = fsync.then(|| Self::Disks(replicas.unwrap_or(0)));
-        memory.into_iter().chain(disks)
-    }
-
-    /// Adds the setting that needs this step to the error of a check.
-    fn explain_rejection(self, e: Error) -> Error {
-        let is_unsupported = e.server_error_kind() == Some(ServerErrorKind::UnknownCommand)
-            || e.reply_contains("appendonly");
-        let cause = e.message();
-        let message = match self {
-            Self::Disks(_) if is_unsupported => format!(
-                "wait_for_fsync requires Redis 7.2 or Valkey, and an AOF: {cause}; if the AOF is off, {ENABLE_AOF}"
-            ),
-            Self::Disks(_) => format!("wait_for_fsync requires the WAITAOF command: {cause}"),
-            _ => format!("wait_for_replicas requires the WAIT command: {cause}"),
-        };
-        let e = e.with_outcome(Outcome::NotApplied);
-
-        match e.kind() {
-            _ if is_unsupported => e.with_kind(ErrorKind::Config).with_message(message),
-            ErrorKind::Server if !e.is_retryable() => e.with_message(message),
-            _ => e,
-        }
-    }
-}
-
-/// The reply to one `WAIT` or `WAITAOF`.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct WaitReply {
-    step: WaitStep,
-    has_primary: bool,
-    replicas: u64,
-    required: u64,
-}
-
-impl WaitReply {
-    pub(crate) fn is_complete(self) -> bool {
-        self.has_primary && self.replicas >= self.required
-    }
-
-    /// Fails if `reply` belongs to another step. `in_sync` are the replicas of the connection's server.
-    fn parse(step: WaitStep, reply: Reply<'_>, in_sync: InSync<'_>) -> Result<Self> {
-        let number = |text: &[u8]| decimal::parse(text).unwrap_or(0);
-        let pair = || {
-            let mut pair = [0; 2];
-            reply.for_each_value(2, |i, text| pair[i] = number(text))?;
-            Ok::<_, Error>(pair)
-        };
-
-        // `WAIT` reports only the replicas, so the primary counts as confirmed.
-        let (has_primary, [replicas, required]) = match (step, in_sync) {
-            (WaitStep::InSync, InSync::ByNode) => (true, pair()?),
-            (WaitStep::InSync, InSync::Of(set)) => {
-                let mut acknowledged = reply.text().map(number);
-                if let Some(set) = set {
-                    acknowledged = set.count_acknowledgements(acknowledged);
-                    set.log_refusal();
-                }
-                let required = set.map_or(0, ReplicaSet::required);
-                (true, [acknowledged?, required.into()])
-            }
-            (WaitStep::Replicas(n), _) => {
-                let acknowledged = number(reply.text()?);
-                if let InSync::Of(Some(set)) = in_sync {
-                    set.on_wait_reply(acknowledged >= n.into());
-                }
-                (true, [acknowledged, n.into()])
-            }
-            (WaitStep::Disks(n), _) => {
-                let [primary, replicas] = pair()?;
-                (primary > 0, [replicas, n.into()])
-            }
-        };
-
-        Ok(Self {
-            step,
-            has_primary,
-            replicas,
-            required,
-        })
-    }
-}
-
-/// Where the number of replicas in sync comes from.
-#[derive(Clone, Copy)]
-enum InSync<'a> {
-    /// A cluster's router inserts it for each node.
-    ByNode,
-    Of(Option<&'a ReplicaSet>),
-}
-
-impl<'a> InSync<'a> {
-    fn of(connection: &'a Connection) -> Self {
-        if connection.is_in_cluster() {
-            Self::ByNode
-        } else {
-            Self::Of(connection.replicas().map(Arc::as_ref))
-        }
+    match e.kind() {
+        _ if is_unsupported => e.with_kind(ErrorKind::Config).with_message(message),
+        ErrorKind::Server if !e.is_retryable() => e.with_message(message),
+        _ => e,
     }
 }
 
@@ -282,79 +148,32 @@ pub(crate) fn needs_wait(durability: Durability, connection: &Connection) -> boo
     durability.needs_wait(|| connection.all_replicas().any(|set| set.required() > 0))
 }
 
-/// Encodes the first part of a wait, to follow writes in their pipeline, unless none is needed.
-/// [`DurableWait::read_first`] reads its reply.
+/// Returns the first part of a wait, which follows the writes in `out`, unless none is needed. Pass it to
+/// [`Connection::send_with_wait`]. [`DurableWait::read_first`] reads its reply.
 pub(crate) fn encode_first_wait(
     out: &mut Vec<u8>,
     durability: Durability,
     connection: &Connection,
     until: Deadline,
-) -> Option<WaitStep> {
-    let step = WaitStep::all(durability, connection).find(|step| is_needed(*step, connection))?;
-    let time = until.remaining().min(FIRST_WAIT);
-    encode_step(out, step, durability, InSync::of(connection), time);
-    Some(step)
+) -> Option<WaitCommand> {
+    let mut steps = Wait::steps(durability, connection.is_in_cluster());
+    let wait = steps.find(|wait| connection.needs_step(wait.step()))?;
+    let command = wait.command(false, until.remaining());
+    connection.append_wait(out, command);
+    Some(command)
 }
 
-/// A cluster's router skips the nodes without replicas itself.
-fn is_needed(step: WaitStep, connection: &Connection) -> bool {
-    match (step, InSync::of(connection)) {
-        (WaitStep::InSync, InSync::Of(set)) => set.is_some_and(|set| set.required() > 0),
-        _ => true,
-    }
-}
-
-fn encode_step(
-    out: &mut Vec<u8>,
-    step: WaitStep,
-    durability: Durability,
-    in_sync: InSync<'_>,
-    time: Duration,
-) {
-    match (step, in_sync) {
-        (WaitStep::InSync, InSync::ByNode) if durability.fsync => {
-            encode_command(out, &[b"WAIT", IN_SYNC_THEN_MORE], time);
-        }
-        (WaitStep::InSync, InSync::ByNode) => encode_command(out, &[b"WAIT", IN_SYNC], time),
-        (WaitStep::InSync, InSync::Of(set)) => {
-            encode_wait(out, set.map_or(0, ReplicaSet::required), time);
-        }
-        (WaitStep::Replicas(n), _) => encode_wait(out, n, time),
-        (WaitStep::Disks(n), _) => {
-            let mut digits = NumBuffer::new();
-            encode_command(
-                out,
-                &[b"WAITAOF", b"1", n.format_into(&mut digits).as_bytes()],
-                time,
-            );
-        }
-    }
-}
-
-/// Appends one part of a wait for the disks of a single server, and returns its length.
-pub(crate) fn encode_disk_wait(out: &mut Vec<u8>, durability: Durability) -> Duration {
-    let step = WaitStep::Disks(durability.replicas.unwrap_or(0));
-    encode_step(out, step, durability, InSync::Of(None), FIRST_WAIT);
-    FIRST_WAIT
-}
-
-/// Returns whether the reply to [`encode_disk_wait`] confirms the writes so far.
-pub(crate) fn parse_disk_wait(reply: Reply<'_>, durability: Durability) -> Result<bool> {
-    let step = WaitStep::Disks(durability.replicas.unwrap_or(0));
-    WaitReply::parse(step, reply, InSync::Of(None)).map(WaitReply::is_complete)
-}
-
-/// Sends `out`, which has one script or transaction, and reads `n` replies. If `has_wait`, the first wait follows in `out`,
-/// and its reply is left to read.
+/// Sends `out`, which has one script or transaction, and reads `n` replies. The reply to `wait`, the result of
+/// [`encode_first_wait`], is left to read.
 pub(crate) fn exchange_write(
     c: &mut Connection,
     out: &[u8],
     n: usize,
-    has_wait: bool,
+    wait: Option<WaitCommand>,
     deadline: Deadline,
 ) -> Result<Vec<Result<Value>>> {
-    let sent = c.send(out, deadline.io_timeout());
-    if has_wait {
+    let sent = c.send_with_wait(out, wait, deadline.io_timeout());
+    if wait.is_some() {
         sent?; // The failure may have cut off only the wait.
         return c.read_some_replies(n, deadline.io_timeout());
     }
@@ -378,17 +197,24 @@ impl<'a> DurableWait<'a> {
         }
     }
 
+    fn steps(&self) -> impl Iterator<Item = Wait> + use<> {
+        Wait::steps(self.durability, self.connection.is_in_cluster())
+    }
+
     /// Fails if the server rejects a command that the settings ask for, so that no message is stored without it.
     #[cold]
     pub(crate) fn check_supported(&mut self, deadline: Deadline) -> Result<()> {
-        for step in WaitStep::all(self.durability, self.connection) {
-            let trial = match step {
+        for wait in self.steps() {
+            let trial = match wait.step() {
                 WaitStep::InSync => continue,
                 WaitStep::Replicas(_) => WaitStep::Replicas(0),
                 WaitStep::Disks(_) => WaitStep::Disks(0),
             };
-            self.query(trial, Duration::ZERO, deadline)
-                .map_err(|e| step.explain_rejection(e))?;
+            let command = Wait::new(trial).command(false, Duration::ZERO);
+            let tried = self
+                .connection
+                .wait(command, reply_timeout(deadline).into());
+            tried.map_err(|e| explain_rejection(trial, e))?;
         }
         Ok(())
     }
@@ -446,11 +272,13 @@ impl<'a> DurableWait<'a> {
     }
 
     /// Reads the reply to [`encode_first_wait`].
-    pub(crate) fn read_first(&mut self, step: WaitStep, deadline: Deadline) -> Result<WaitReply> {
-        let by = reply_timeout(deadline).into();
-        self.watch(step, WaitStart::AfterReplies, by);
-        self.connection.read_reply(by)?;
-        self.last_reply(step)
+    pub(crate) fn read_first(
+        &mut self,
+        wait: WaitCommand,
+        deadline: Deadline,
+    ) -> Result<WaitReply> {
+        self.connection
+            .read_wait(wait.step, reply_timeout(deadline).into())
     }
 
     /// Like [`Self::run`], but stops waiting for replicas and disks at `until`. Only a server that
@@ -461,34 +289,33 @@ impl<'a> DurableWait<'a> {
         until: Deadline,
         deadline: Deadline,
     ) -> Result<()> {
-        for step in WaitStep::all(self.durability, self.connection) {
-            let first = first.take_if(|reply| reply.step == step);
-            self.run_step(step, first, until, deadline)?;
+        for wait in self.steps() {
+            let first = first.take_if(|reply| reply.step == wait.step());
+            self.run_step(wait, first, until, deadline)?;
         }
         Ok(())
     }
 
-    /// Repeats `step` until it reports the required replicas.
+    /// Repeats one step until it reports the required replicas.
     fn run_step(
         &mut self,
-        step: WaitStep,
+        mut wait: Wait,
         mut first: Option<WaitReply>,
         until: Deadline,
         deadline: Deadline,
     ) -> Result<()> {
-        let mut part = FIRST_WAIT;
         loop {
             let reply = match first.take() {
                 Some(reply) => reply,
-                None if !is_needed(step, self.connection) => return Ok(()),
+                None if !self.connection.needs_step(wait.step()) => return Ok(()),
                 None => {
-                    let is_stalled = step == WaitStep::InSync
-                        && self.connection.all_replicas().any(|set| set.is_stalled());
-                    let time = if is_stalled { STALLED_WAIT } else { part };
-                    self.query(step, until.remaining().min(time), deadline)?
+                    let is_stalled = self.connection.all_replicas().any(|set| set.is_stalled());
+                    let command = wait.command(is_stalled, until.remaining());
+                    self.connection
+                        .wait(command, reply_timeout(deadline).into())?
                 }
             };
-            if reply.is_complete() {
+            if wait.on_reply(reply) {
                 return Ok(());
             }
             if until.remaining().is_zero() {
@@ -496,7 +323,6 @@ impl<'a> DurableWait<'a> {
             }
 
             self.connection.check_idle()?;
-            part = MAX_WAIT.min(2 * part);
         }
     }
 
@@ -510,44 +336,6 @@ impl<'a> DurableWait<'a> {
         let ms = timeout.as_millis();
         let message = format!("no fsync within {ms} ms; check the disk and `appendfsync`");
         Error::new(ErrorKind::NotDurable, "publish", message)
-    }
-
-    fn query(&mut self, step: WaitStep, time: Duration, deadline: Deadline) -> Result<WaitReply> {
-        // The connection is borrowed while the command is encoded.
-        let set = self.connection.replicas().cloned();
-        let in_sync = match InSync::of(self.connection) {
-            InSync::ByNode => InSync::ByNode,
-            InSync::Of(_) => InSync::Of(set.as_deref()),
-        };
-
-        let encode = |out: &mut Vec<u8>| {
-            encode_step(out, step, self.durability, in_sync, time);
-            1
-        };
-        let by = reply_timeout(deadline).into();
-        let count = self.connection.send_commands(by, encode)?;
-        if !time.is_zero() {
-            self.watch(step, WaitStart::Sent, by);
-        }
-
-        let mut parsed = None;
-        self.connection.read_each(by, count, |_, reply| {
-            parsed = Some(WaitReply::parse(step, reply, in_sync)?);
-            Ok(())
-        })?;
-        Ok(parsed.expect("the exchange has read one reply"))
-    }
-
-    /// See [`Connection::watch_wait`]. A barrier does not end a wait for disks sooner.
-    fn watch(&self, step: WaitStep, start: WaitStart, by: Deadline) {
-        if !matches!(step, WaitStep::Disks(_)) {
-            self.connection.watch_wait(start, by.remaining());
-        }
-    }
-
-    fn last_reply(&self, step: WaitStep) -> Result<WaitReply> {
-        let connection = &*self.connection;
-        WaitReply::parse(step, connection.last_reply(), InSync::of(connection))
     }
 }
 

@@ -21,7 +21,7 @@
 // Input: `record` and `body`, validated by `context` and `marker`. `routing` selects the
 // partition.
 // Commands and replies: `encoder` (`XADD`), `claim_check`, `dedupe`, `delayed`,
-// `packer` and `durability`. `group_wait` is the wait of a multiplexer.
+// `packer` and `durability`.
 // Delayed messages: `delay_calls` for publishers, and `delay_changes` for transactions.
 // `traits` lets tests replace a publisher.
 
@@ -41,7 +41,6 @@ mod durability;
 mod encoder;
 #[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
-mod group_wait;
 mod marker;
 mod multiplexer;
 mod packer;
@@ -68,11 +67,9 @@ pub(crate) use self::{
     context::{EncodeBuffers, PublishContext},
     delay_changes::{DelayChange, QueueUpdate},
     durability::{
-        DurableWait, FIRST_WAIT, WaitStep, encode_disk_wait, encode_first_wait, exchange_write,
-        needs_wait, not_durable, parse_disk_wait, replicas_of_node,
+        DurableWait, encode_first_wait, exchange_write, needs_wait, not_durable, replicas_of_node,
     },
     encoder::{APPEND, APPEND_ARGS, Encoder, encode_script_entry, protocol_error},
-    group_wait::GroupWait,
     marker::{check_marker, check_ttl},
     record::Record,
     recovery::MIN_SERVER_LIMIT,

@@ -26,7 +26,7 @@ use crate::{
     base::{Deadline, clock, log},
     error::{Error, ErrorKind, Outcome, Result},
     net::{
-        Interrupt, WriteSocket,
+        Interrupt, WaitCommand, WriteSocket,
         scripts::{EvalMode, Script, is_missing_script},
     },
     topic::Stamp,
@@ -302,11 +302,11 @@ impl Pipeline {
         }
 
         self.encode(encoder, mode);
-        let has_wait = wait_until.is_some_and(|by| connection.append_wait(&mut self.out, by));
+        let wait = wait_until.and_then(|by| connection.append_wait(&mut self.out, by));
         Some(Pass {
             mode,
-            has_wait,
-            failure: self.write(connection, encoder, has_wait, by),
+            has_wait: wait.is_some(),
+            failure: self.write(connection, encoder, wait, by),
         })
     }
 
@@ -525,10 +525,10 @@ impl Pipeline {
         &self,
         connection: &mut TopicConnection,
         encoder: &Encoder,
-        has_wait: bool,
+        wait: Option<WaitCommand>,
         by: Deadline,
     ) -> Option<Error> {
-        let e = connection.send(&self.out, by).err()?;
+        let e = connection.send(&self.out, wait, by).err()?;
         connection.disconnect();
         // Redis never executes a partially written command or transaction.
         let is_one = self
@@ -536,7 +536,7 @@ impl Pipeline {
             .iter()
             .all(|planned| planned.transaction == self.order[0].transaction);
         // If a wait follows it, the failure may have cut off only that.
-        let is_cut_off = is_one && !has_wait && !encoder.is_spread();
+        let is_cut_off = is_one && wait.is_none() && !encoder.is_spread();
         Some(if is_cut_off { cut_off(e) } else { e })
     }
 
@@ -670,12 +670,12 @@ impl Pipeline {
     ) -> Result<T> {
         self.out.clear();
         encode(&mut self.out);
-        let has_wait = connection.append_wait(&mut self.out, wait_until);
+        let wait = connection.append_wait(&mut self.out, wait_until);
 
-        let reply = match connection.send(&self.out, deadline) {
+        let reply = match connection.send(&self.out, wait, deadline) {
             Ok(()) => connection.read_reply(deadline).map_err(unanswered),
             // The failure may have cut off only the wait.
-            Err(e) if has_wait => Err(e),
+            Err(e) if wait.is_some() => Err(e),
             Err(e) => Err(cut_off(e)),
         };
         release_if_large(&mut self.out);

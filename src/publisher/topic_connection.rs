@@ -5,7 +5,7 @@ use std::{sync::Arc, thread, time::Duration};
 use super::{
     context::PublishContext,
     dedupe::PUBLISH_DEDUPED,
-    durability::{DurableWait, WaitReply, WaitStep, encode_first_wait, needs_wait},
+    durability::{DurableWait, encode_first_wait, needs_wait},
     encoder::{APPEND, Encoder, PUBLISH_PACKED},
 };
 use crate::{
@@ -14,7 +14,8 @@ use crate::{
     error::{Error, ErrorKind, Result, ServerErrorKind},
     net::{
         Connection, Dialer, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Repeat, Routing,
-        Target, WriteSocket, commands, follow_redirects, retry_on_dead_socket,
+        Target, WaitCommand, WaitReply, WriteSocket, commands, follow_redirects,
+        retry_on_dead_socket,
         scripts::{self, Script, scripts},
     },
     services::{SetUp, WriteKind, background_setup_deadline},
@@ -84,7 +85,7 @@ pub(crate) struct TopicConnection {
     /// Whether a reply of the current call was lost. A connection survives the failure of one cluster node.
     has_lost_reply: bool,
     /// The wait that follows the last writes in their pipeline.
-    first_wait: Option<WaitStep>,
+    first_wait: Option<WaitCommand>,
     /// The last result of [`Self::needs_wait`] with a socket.
     needed_wait: bool,
     used_ms: u64,
@@ -305,15 +306,19 @@ impl TopicConnection {
         }
     }
 
-    /// Appends the first wait to the writes in `out` and returns `true`, unless they need none. Call
+    /// Appends the first wait to the writes in `out` and returns it, unless they need none. Send it with them, and call
     /// [`Self::read_wait`] after their replies. The command depends on the server, so connect first.
     #[inline]
-    pub(crate) fn append_wait(&mut self, out: &mut Vec<u8>, deadline: Deadline) -> bool {
+    pub(crate) fn append_wait(
+        &mut self,
+        out: &mut Vec<u8>,
+        deadline: Deadline,
+    ) -> Option<WaitCommand> {
         let durability = self.durability();
         let needs_wait = self.needs_wait();
         let connection = self.connection.as_ref().filter(|_| needs_wait);
         self.first_wait = connection.and_then(|c| encode_first_wait(out, durability, c, deadline));
-        self.first_wait.is_some()
+        self.first_wait
     }
 
     /// Reads the reply to [`Self::append_wait`], which arrives even if the writes were rejected.
@@ -328,8 +333,8 @@ impl TopicConnection {
     /// Like [`Self::read_wait`], but keeps the connection after an error.
     #[inline]
     pub(super) fn read_first_wait(&mut self, deadline: Deadline) -> FirstWait {
-        let step = self.first_wait.take();
-        FirstWait(step.map(|step| self.with_wait(|wait, _| wait.read_first(step, deadline))))
+        let sent = self.first_wait.take();
+        FirstWait(sent.map(|sent| self.with_wait(|wait, _| wait.read_first(sent, deadline))))
     }
 
     /// See [`DurableWait::write_barrier`]. Returns the socket that must be confirmed.
@@ -614,8 +619,14 @@ impl TopicConnection {
     }
 
     #[inline]
-    pub(super) fn send(&mut self, commands: &[u8], deadline: Deadline) -> Result<()> {
-        self.connection_mut()?.send(commands, deadline.io_timeout())
+    pub(super) fn send(
+        &mut self,
+        commands: &[u8],
+        wait: Option<WaitCommand>,
+        deadline: Deadline,
+    ) -> Result<()> {
+        self.connection_mut()?
+            .send_with_wait(commands, wait, deadline.io_timeout())
     }
 
     #[inline(always)]

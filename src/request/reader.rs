@@ -10,10 +10,9 @@ use crate::{
     config::Durability,
     error::{Error, Result},
     net::{
-        Connection, Duplex, ReplicaSet,
+        Connection, Duplex, ReplicaSet, Wait, WaitStep,
         scripts::{EvalMode, scripts},
     },
-    publisher::{GroupWait, encode_disk_wait, parse_disk_wait},
     wire::{
         MAX_ID_BYTES, ReplyEntry, StreamId, decimal,
         resp::{self, Head, Reply, ReplyReader, invalid_reply},
@@ -76,7 +75,7 @@ enum Outstanding {
     Renewal(u64),
     Read,
     Replicas,
-    Disks,
+    Disks(WaitStep),
 }
 
 /// Drop it after any error. The next one starts at the beginning of the stream, because another server can have lower IDs.
@@ -84,8 +83,9 @@ pub(super) struct Reader {
     socket: Duplex,
     /// Those of the renewal. The first is the stream.
     keys: Arc<[Vec<u8>]>,
-    durability: Durability,
-    wait: GroupWait,
+    replicas: Wait,
+    /// Follows `replicas` in the same request, and always has the length of a first part.
+    disks: Option<WaitStep>,
     out: Vec<u8>,
     replies: ReplyReader,
     outstanding: VecDeque<Outstanding>,
@@ -112,8 +112,8 @@ impl Reader {
         Self {
             socket: Duplex::new(connection),
             keys: Arc::clone(keys),
-            durability,
-            wait: GroupWait::new(durability.replicas),
+            replicas: Wait::new(WaitStep::replicas(durability)),
+            disks: WaitStep::disks(durability),
             out: Vec::new(),
             replies: ReplyReader::default(),
             outstanding: VecDeque::new(),
@@ -233,24 +233,24 @@ impl Reader {
 
         // Also sent if no replica is required any more, so that its reply releases the callers.
         let mut blocked = Duration::ZERO;
-        if self.waits_for_replicas() || !self.durability.fsync {
-            blocked += self.wait.encode(self.socket.replicas(), &mut self.out);
+        if self.waits_for_replicas() || self.disks.is_none() {
+            blocked += self.replicas.encode(&mut self.out, self.socket.replicas());
             self.outstanding.push_back(Outstanding::Replicas);
         }
-        if self.durability.fsync {
-            blocked += encode_disk_wait(&mut self.out, self.durability);
-            self.outstanding.push_back(Outstanding::Disks);
+        if let Some(step) = self.disks {
+            blocked += Wait::new(step).encode(&mut self.out, None);
+            self.outstanding.push_back(Outstanding::Disks(step));
         }
         blocked
     }
 
     fn waits_for_replicas(&self) -> bool {
-        self.wait.required(self.socket.replicas()) > 0
+        self.replicas.step().required(self.socket.replicas()) > 0
     }
 
     /// Returns whether a reply counts only after a wait.
     pub(super) fn needs_wait(&self) -> bool {
-        self.waits_for_replicas() || self.durability.fsync
+        self.waits_for_replicas() || self.disks.is_some()
     }
 
     /// Passes on the complete replies of the server. Does not block.
@@ -288,8 +288,12 @@ impl Reader {
                     }
                     continue;
                 }
-                Some(Outstanding::Replicas) => self.wait.parse(self.socket.replicas(), reply)?,
-                Some(Outstanding::Disks) => parse_disk_wait(reply, self.durability)?,
+                Some(Outstanding::Replicas) => {
+                    let set = self.socket.replicas();
+                    self.replicas
+                        .on_reply(self.replicas.step().parse_reply(reply, set)?)
+                }
+                Some(Outstanding::Disks(step)) => step.parse_reply(reply, None)?.is_complete(),
             };
 
             self.is_confirmed &= is_confirmed;

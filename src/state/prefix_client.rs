@@ -144,17 +144,17 @@ impl PrefixClient {
 
             c.forget_writes();
             let mut out = command(true).get_packed_command();
-            let step = encode_first_wait(&mut out, IN_SYNC, c, by);
+            let sent = encode_first_wait(&mut out, IN_SYNC, c, by);
             let with_context = |e| add_encoded_context(e, &out, 0);
-            let replies = exchange_write(c, &out, 1, step.is_some(), by);
+            let replies = exchange_write(c, &out, 1, sent, by);
             let reply = replies.map_err(with_context)?.remove(0);
-            if reply.is_err() && step.is_some() {
+            if reply.is_err() && sent.is_some() {
                 let _ = c.read_reply(by); // A failure closes the connection.
             }
             let reply = reply.map_err(with_context)?;
 
             let mut wait = DurableWait::new(IN_SYNC, c);
-            let first = step.map(|step| wait.read_first(step, by)).transpose();
+            let first = sent.map(|sent| wait.read_first(sent, by)).transpose();
             let waited = first.and_then(|first| {
                 if has_written(&reply) {
                     return wait.run_until(first, by, by);

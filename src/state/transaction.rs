@@ -293,7 +293,7 @@ impl TransactionConnection {
         let begun = self.connection.request(Repeat::Always, deadline, |c, by| {
             begin(c, &parts.conditions, &checks, by)
         });
-        let has_wait = self.connection.append_wait(&mut self.out, deadline);
+        let first_wait = self.connection.append_wait(&mut self.out, deadline);
 
         // On an early return or a panic, dropping the connection discards its `WATCH` and `MULTI`
         // state.
@@ -323,7 +323,7 @@ impl TransactionConnection {
         c.check_idle()
             .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
         let queued = parts.commands.len() + parts.messages.len() + routes.updates.len();
-        let replies = exchange_write(&mut c, &self.out, queued + 1, has_wait, deadline)?;
+        let replies = exchange_write(&mut c, &self.out, queued + 1, first_wait, deadline)?;
         let executed = parse_exec_replies(replies);
         if !matches!(&executed, ExecResult::Failed(_, e) if requires_reconnect(e)) {
             self.connection.return_connection(c);

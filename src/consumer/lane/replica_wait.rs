@@ -6,7 +6,11 @@ use super::{
     control::Control, deliver::tracker::Tracker, fetcher::Fetcher, interruption::Step,
     read::batch::FetchedBatch, reader::Reader, signals::PAUSE,
 };
-use crate::{base::clock, error::ErrorKind, net::HistoryId, publisher::FIRST_WAIT};
+use crate::{
+    base::clock,
+    error::ErrorKind,
+    net::{FIRST_WAIT, HistoryId},
+};
 
 /// The longest time between two checks of the signals, other than a stop. It fits the longest part of a wait.
 const MAX_STEP: Duration = Duration::from_millis(3500);

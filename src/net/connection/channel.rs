@@ -6,7 +6,10 @@ use super::node::NodeConnection;
 use crate::{
     base::Deadline,
     error::{Error, ErrorKind, Outcome, Result},
-    net::{replicas::ReplicaSet, transport::Interrupt},
+    net::{
+        replicas::{ReplicaSet, WaitCommand, WaitReply},
+        transport::Interrupt,
+    },
 };
 
 /// Selects the commands that a cluster connection sends to its home node: the node it was opened to.
@@ -52,8 +55,17 @@ pub(in crate::net) trait CommandRouter: Send + Sync {
     /// Returns whether the home socket must be open and have no unread data between calls.
     fn needs_idle_home(&self) -> bool;
 
-    /// Sends complete commands.
-    fn send(&mut self, home: &mut NodeConnection, bytes: &[u8], timeout: Duration) -> Result<()>;
+    /// Sends complete commands, and then `wait` to every node with unconfirmed writes.
+    fn send(
+        &mut self,
+        home: &mut NodeConnection,
+        bytes: &[u8],
+        wait: Option<WaitCommand>,
+        timeout: Duration,
+    ) -> Result<()>;
+
+    /// Returns the worst result among the nodes, once the reply that stands for a wait has been read.
+    fn take_wait_reply(&mut self) -> Result<WaitReply>;
 
     /// See [`Connection::expect_trailing_replies`](super::Connection::expect_trailing_replies).
     fn expect_trailing_replies(&mut self, count: usize);

@@ -78,7 +78,7 @@ impl Duplex {
         self.connection.replicas.as_deref()
     }
 
-    /// See [`Connection::watch_wait`]. The replies before that of the `WAIT` must have been read.
+    /// See [`NodeConnection::watch_wait`]. The replies before that of the `WAIT` must have been read.
     pub(crate) fn watch_wait(&self, timeout: Duration) {
         self.connection.watch_wait(WaitStart::AfterReplies, timeout);
     }

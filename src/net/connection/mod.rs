@@ -45,7 +45,7 @@ pub(crate) use self::{
     pacer::Pacer,
 };
 use super::{
-    replicas::{ReplicaSet, WaitStart},
+    replicas::{ReplicaSet, WaitCommand, WaitReply, WaitStart, WaitStep},
     transport::Interrupt,
 };
 use crate::{
@@ -184,14 +184,6 @@ impl Connection {
         })
     }
 
-    /// Blocks for up to `timeout` until the next reply arrives, which must be that of a `WAIT`. If it is late, writes
-    /// barriers on another connection. Read the reply afterwards in any case. A cluster's router does this itself.
-    pub(crate) fn watch_wait(&self, start: WaitStart, timeout: Duration) {
-        if self.channel.router.is_none() && !self.has_unread_data() {
-            self.channel.node.watch_wait(start, timeout);
-        }
-    }
-
     /// Returns whether the last `WAIT` has confirmed the writes of `socket`, given whether it
     /// succeeded as a whole. Fails if the socket was closed first.
     pub(crate) fn is_confirmed(&self, socket: WriteSocket, succeeded: bool) -> Result<bool> {
@@ -327,12 +319,22 @@ impl Connection {
     ///
     /// A failure closes the connection. Its outcome is `Unknown` if any byte was written.
     pub(crate) fn send(&mut self, bytes: &[u8], timeout: Duration) -> Result<()> {
+        self.send_with_wait(bytes, None, timeout)
+    }
+
+    /// Like [`Self::send`], for writes that [`Self::append_wait`] has prepared for `wait`. Its reply is the last.
+    pub(crate) fn send_with_wait(
+        &mut self,
+        bytes: &[u8],
+        wait: Option<WaitCommand>,
+        timeout: Duration,
+    ) -> Result<()> {
         let Channel { node, router } = &mut self.channel;
         match router {
             None => node.send(bytes, timeout),
             Some(router) => {
                 node.process.check()?;
-                router.send(node, bytes, timeout)
+                router.send(node, bytes, wait, timeout)
             }
         }
     }
@@ -569,6 +571,62 @@ impl Connection {
         match e.endpoint() {
             Some(_) => e,
             None => e.with_endpoint(self.endpoint()),
+        }
+    }
+}
+
+// These methods send a wait. In a cluster, the router encodes it for each node with writes, and parses the replies.
+impl Connection {
+    /// Returns whether this server needs `step`. A cluster's router decides that for each node.
+    pub(crate) fn needs_step(&self, step: WaitStep) -> bool {
+        self.channel.router.is_some() || step.is_needed(self.replicas().map(Arc::as_ref))
+    }
+
+    /// Prepares the writes in `out` for [`Self::send_with_wait`].
+    pub(crate) fn append_wait(&self, out: &mut Vec<u8>, wait: WaitCommand) {
+        if self.channel.router.is_none() {
+            wait.encode(out, self.replicas().map(Arc::as_ref));
+        }
+    }
+
+    /// Sends a wait alone, and reads its reply. Fails like [`Self::request`].
+    pub(crate) fn wait(&mut self, wait: WaitCommand, by: Deadline) -> Result<WaitReply> {
+        // An error names the command in the send buffer.
+        let mut out = mem::take(&mut self.out);
+        out.clear();
+        wait.encode(&mut out, self.replicas().map(Arc::as_ref));
+        let bytes = self.channel.router.as_ref().map_or(&out[..], |_| &[]);
+        let sent = self.send_with_wait(bytes, Some(wait), by.io_timeout());
+        self.out = out;
+        sent.map_err(|e| self.add_context(e.with_outcome(Outcome::NotApplied), 0))?;
+
+        if !wait.time.is_zero() {
+            self.watch_wait(wait.step, WaitStart::Sent, by);
+        }
+        self.read_each(by, 1, |_, _| Ok(()))?;
+        let reply = self.last_wait_reply(wait.step);
+        reply.map_err(|e| self.add_context(e, 0))
+    }
+
+    /// Reads the reply to the wait of [`Self::send_with_wait`], after those of its writes.
+    pub(crate) fn read_wait(&mut self, step: WaitStep, by: Deadline) -> Result<WaitReply> {
+        self.watch_wait(step, WaitStart::AfterReplies, by);
+        self.read_reply(by)?;
+        self.last_wait_reply(step)
+    }
+
+    /// Blocks until the reply to a `WAIT` arrives. If it is late, writes barriers on another connection. A cluster's
+    /// router does this itself.
+    fn watch_wait(&self, step: WaitStep, start: WaitStart, by: Deadline) {
+        if step.is_for_replicas() && self.channel.router.is_none() && !self.has_unread_data() {
+            self.channel.node.watch_wait(start, by.remaining());
+        }
+    }
+
+    fn last_wait_reply(&mut self, step: WaitStep) -> Result<WaitReply> {
+        match &mut self.channel.router {
+            Some(router) => router.take_wait_reply(),
+            None => self.channel.node.parse_wait(step, self.reader.reply()),
         }
     }
 }

@@ -15,10 +15,10 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     net::{
         handshake::{HelloReply, Login},
-        replicas::{ReplicaSet, WaitStart},
+        replicas::{ReplicaSet, WaitReply, WaitStart, WaitStep},
         transport::{CircuitBreaker, Interrupt, MIN_UPLOAD_BYTES, SendError, Socket},
     },
-    wire::resp::{self, Head, ReplyReader},
+    wire::resp::{self, Head, Reply, ReplyReader},
 };
 
 /// The maximum wait for the reply to a repeated `AUTH`. A loose bound for requests that have a long timeout.
@@ -216,7 +216,17 @@ impl NodeConnection {
         Ok(len)
     }
 
-    /// See [`Connection::watch_wait`](super::Connection::watch_wait).
+    /// Parses this server's reply to a wait, and logs a refusal.
+    pub(in crate::net) fn parse_wait(&self, step: WaitStep, reply: Reply<'_>) -> Result<WaitReply> {
+        let parsed = step.parse_reply(reply, self.replicas.as_deref());
+        if let Some(set) = &self.replicas {
+            set.log_refusal();
+        }
+        parsed
+    }
+
+    /// Blocks for up to `timeout` until the next reply arrives, which must be that of a `WAIT`. If it is late, writes
+    /// barriers on another connection. Read the reply afterwards in any case.
     pub(in crate::net) fn watch_wait(&self, start: WaitStart, timeout: Duration) {
         if let Some(set) = &self.replicas {
             set.late_waits.watch(&self.socket, start, timeout);

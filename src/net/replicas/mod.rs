@@ -5,6 +5,7 @@
 //! - `set` shares the result with the connections to one server process.
 //! - `registry` finds the set of a new connection.
 //! - `peers` checks whether a cluster's primary is cut off from the other primaries.
+//! - `wait` repeats a wait and judges its replies, without I/O.
 //! - `late_waits` ends a wait whose acknowledgement is held back, at the times that `barrier_schedule` decides.
 //! - `named_server` moves all connections when one name has moved to a promoted replica.
 //!
@@ -18,10 +19,11 @@ mod peers;
 mod registry;
 mod report;
 mod set;
+mod wait;
 
+pub(super) use self::barrier_schedule::WaitStart;
 pub use self::set::ReplicaStatus;
 pub(crate) use self::{
-    barrier_schedule::WaitStart,
     late_waits::encode_barrier,
     membership::{Evidence, REPLICA_POLL_INTERVAL},
     named_server::NamedServer,
@@ -29,4 +31,5 @@ pub(crate) use self::{
     registry::ReplicaSets,
     report::ReplicationReport,
     set::{Refusal, ReplicaSet},
+    wait::{FIRST_WAIT, Wait, WaitCommand, WaitReply, WaitStep},
 };

@@ -275,11 +275,11 @@ impl ReplicaSet {
     /// Returns the number of acknowledgements in the reply to a `WAIT`. If the server refuses the command and the
     /// client allows data loss, no replica is required from then on. Call [`Self::log_refusal`] once no lock is held.
     #[inline]
-    pub(crate) fn count_acknowledgements(&self, reply: Result<u64, Error>) -> Result<u64, Error> {
+    pub(super) fn count_acknowledgements(&self, reply: Result<u64, Error>) -> Result<u64, Error> {
         match reply {
             Ok(count) => {
                 self.has_accepted_wait.store(true, Relaxed);
-                self.on_wait_reply(count >= self.required().into());
+                self.late_waits.on_reply(count >= self.required().into());
             }
             Err(_) if !self.refusals.allows_data_loss => {}
             // A proxy has its own words for a refusal, but also for the failure of its server.
@@ -293,11 +293,6 @@ impl ReplicaSet {
             Err(_) => {}
         }
         reply
-    }
-
-    /// Records the result of a `WAIT` whose reply is not passed to [`Self::count_acknowledgements`].
-    pub(crate) fn on_wait_reply(&self, is_confirmed: bool) {
-        self.late_waits.on_reply(is_confirmed);
     }
 
     #[cold]

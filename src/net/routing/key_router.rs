@@ -18,7 +18,6 @@ use std::{
 use smallvec::SmallVec;
 
 use super::{
-    cluster_wait::{ClusterWait, WorstReply},
     dialer::{Connect, still_connecting},
     link::{Link, MAX_RETAINED_BYTES},
     router::{Inspection, Router},
@@ -30,11 +29,11 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         connection::{CommandRouter, ErrorListener, NodeConnection, Routing, Tracking, key_of},
-        replicas::{ReplicaSet, WaitStart},
+        replicas::{ReplicaSet, WaitCommand, WaitReply, WaitStart},
         transport::Interrupt,
     },
     wire::{
-        resp::{Cursor, Head, encode_command, error_text},
+        resp::{Cursor, Head, encode_command, error_text, invalid_reply},
         slot_of,
     },
 };
@@ -64,10 +63,15 @@ enum Follow {
 /// A command whose reply has not been returned.
 struct RoutedCommand {
     bytes: Range<usize>,
-    /// `None` for `WAIT` and `WAITAOF`. They go to every link with writes, and must end their pipeline.
-    link: Option<usize>,
+    link: usize,
     follow: Follow,
     is_write: bool,
+}
+
+enum Pending {
+    Command(RoutedCommand),
+    /// It goes to every link with writes, and must end its pipeline.
+    Wait(WaitCommand),
 }
 
 #[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
@@ -83,7 +87,7 @@ pub(super) struct KeyRouter {
     routes: BTreeMap<u16, usize>,
     generation: u64,
     commands: Vec<u8>,
-    pending: VecDeque<RoutedCommand>,
+    pending: VecDeque<Pending>,
     /// The current reply, of which `returned` bytes were passed to the caller.
     reply: Vec<u8>,
     returned: usize,
@@ -105,6 +109,8 @@ pub(super) struct KeyRouter {
     is_wait_pipelined: bool,
     /// The links on which the pending `WAIT` has been sent behind a write.
     pipelined_waits: SmallVec<usize, 32>,
+    /// The result of the last wait, until the caller takes it.
+    wait_reply: Option<Result<WaitReply>>,
     /// The caller must retry a command. Following the redirects of later ones could reorder them.
     has_returned_redirect: bool,
     /// A failure was returned, so the caller may not read the remaining replies.
@@ -143,6 +149,7 @@ impl KeyRouter {
             has_waited: false,
             is_wait_pipelined: false,
             pipelined_waits: SmallVec::new(),
+            wait_reply: None,
             has_returned_redirect: false,
             has_failed: false,
         }
@@ -155,7 +162,7 @@ impl KeyRouter {
         args: &[&[u8]],
         next: &[u8],
         by: Deadline,
-    ) -> (Option<usize>, Follow) {
+    ) -> (usize, Follow) {
         let name = str::from_utf8(args[0]).unwrap_or_default();
         if self.transaction.is_none() && matches!(name, "WATCH" | "MULTI") {
             // Without a home slot, a transaction goes to the node of its first command.
@@ -163,8 +170,7 @@ impl KeyRouter {
             let is_unpinned =
                 self.routing == Routing::Unpinned && parse_command(next, &mut first).is_some();
             let link = if is_unpinned {
-                let (link, _) = self.route(home, &first, b"", by);
-                link.unwrap_or(HOME)
+                self.route(home, &first, b"", by).0
             } else {
                 HOME
             };
@@ -175,7 +181,7 @@ impl KeyRouter {
             if matches!(name, "EXEC" | "DISCARD" | "UNWATCH") {
                 self.transaction = None;
             }
-            return (Some(link), Follow::Nothing);
+            return (link, Follow::Nothing);
         }
 
         let key = match args {
@@ -183,11 +189,9 @@ impl KeyRouter {
             _ => key_of(name, args),
         };
         let slot = match (self.routing, key.map(slot_of)) {
-            (Routing::Home, _) => return (Some(HOME), Follow::Ask),
-            _ if matches!(name, "WAIT" | "WAITAOF") => return (None, Follow::All),
             (Routing::Unpinned, slot) => slot.unwrap_or(self.home_slot),
             (Routing::Pinned, Some(slot)) if slot != self.home_slot => slot,
-            (Routing::Pinned, _) => return (Some(HOME), Follow::Ask),
+            (Routing::Home | Routing::Pinned, _) => return (HOME, Follow::Ask),
         };
 
         let link = self.link_of(slot);
@@ -198,7 +202,7 @@ impl KeyRouter {
         if current != link {
             self.open(home, current, by);
         }
-        (Some(current), Follow::All)
+        (current, Follow::All)
     }
 
     /// Drops the routes of an older slot map.
@@ -328,9 +332,9 @@ impl KeyRouter {
         &mut self,
         home: &mut NodeConnection,
         command: &RoutedCommand,
-        mut link: usize,
         by: Deadline,
     ) -> Result<usize> {
+        let mut link = command.link;
         let mut redirects = 0;
         while let Some(text) = error_text(&self.reply) {
             let e =
@@ -383,41 +387,45 @@ impl KeyRouter {
 
     /// Reads the reply to the oldest pending command into `self.reply`.
     fn next_reply(&mut self, home: &mut NodeConnection, by: Deadline) -> Result<()> {
-        let command = self.pending.pop_front().expect("a command is pending");
-        if let Some(mut link) = command.link {
-            self.read(home, link, command.follow, by)?;
-            if self.reply.starts_with(b"-") {
-                link = self.follow(home, &command, link, by)?;
+        match self.pending.pop_front().expect("a command is pending") {
+            Pending::Command(command) => {
+                let mut link = command.link;
+                self.read(home, link, command.follow, by)?;
+                if self.reply.starts_with(b"-") {
+                    link = self.follow(home, &command, by)?;
+                }
+                if command.is_write && !self.reply.starts_with(b"-") {
+                    self.links[link].record_write();
+                    self.written = link;
+                }
             }
-            if command.is_write && !self.reply.starts_with(b"-") {
-                self.links[link].record_write();
-                self.written = link;
-            }
-        } else {
-            let command = SmallVec::<u8, 64>::from(&self.commands[command.bytes]);
-            self.wait(home, &command, by)?;
+            Pending::Wait(wait) => self.wait(home, wait, by)?,
         }
 
         self.returned = 0;
         Ok(())
     }
 
-    /// Adds `WAIT` or `WAITAOF` to each link that has a pending write.
-    fn pipeline_wait(&mut self, command: &[u8]) {
-        let wait = ClusterWait::parse(command);
-        let writes = self.pending.iter().filter(|pending| pending.is_write);
-        for link in writes.filter_map(|write| write.link) {
-            self.is_wait_pipelined = true;
-            if !self.pipelined_waits.contains(&link) && wait.push_to(&mut self.links[link]) {
-                self.pipelined_waits.push(link);
+    /// Adds `wait` to each link that has a pending write.
+    fn pipeline_wait(&mut self, wait: WaitCommand) {
+        for pending in &self.pending {
+            if let Pending::Command(write) = pending
+                && write.is_write
+            {
+                self.is_wait_pipelined = true;
+                if !self.pipelined_waits.contains(&write.link)
+                    && self.links[write.link].push_wait(wait)
+                {
+                    self.pipelined_waits.push(write.link);
+                }
             }
         }
+        self.pending.push_back(Pending::Wait(wait));
     }
 
-    /// Runs `WAIT` or `WAITAOF` on every link with unconfirmed writes. The reply is that of the worst link.
-    /// The failure of a link is returned once no other link is waiting.
-    fn wait(&mut self, home: &mut NodeConnection, command: &[u8], by: Deadline) -> Result<()> {
-        let wait = ClusterWait::parse(command);
+    /// Runs `wait` on every link with unconfirmed writes. The result is that of the worst link, and the reply is the
+    /// first error reply, if any. The failure of a link is returned once no other link is waiting.
+    fn wait(&mut self, home: &mut NodeConnection, wait: WaitCommand, by: Deadline) -> Result<()> {
         let pipelined = mem::take(&mut self.pipelined_waits);
         self.has_waited = !mem::take(&mut self.is_wait_pipelined);
 
@@ -448,18 +456,19 @@ impl KeyRouter {
 
             let link = &mut self.links[*index];
             debug_assert!(link.is_idle(), "WAIT must end its pipeline");
-            let is_sent = wait.push_to(link);
+            let is_sent = link.push_wait(wait);
             if is_sent {
                 let _ = link.flush(home, by.io_timeout()); // `read` returns the failure.
             } else {
-                wait.confirm(link);
+                link.confirm(wait);
             }
             is_sent
         });
 
-        let mut worst = WorstReply::default();
+        let mut worst = Ok(WaitReply::complete(wait.step));
+        let mut reply = SmallVec::<u8, 64>::from(b"+OK\r\n");
         for (i, link) in waiting.into_iter().enumerate() {
-            if wait.is_for_replicas() {
+            if wait.step.is_for_replicas() {
                 let start = match i {
                     0 if pipelined.contains(&link) => WaitStart::AfterReplies,
                     0 => WaitStart::Sent,
@@ -467,18 +476,25 @@ impl KeyRouter {
                 };
                 self.links[link].watch_wait(home, start, by);
             }
-            match self.read(home, link, Follow::All, by) {
-                Ok(()) => wait.apply(&mut self.links[link], &self.reply, &mut worst),
-                Err(e) => result = result.and(Err(e)),
+            if let Err(e) = self.read(home, link, Follow::All, by) {
+                result = result.and(Err(e));
+                continue;
             }
+
+            let parsed = self.links[link].parse_wait(home, wait);
+            if worst.is_ok() && parsed.is_err() {
+                reply = self.reply[..].into();
+            }
+            worst = worst.and_then(|worst| Ok(worst.worse(parsed?)));
         }
 
-        if worst.is_confirmed() {
+        if worst.as_ref().is_ok_and(|worst| worst.is_complete()) {
             result?;
         }
 
+        self.wait_reply = Some(worst);
         self.reply.clear();
-        self.reply.extend_from_slice(worst.bytes());
+        self.reply.extend_from_slice(&reply);
         Ok(())
     }
 
@@ -536,8 +552,15 @@ impl CommandRouter for KeyRouter {
         self.is_pinned(HOME) && !self.links[HOME].has_unread_replies()
     }
 
-    fn send(&mut self, home: &mut NodeConnection, bytes: &[u8], timeout: Duration) -> Result<()> {
+    fn send(
+        &mut self,
+        home: &mut NodeConnection,
+        bytes: &[u8],
+        wait: Option<WaitCommand>,
+        timeout: Duration,
+    ) -> Result<()> {
         let by = Deadline::after(timeout);
+        self.wait_reply = None;
         self.trailing = 0;
         self.is_reading_raw = false;
         if self.has_failed {
@@ -568,22 +591,23 @@ impl CommandRouter for KeyRouter {
             }
 
             let (link, follow) = self.route(home, &args, &rest[len..], by);
-            match (link, &args[..]) {
-                (Some(link), [b"INFO", _, NODE_OF, _]) => {
-                    self.links[link].push_with(|out| encode_command(out, &args[..2]));
-                }
-                (Some(link), _) => self.links[link].push(&rest[..len]),
-                (None, _) => self.pipeline_wait(&rest[..len]),
+            if let [b"INFO", _, NODE_OF, _] = args[..] {
+                self.links[link].push_with(|out| encode_command(out, &args[..2]));
+            } else {
+                self.links[link].push(&rest[..len]);
             }
 
-            self.pending.push_back(RoutedCommand {
+            self.pending.push_back(Pending::Command(RoutedCommand {
                 bytes: self.commands.len()..self.commands.len() + len,
                 link,
                 follow,
                 is_write,
-            });
+            }));
             self.commands.extend_from_slice(&rest[..len]);
             rest = &rest[len..];
+        }
+        if let Some(wait) = wait {
+            self.pipeline_wait(wait);
         }
 
         // The home node is first, so that its failure has the outcome of the whole call.
@@ -596,6 +620,11 @@ impl CommandRouter for KeyRouter {
         }
 
         Ok(())
+    }
+
+    fn take_wait_reply(&mut self) -> Result<WaitReply> {
+        let reply = self.wait_reply.take();
+        reply.unwrap_or_else(|| Err(invalid_reply("no wait was sent")))
     }
 
     fn expect_trailing_replies(&mut self, count: usize) {
@@ -617,20 +646,20 @@ impl CommandRouter for KeyRouter {
         by: Deadline,
     ) -> Result<usize> {
         if self.returned == self.reply.len() {
-            let Some(command) = self.pending.front().filter(|_| !self.is_reading_raw) else {
+            let Some(pending) = self.pending.front().filter(|_| !self.is_reading_raw) else {
                 let received = self.links[self.last_link].recv(home, buf, spin, by);
                 return received.map_err(|e| self.fail(e, self.last_link, self.last_follow));
             };
 
             if self.pending.len() == 1 + self.trailing
-                && let Some(link) = command.link
-                && let Some(n) = self.links[link].start_raw_reply(home, buf, spin, by)
+                && let Pending::Command(command) = pending
+                && let Some(n) = self.links[command.link].start_raw_reply(home, buf, spin, by)
             {
                 if command.is_write {
-                    self.links[link].record_write();
-                    self.written = link;
+                    self.links[command.link].record_write();
+                    self.written = command.link;
                 }
-                self.last_link = link;
+                self.last_link = command.link;
                 self.last_follow = command.follow;
                 self.is_reading_raw = self.trailing > 0;
                 self.pending.pop_front();

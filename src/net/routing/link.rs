@@ -9,7 +9,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{
         connection::{Connection, IDLE_CHECK_MS, NodeConnection},
-        replicas::{ReplicaSet, WaitStart},
+        replicas::{ReplicaSet, WaitCommand, WaitReply, WaitStart},
         transport::Interrupt,
     },
     wire::resp::{ReadError, ReplyReader, invalid_reply},
@@ -87,11 +87,6 @@ impl Link {
         self.replicas.as_ref()
     }
 
-    /// Returns the number of replicas that are in sync.
-    pub(super) fn in_sync(&self) -> u32 {
-        self.replicas.as_ref().map_or(0, |set| set.required())
-    }
-
     /// Returns how often the socket was replaced.
     pub(super) fn connects(&self) -> u32 {
         self.connects
@@ -161,6 +156,38 @@ impl Link {
     pub(super) fn push_with(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
         encode(&mut self.unsent);
         self.outstanding += 1;
+    }
+
+    /// Adds the command of `wait` for this node. Returns `false` if the node needs none.
+    pub(super) fn push_wait(&mut self, wait: WaitCommand) -> bool {
+        let set = self.replicas.as_deref();
+        let is_needed = wait.step.is_needed(set);
+        if is_needed {
+            wait.encode(&mut self.unsent, set);
+            self.outstanding += 1;
+        }
+        is_needed
+    }
+
+    /// Parses the last [reply](Self::reply), which is that of `wait`, and applies a confirmation.
+    pub(super) fn parse_wait(
+        &mut self,
+        home: &mut NodeConnection,
+        wait: WaitCommand,
+    ) -> Result<WaitReply> {
+        let connection = self.state.connection(home)?;
+        let reply = connection.parse_wait(wait.step, self.received.reply())?;
+        if reply.is_complete() {
+            self.confirm(wait);
+        }
+        Ok(reply)
+    }
+
+    /// Excludes this link from later waits, unless another step follows.
+    pub(super) fn confirm(&mut self, wait: WaitCommand) {
+        if wait.is_last_step {
+            self.clear_writes();
+        }
     }
 
     /// Writes the pushed commands. A failure is also returned in place of each reply.
@@ -250,7 +277,7 @@ impl Link {
         self.received.push_front(bytes);
     }
 
-    /// See [`Connection::watch_wait`].
+    /// See [`NodeConnection::watch_wait`].
     pub(super) fn watch_wait(&mut self, home: &mut NodeConnection, start: WaitStart, by: Deadline) {
         if self.received.is_empty()
             && let Ok(connection) = self.state.connection(home)

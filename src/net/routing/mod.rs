@@ -10,12 +10,11 @@
 //! - `primary`: keeps all connections on the selected primary.
 //! - `cluster`: finds the Redis Cluster node that owns a hash slot. `cluster_monitor` polls the slot map.
 //! - `key_router`: routes each command of a cluster connection by its key, over one `link` per node.
-//!   `cluster_wait` adapts a `WAIT` to each node, and combines the replies.
+//!   It sends a wait to each node with writes.
 //! - `slot_map`: parses `CLUSTER SLOTS`, `MOVED` and `ASK`.
 
 mod cluster;
 mod cluster_monitor;
-mod cluster_wait;
 mod dialer;
 #[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
@@ -36,7 +35,6 @@ mod view;
 mod worker;
 
 pub(crate) use self::{
-    cluster_wait::{IN_SYNC, IN_SYNC_THEN_MORE},
     dialer::Dialer,
     key_router::NODE_OF,
     monitor::TopologyProblem,

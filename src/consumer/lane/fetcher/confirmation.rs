@@ -14,10 +14,10 @@ use crate::{
     config::Durability,
     error::Result,
     net::{
-        Connection, HistoryId,
+        Connection, FIRST_WAIT, HistoryId, WaitCommand,
         scripts::{EvalMode, scripts},
     },
-    publisher::{DurableWait, FIRST_WAIT, WaitStep, encode_barrier, encode_first_wait, needs_wait},
+    publisher::{DurableWait, encode_barrier, encode_first_wait, needs_wait},
     wire::{
         MAX_ID_BYTES, StreamId,
         resp::{self, Head},
@@ -103,7 +103,7 @@ pub(crate) struct Confirmation {
     /// Set if it has, until the next read confirms the new entries.
     has_grown: bool,
     /// The commands that follow the outstanding read.
-    trailing: Option<(Barrier, Option<WaitStep>)>,
+    trailing: Option<(Barrier, Option<WaitCommand>)>,
     /// The connection of a barrier that [`Self::wait`] has written, and the last ID that it covers.
     unconfirmed_barrier: Option<(u64, StreamId)>,
 }
@@ -188,6 +188,11 @@ impl Confirmation {
         2
     }
 
+    /// Returns the wait to send with the commands of [`Self::encode`].
+    pub(super) fn trailing_wait(&self) -> Option<WaitCommand> {
+        self.trailing?.1
+    }
+
     fn encode_script(&self, out: &mut Vec<u8>, after: Option<&[u8]>) {
         READ_BARRIER.begin(out, EvalMode::Eval, 2, after.is_some().into());
         resp::arg(out, &self.stream);
@@ -226,7 +231,7 @@ impl Confirmation {
         &mut self,
         connection: &mut Connection,
         barrier: Barrier,
-        wait: Option<WaitStep>,
+        wait: Option<WaitCommand>,
         last: Option<StreamId>,
         deadline: Deadline,
     ) -> Result<()> {

@@ -271,15 +271,18 @@ impl Fetcher {
         }
 
         let connection = self.io.connection("read")?;
+        let mut wait = None;
         let trailing = match &mut self.confirmation {
             Some(confirmation) if confirmation.is_needed(connection) && !self.reading_pending => {
-                confirmation.encode(&mut self.out, connection, block.is_some())
+                let count = confirmation.encode(&mut self.out, connection, block.is_some());
+                wait = confirmation.trailing_wait().filter(|_| count > 0);
+                count
             }
             _ => 0,
         };
         self.has_trailing = trailing > 0;
 
-        let sent = connection.send(&self.out, self.env.settings.read_timeout);
+        let sent = connection.send_with_wait(&self.out, wait, self.env.settings.read_timeout);
         if self.has_trailing {
             connection.expect_trailing_replies(trailing);
         }
