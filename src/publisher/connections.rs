@@ -115,6 +115,24 @@ impl PublisherConnections {
         Ok(self.multiplex(connection, durability))
     }
 
+    /// Multiplexes `connection`, unless `node` has another one or a caller is connecting.
+    #[cold]
+    pub(super) fn offer(
+        &self,
+        node: &MultiplexedNode,
+        context: &PublishContext,
+        mut connection: Connection,
+        deadline: Deadline,
+    ) {
+        if let Some(mut dialer) = node.dialer.try_acquire()
+            && node.multiplexer().is_none()
+            && check_waits(context, &mut connection, deadline).is_ok()
+        {
+            dialer.clear();
+            self.multiplex(connection, context.topic.settings.durability());
+        }
+    }
+
     /// Makes `connection` the multiplexed connection to its server, for the topics with `durability`.
     pub(super) fn multiplex(
         &self,

@@ -7,6 +7,8 @@
 //! 2. Search the entries after the bound for the token.
 //! 3. If writes wait for replicas or disk, wait again for the messages that were found.
 //!
+//! If the connection was closed, one round trip first checks whether the server has neither it nor the messages.
+//!
 //! A miss proves nothing if an entry after the bound was deleted, because it may have been the message. If step 1 is not
 //! permitted, the message is resent after a miss, and counts as a possible duplicate.
 //!
@@ -342,15 +344,26 @@ struct Recovery<'a> {
 impl Recovery<'_> {
     /// `results` are in doubt since the same attempt.
     fn resolve_partition(&mut self, partition: u32, results: &mut [&mut SendResult]) -> Result<()> {
-        let old = match doubts(results).find(|doubt| doubt.ack.is_none()) {
-            Some(unanswered) => self.close_old_connection(unanswered)?,
-            None => OldConnection::Closed,
-        };
+        let mut old = OldConnection::Closed;
+        let wanted: Vec<_> = doubts(results).map(Doubt::wanted).collect();
+        let unanswered = doubts(results).find(|doubt| doubt.ack.is_none());
+        if let Some(unanswered) = unanswered {
+            if self
+                .search(partition)?
+                .proves_miss(&unanswered.error, &wanted)?
+            {
+                let miss = Findings::default();
+                replace_doubts(results, |doubt| {
+                    Some(doubt.decide(self.encoder, &miss, old))
+                });
+                return Ok(());
+            }
+            old = self.close_old_connection(unanswered)?;
+        }
 
         let mut barrier = self.write_barrier(partition)?;
         let is_on_same_socket = |doubt: &Doubt| barrier.is_some() && doubt.socket == barrier;
         if doubts(results).any(|doubt| doubt.ack.is_none() || !is_on_same_socket(doubt)) {
-            let wanted: Vec<_> = doubts(results).map(Doubt::wanted).collect();
             let findings = self.search(partition)?.find(&wanted)?;
             replace_doubts(results, |doubt| {
                 match doubt.decide(self.encoder, &findings, old) {

@@ -1,14 +1,14 @@
 //! The requests of a [recovery](super::recovery): closing a failed connection, and searching a partition for tokens.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::encoder::Encoder;
 use crate::{
     base::Deadline,
-    error::Result,
+    error::{Error, ErrorKind, Result},
     net::{
         ClientId, Connection, Interrupt,
-        commands::{self, if_available},
+        commands::{self, Pipeline, Request, if_available},
         scripts::scripts,
     },
     topic::Stamp,
@@ -35,7 +35,8 @@ pub(super) struct Wanted {
     pub(super) distance: u32,
 }
 
-/// The result of a search.
+/// The result of a search. The default is a certain miss.
+#[derive(Default)]
 pub(super) struct Findings {
     /// By token, the ID of its entry and then those of the preceding messages.
     ids: BTreeMap<u64, Vec<StreamId>>,
@@ -60,6 +61,36 @@ pub(super) struct Search<'a> {
 }
 
 impl Search<'_> {
+    /// Returns `true` if one round trip proves that no message of `wanted` is stored or can still arrive, which is usual
+    /// after a restart. `lost` is the failure of their connection. Otherwise [`close`](Self::close) and
+    /// [`find`](Self::find) must decide.
+    pub(super) fn proves_miss(&mut self, lost: &Error, wanted: &[Wanted]) -> Result<bool> {
+        // After a timeout, the server probably still has the connection.
+        let client = lost.details::<ClientId>();
+        let Some(client) = client.filter(|_| lost.kind() == ErrorKind::Io) else {
+            return Ok(false);
+        };
+
+        // The server's time is not known yet, so the reply must show that this bound was low enough.
+        let from = bound(wanted, None);
+        let stream = self.encoder.stream(self.partition);
+        let requests = (
+            commands::client_list_id(client.id),
+            commands::time(),
+            find_tokens(stream, from, from, None, wanted),
+        );
+        let Some((listed, now_ms, page)) =
+            if_available(self.on_server(|c, by| requests.run(c, by)))?
+        else {
+            return Ok(false);
+        };
+
+        let page = page?;
+        let is_whole_range = from <= bound(wanted, Some(now_ms)) && page.searched >= page.end;
+        let may_be_stored = !is_whole_range || page.has_deletions || !page.found.is_empty();
+        Ok(!may_be_stored && !is_listed(client, &listed))
+    }
+
     /// Kills a failed connection on the server. If that is impossible, waits for its requests until `late_until`.
     pub(super) fn close(
         &mut self,
@@ -101,9 +132,8 @@ impl Search<'_> {
 
     fn kill(&mut self, client: &ClientId) -> Result<()> {
         self.on_server(|connection, by| {
-            // The ID can belong to another client after a restart, or behind a proxy. The name is unique.
             let listed = commands::client_list_id(client.id).run(connection, by)?;
-            if listed.contains(&format!(" name={} ", client.name)) {
+            if is_listed(client, &listed) {
                 commands::client_kill(client.id).run(connection, by)?;
             }
             Ok(())
@@ -119,18 +149,16 @@ impl Search<'_> {
 
         let now_ms =
             self.on_server(|connection, by| if_available(commands::time().run(connection, by)))?;
-        let bounds = wanted.iter().map(|message| message.stamp.bound(now_ms));
-        let bound = bounds.min().unwrap_or(StreamId::MIN);
+        let bound = bound(wanted, now_ms);
         let stream = self.encoder.stream(self.partition);
 
-        let tokens = distances.keys().copied().collect::<Vec<_>>();
         let mut ids = BTreeMap::new();
         let mut from = bound;
         // The first reply sets the end, so that later entries do not extend the search.
         let mut end = None;
         loop {
             let by = (self.reply_deadline)();
-            let page = find_tokens(self.connection, stream, bound, from, end, &tokens, by)?;
+            let page = find_tokens(stream, bound, from, end, wanted).run(self.connection, by)??;
             for (token, id) in page.found {
                 if let Some(distance) = distances.get(&token) {
                     ids.insert(token, self.ids_up_to(stream, id, *distance)?);
@@ -166,6 +194,17 @@ impl Search<'_> {
     }
 }
 
+/// The ID of `client` can belong to another one after a restart, or behind a proxy. The name is unique.
+fn is_listed(client: &ClientId, list: &str) -> bool {
+    list.contains(&format!(" name={} ", client.name))
+}
+
+/// See [`Stamp::bound`].
+fn bound(wanted: &[Wanted], now_ms: Option<u64>) -> StreamId {
+    let bounds = wanted.iter().map(|message| message.stamp.bound(now_ms));
+    bounds.min().unwrap_or(StreamId::MIN)
+}
+
 /// The reply of `find_tokens.lua`.
 struct TokenPage {
     /// The last ID that was searched.
@@ -180,19 +219,20 @@ struct TokenPage {
 
 /// Searches the page after `from`. The whole range follows `bound`, and ends at `end` or with the stream.
 fn find_tokens(
-    connection: &mut Connection,
     stream: &[u8],
     bound: StreamId,
     from: StreamId,
     end: Option<StreamId>,
-    tokens: &[u64],
-    deadline: Deadline,
-) -> Result<TokenPage> {
+    wanted: &[Wanted],
+) -> Request<Result<TokenPage>> {
+    let tokens: BTreeSet<_> = wanted.iter().map(|message| message.stamp.token).collect();
     let end = end.map_or_default(|id| id.to_string());
     let args = (bound.to_string(), from.to_string(), end, tokens);
-    let (searched, end, has_deletions, entries): (String, String, bool, Vec<Vec<String>>) =
-        FIND_TOKENS.invoke(connection, stream, args, deadline)?;
+    commands::script(&FIND_TOKENS, stream, args).map(parse_page)
+}
 
+fn parse_page(reply: (String, String, bool, Vec<Vec<String>>)) -> Result<TokenPage> {
+    let (searched, end, has_deletions, entries) = reply;
     let mut found = Vec::new();
     for entry in entries {
         if let [token, id] = &entry[..]

@@ -30,7 +30,7 @@ use crate::{
     config::Durability,
     error::{Error, ErrorKind, Outcome, Result},
     net::{
-        MIN_UPLOAD_BYTES, RedirectState, Target, is_redirect,
+        Connection, MIN_UPLOAD_BYTES, RedirectState, Target, is_redirect,
         scripts::{EvalMode, is_missing_script},
     },
     services::{Context, SetUp},
@@ -519,7 +519,10 @@ impl PublisherShared {
             transport.log_refusal();
             let result = match id {
                 Ok(id) => SendResult::of_write(encoder, stamp, Ok(id), None),
-                Err(e) => state.resolve_failure(transport, encoder, stamp, e, deadline),
+                Err(e) => {
+                    let reuse = |c| self.connections.offer(node, &self.context, c, deadline);
+                    state.resolve_failure(transport, encoder, stamp, e, &reuse, deadline)
+                }
             };
             if let SendResult::Stored(ack) = &result {
                 encoder.record_durable(partition, ack.id);
@@ -683,6 +686,7 @@ impl CallState {
         encoder: &Encoder,
         stamp: Stamp,
         mut e: Error,
+        reuse: &dyn Fn(Connection),
         deadline: Deadline,
     ) -> SendResult {
         let unconfirmed = self.waiter.take_unconfirmed();
@@ -698,7 +702,7 @@ impl CallState {
         }
 
         let result = match SendResult::of_write(encoder, stamp, Err(e), unconfirmed) {
-            SendResult::InDoubt(doubt) => transport.search.resolve(encoder, doubt, deadline),
+            SendResult::InDoubt(doubt) => transport.search.resolve(encoder, doubt, reuse, deadline),
             known => known,
         };
         if is_behind_wait || matches!(&result, SendResult::InDoubt(doubt) if doubt.ack.is_some()) {

@@ -2,7 +2,8 @@
 //!
 //! Each caller registers its message and waits for its turn. The first one connects, closes the old connection, and
 //! searches for all messages that are registered by then. It also waits for the replicas to have them. The others only
-//! read its findings. If it fails or runs out of time, the next caller searches.
+//! read its findings. If it fails or runs out of time, the next caller searches. The connection of a search then
+//! carries the resends.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +20,7 @@ use super::{
 use crate::{
     base::{Deadline, clock, lock::Mutex},
     error::Result,
-    net::{Dialer, Pool, RedirectState},
+    net::{Connection, Dialer, Pool, RedirectState},
 };
 
 /// The searches for the messages of one connection.
@@ -61,11 +62,13 @@ impl SharedSearch {
     }
 
     /// Finds out whether a message was stored and is durable. It stays in doubt if that is impossible before the deadline.
+    /// `reuse` receives the connection of a completed search.
     #[cold]
     pub(super) fn resolve(
         &self,
         encoder: &Encoder,
         mut doubt: Box<Doubt>,
+        reuse: &dyn Fn(Connection),
         deadline: Deadline,
     ) -> SendResult {
         // After a caller's own timeout, the connection is still in use.
@@ -78,7 +81,7 @@ impl SharedSearch {
         partition.wanted.lock().push(doubt.wanted());
 
         partition
-            .resolve(&self.pool, encoder, &mut doubt, deadline)
+            .resolve(&self.pool, encoder, &mut doubt, reuse, deadline)
             .unwrap_or_else(|e| {
                 doubt.cause = Some(e);
                 SendResult::InDoubt(doubt)
@@ -92,6 +95,7 @@ impl PartitionSearch {
         pool: &Pool,
         encoder: &Encoder,
         doubt: &mut Doubt,
+        reuse: &dyn Fn(Connection),
         deadline: Deadline,
     ) -> Result<SendResult> {
         let mut turn = self
@@ -108,7 +112,7 @@ impl PartitionSearch {
                 return Ok(doubt.decide(encoder, &search.findings, search.old));
             }
 
-            match self.search(&mut turn.dialer, pool, encoder, doubt, deadline) {
+            match self.search(&mut turn.dialer, pool, encoder, doubt, reuse, deadline) {
                 Ok(search) => turn.completed.push(Arc::new(search)),
                 Err(e) => {
                     let e = encoder.add_context(e, doubt.stamp.partition);
@@ -126,6 +130,7 @@ impl PartitionSearch {
         pool: &Pool,
         encoder: &Encoder,
         doubt: &mut Doubt,
+        reuse: &dyn Fn(Connection),
         deadline: Deadline,
     ) -> Result<CompletedSearch> {
         // Use a new connection, because the idle ones have probably failed too.
@@ -140,10 +145,14 @@ impl PartitionSearch {
             partition,
             reply_deadline: &|| deadline.for_attempt(),
         };
-        let old = search.close(doubt.error.details(), doubt.late_until)?;
-
-        let wanted = self.wanted.lock().clone();
-        let findings = search.find(&wanted)?;
+        let mut wanted = self.wanted.lock().clone();
+        let (old, findings) = if search.proves_miss(&doubt.error, &wanted)? {
+            (OldConnection::Closed, Findings::default())
+        } else {
+            let old = search.close(doubt.error.details(), doubt.late_until)?;
+            wanted.clone_from(&self.wanted.lock());
+            (old, search.find(&wanted)?)
+        };
 
         let durability = context.topic.settings.durability();
         let has_found = wanted.iter().any(|w| findings.id_of(*w).is_some());
@@ -170,6 +179,8 @@ impl PartitionSearch {
         if target.refusal().is_some() {
             // The resends may get no other connection.
             pool.put(connection, clock::coarse_ms());
+        } else {
+            reuse(connection);
         }
 
         Ok(CompletedSearch {

@@ -72,6 +72,20 @@ impl RoundTrips {
         all.map(|trip| trip.requests).collect()
     }
 
+    /// Returns the number of connections so far.
+    pub fn connections(&self) -> usize {
+        self.logs.lock().len()
+    }
+
+    /// Like [`Self::of`], for each connection after the first `known`.
+    pub fn by_connection_since(&self, known: usize) -> Vec<Vec<String>> {
+        let requests = |log: &Log| match &log.lock()[..] {
+            [_, completed @ .., _] => completed.iter().map(|t| t.requests.clone()).collect(),
+            _ => Vec::new(),
+        };
+        self.logs.lock()[known..].iter().map(requests).collect()
+    }
+
     /// Like [`Self::of`], but returns the idle time before each round trip that contains `request`.
     pub fn gaps_before(&self, name: &str, request: &str) -> Vec<Duration> {
         let mut all = self.completed(name);

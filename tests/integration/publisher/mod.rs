@@ -3,7 +3,7 @@
 //! - Basics: `publishing`, `publisher_contract`, `partitioning`, `entry_ids`, `many_topics`, `round_trips`.
 //! - Features: `buffered`, `bulk`, `claim_check`, `dedupe`, `durability`, `payload_deletion`.
 //! - Encoding: `codecs`, `json`, `msgpack`.
-//! - Failures: `faults`, `outcomes`, `resending`, `shared`.
+//! - Failures: `faults`, `outcomes`, `reconnects`, `resending`, `shared`.
 
 mod buffered;
 mod bulk;
@@ -23,6 +23,7 @@ mod partitioning;
 mod payload_deletion;
 mod publisher_contract;
 mod publishing;
+mod reconnects;
 mod replicas_in_sync;
 mod resending;
 mod round_trips;

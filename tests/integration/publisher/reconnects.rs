@@ -1,0 +1,71 @@
+//! The round trips between a lost connection and the resend of its message.
+
+use streamlane::{
+    config::TopicSettings,
+    testing::{Direction, Fault, Relay},
+    *,
+};
+
+use crate::support::{round_trips::RoundTrips, *};
+
+/// Breaks the connections unnoticed with `fault`, and publishes once in each way. Passes the number of new connections and
+/// their round trips after the handshake to `check`.
+fn publish_after(fault: fn(&testing::PrivateServer, &Relay), check: fn(&str, usize, &[String])) {
+    for path in ["send", "batch", "buffered"] {
+        let server = server();
+        let trips = RoundTrips::to(&server);
+        let relay = Relay::to_addr(trips.url()["redis://".len()..].parse().unwrap()).unwrap();
+        let settings = Settings::default().url(relay.url());
+        let settings = settings.with_topic("t", TopicSettings::default().partitions(1));
+        let streams = Streams::open(settings.publish_timeout(WAIT_TIMEOUT)).unwrap();
+
+        let record = || Record::new("T", "body");
+        let publisher = streams.publisher("t").unwrap();
+        let buffered = (path == "buffered").then(|| streams.buffered("t").unwrap());
+        let publish = || match &buffered {
+            Some(buffered) => {
+                final_result(buffered.enqueue_tracked(&record())?, WAIT_TIMEOUT).map(drop)
+            }
+            None if path == "send" => publisher.send(&record()).map(drop),
+            None => publisher.send_batch(&[record()]).remove(0).map(drop),
+        };
+        publish().unwrap();
+
+        let known = trips.connections();
+        fault(&server, &relay);
+        publish().unwrap();
+
+        let mut new = trips.by_connection_since(known);
+        new.retain(|trips| trips.iter().any(|t| t.contains("XADD") || is_search(t)));
+        check(path, new.len(), &new.concat());
+        assert_eq!(stream_len(&server, "t", 0), 2, "{path}");
+    }
+}
+
+fn is_search(trip: &str) -> bool {
+    trip.contains("max-deleted-entry-id") && trip.contains("wanted")
+}
+
+#[test]
+fn message_sent_to_a_restarted_server_is_resent_after_one_request_on_one_connection() {
+    let restart = |server: &_, relay: &Relay| {
+        relay.fault_existing(Direction::Replies, Fault::BlackHole);
+        relay.fault_existing(Direction::Requests, Fault::CutAfter(0));
+        run_command(server, &["CLIENT", "KILL", "TYPE", "normal"]);
+        run_command(server, &["SCRIPT", "FLUSH"]);
+    };
+    publish_after(restart, |path, connections, trips| {
+        assert_eq!((connections, trips.len()), (1, 2), "{path}");
+        assert!(is_search(&trips[0]) && trips[1].contains("XADD"), "{path}");
+    });
+}
+
+#[test]
+fn message_whose_reply_was_lost_is_not_resent() {
+    let lose_reply = |_: &_, relay: &Relay| {
+        relay.fault_existing(Direction::Replies, Fault::CutAfter(0));
+    };
+    publish_after(lose_reply, |path, _, trips| {
+        assert!(!trips.iter().any(|trip| trip.contains("XADD")), "{path}");
+    });
+}
