@@ -1,6 +1,6 @@
 //! Effectively-once forwarding from an ordered source to a topic.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, mem, sync::Arc, time::Duration};
 
 use redis::Value;
 
@@ -547,6 +547,9 @@ impl ForwardState {
         let wait = self.connection.append_wait(&mut self.out, deadline);
         self.connection.request(Repeat::Always, deadline, |c, by| {
             c.time_only_silence();
+            if c.take_follows_outage() {
+                FORWARD.copy_with_source(&mem::take(&mut self.out), 0, &mut self.out);
+            }
             let replies = exchange_write(c, &self.out, 1, wait, by);
             self.has_lost_reply |= matches!(&replies, Err(e) if e.outcome() == Outcome::Unknown);
             replies?.remove(0)

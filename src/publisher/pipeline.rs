@@ -26,7 +26,7 @@ use crate::{
     base::{Deadline, clock, log},
     error::{Error, ErrorKind, Outcome, Result},
     net::{
-        Interrupt, WaitCommand, WriteSocket,
+        Connection, Interrupt, WaitCommand, WriteSocket,
         scripts::{EvalMode, Script, is_missing_script},
     },
     topic::Stamp,
@@ -257,7 +257,9 @@ impl Pipeline {
         let wait_until = starts_wait.then(|| timeouts.start_wait());
         let mode = SendMode {
             is_atomic: self.has_transactions != Some(false),
-            has_scripts: true,
+            has_scripts: !connection
+                .connection_mut()
+                .is_ok_and(Connection::take_follows_outage),
         };
         InFlight {
             timeouts,

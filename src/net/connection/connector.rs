@@ -25,6 +25,9 @@ use crate::{
 /// Without TLS, the timeout divided by this is reserved for connecting after waiting at the circuit breaker.
 const DIAL_RESERVE_DIVISOR: u32 = 4;
 
+/// For this long after a failed attempt, new connections assume that the server has restarted.
+const RECENT_OUTAGE: Duration = Duration::from_secs(10);
+
 /// Why a connection needs the replicas of its server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::net) enum Tracking {
@@ -207,6 +210,7 @@ impl Connector<'_> {
         Ok(Connection {
             history_id,
             run_id,
+            follows_outage: breaker.has_failed_within(RECENT_OUTAGE),
             ..Connection::new(node, replies)
         })
     }

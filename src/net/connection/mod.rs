@@ -89,6 +89,8 @@ pub(crate) struct Connection {
     reader: ReplyReader,
     history_id: Option<HistoryId>,
     run_id: Option<RunId>,
+    /// See [`Self::take_follows_outage`].
+    follows_outage: bool,
     /// The permissions that the current user of this connection needs, for errors.
     acl: Option<Arc<AclRules>>,
     /// Boxed, because publishers move their connections and never have one.
@@ -105,6 +107,7 @@ impl Connection {
             reader,
             history_id: None,
             run_id: None,
+            follows_outage: false,
             acl: None,
             pacer: None,
         }
@@ -257,6 +260,13 @@ impl Connection {
     /// Returns whether an attempt to open another connection to this server has failed within `time`.
     pub(super) fn has_dial_failed_within(&self, time: Duration) -> bool {
         self.channel.node.breaker.has_failed_within(time)
+    }
+
+    /// Returns `true` once if the server was unreachable shortly before this connection was opened. After a restart it
+    /// has no cached scripts, so `EVAL` saves a round trip.
+    #[inline]
+    pub(crate) fn take_follows_outage(&mut self) -> bool {
+        mem::take(&mut self.follows_outage)
     }
 
     /// Returns whether any connection has seen the server become a replica since this one was

@@ -1,12 +1,23 @@
 //! The round trips between a lost connection and the resend of its message.
 
+use std::thread;
+
 use streamlane::{
+    __private::forward_at,
     config::TopicSettings,
-    testing::{Direction, Fault, Relay},
+    testing::{Direction, Fault, Relay, eventually},
     *,
 };
 
 use crate::support::{round_trips::RoundTrips, *};
+
+fn open_through(trips: &RoundTrips) -> (Relay, Streams) {
+    let relay = Relay::to_addr(trips.url()["redis://".len()..].parse().unwrap()).unwrap();
+    let settings = Settings::default().url(relay.url());
+    let settings = settings.with_topic("t", TopicSettings::default().partitions(1));
+    let streams = Streams::open(settings.publish_timeout(WAIT_TIMEOUT)).unwrap();
+    (relay, streams)
+}
 
 /// Breaks the connections unnoticed with `fault`, and publishes once in each way. Passes the number of new connections and
 /// their round trips after the handshake to `check`.
@@ -14,10 +25,7 @@ fn publish_after(fault: fn(&testing::PrivateServer, &Relay), check: fn(&str, usi
     for path in ["send", "batch", "buffered"] {
         let server = server();
         let trips = RoundTrips::to(&server);
-        let relay = Relay::to_addr(trips.url()["redis://".len()..].parse().unwrap()).unwrap();
-        let settings = Settings::default().url(relay.url());
-        let settings = settings.with_topic("t", TopicSettings::default().partitions(1));
-        let streams = Streams::open(settings.publish_timeout(WAIT_TIMEOUT)).unwrap();
+        let (relay, streams) = open_through(&trips);
 
         let record = || Record::new("T", "body");
         let publisher = streams.publisher("t").unwrap();
@@ -68,4 +76,47 @@ fn message_whose_reply_was_lost_is_not_resent() {
     publish_after(lose_reply, |path, _, trips| {
         assert!(!trips.iter().any(|trip| trip.contains("XADD")), "{path}");
     });
+}
+
+#[test]
+fn first_script_after_an_outage_is_sent_with_its_source() {
+    for is_forwarder in [true, false] {
+        let server = server();
+        let trips = RoundTrips::to(&server);
+        let (relay, streams) = open_through(&trips);
+        let forwarder = streams.forwarder("t").unwrap();
+        let publisher = streams.publisher("t").unwrap();
+        let publish = |id: &str| {
+            let records = [Record::new("T", "body")];
+            if is_forwarder {
+                forward_at(&forwarder, (id, StreamId::new(1, 0)), &records).unwrap();
+            } else {
+                let records = records.map(|record| record.dedupe(id, HOUR));
+                publisher.send_batch(&records).remove(0).unwrap();
+            }
+        };
+        publish("before");
+
+        let known = trips.connections();
+        relay.fault(Direction::Requests, Fault::CutAfter(0));
+        relay.reset();
+        run_command(&server, &["SCRIPT", "FLUSH"]);
+        let accepted = relay.accepted();
+        thread::scope(|s| {
+            s.spawn(|| publish("during"));
+            assert!(eventually(WAIT_TIMEOUT, || relay.accepted() > accepted + 4));
+            relay.heal();
+        });
+        publish("after");
+
+        let new = trips.by_connection_since(known).concat();
+        let sends = |id: &str| -> Vec<_> {
+            let sends = new
+                .iter()
+                .filter(|trip| trip.contains(id) && trip.contains("body"));
+            sends.map(|trip| trip.contains("EVALSHA")).collect()
+        };
+        assert_eq!([sends("during"), sends("after")], [[false], [true]]);
+        assert_eq!(stream_len(&server, "t", 0), 3);
+    }
 }
