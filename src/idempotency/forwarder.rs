@@ -20,7 +20,7 @@ use crate::{
     publisher::{
         APPEND_ARGS, CallSlot, CallSlots, EncodeBuffers, Encoder, FORWARD, FirstWait,
         MAX_CONCURRENT_CALLS, PublishContext, Record, SlotGuard, TopicConnection, check_marker,
-        check_ttl, encode_script_entry, exchange_write, not_durable, protocol_error,
+        check_ttl, encode_script_entry, error_of, exchange_write, not_durable, protocol_error,
         release_if_large,
     },
     services::{Context, SetUp},
@@ -289,11 +289,11 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Like [`send`](Self::send), but counts a failure and names its source.
+    /// Like [`send`](Self::send), but has a span, counts a failure and names its source.
     fn forward(&self, source: &SourcePosition, messages: &[Record<'_>]) -> Result<ForwardResult> {
         let context = &*self.shared.context;
         let _timer = context.counts.time_call();
-        let result = self.send(source, messages);
+        let result = context.with_span(messages, || self.send(source, messages), error_of);
         if let Err(e) = &result {
             for _ in messages {
                 context.counts.count_failure(e);
@@ -445,7 +445,7 @@ impl ForwardState {
             wait = self.connection.read_wait(deadline);
             reply
         });
-        encoder.debit_all(&partitions, messages);
+        encoder.debit_all(&partitions, messages, &mut self.encode_buffers);
 
         let reply = reply.inspect_err(|e| encoder.follow_growth(e));
         let result = match parse_reply(reply?, messages.len())? {
@@ -465,6 +465,9 @@ impl ForwardState {
         };
         let connection = &mut self.connection;
         let last = partitions.iter().zip(ids).next_back();
+        if let Some((partition, id)) = last {
+            context.trace.record_stored(*partition, *id);
+        }
         connection
             .confirm(wait, repeated_in, deadline)
             .or_else(|e| connection.confirm_after_demotion(e, last, &self.out, deadline))

@@ -213,7 +213,8 @@ fn try_schedule<T>(
         let connection = &mut writer.connection;
         connection.check_dedupe(&encoder, partition, call.deadline)?;
     }
-    encoder.admit_delayed(partition, record.size(), call.deadline)?;
+    let bytes = entry.size();
+    encoder.admit_delayed(partition, bytes, call.deadline)?;
     let destination = delayed::destination(&encoder, record, partition);
     delayed::encode_item(&mut writer.item, &entry, destination);
 
@@ -227,7 +228,7 @@ fn try_schedule<T>(
         (&mut writer.connection, &mut writer.pipeline),
         &encoder,
         partition,
-        record.size(),
+        bytes,
         |out, marker, mode| item.encode(&encoder, out, dedupe.unwrap_or(marker), mode),
         |reply| parse(reply, partition),
     )?;

@@ -55,9 +55,9 @@ impl DelayChange {
         let mut buffers = EncodeBuffers::default();
         let entry = context.entry(record, &mut buffers)?;
         let partition = encoder.route(record, keyless)?;
-        encoder.admit_delayed(partition, record.size(), deadline)?;
+        encoder.admit_delayed(partition, entry.size(), deadline)?;
 
-        let mut item = Vec::with_capacity(record.size() + 64);
+        let mut item = Vec::with_capacity(entry.size() + 64);
         let destination = delayed::destination(encoder, record, partition);
         delayed::encode_item(&mut item, &entry, destination);
         Ok(Self {

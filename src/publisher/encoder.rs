@@ -468,9 +468,16 @@ impl Encoder {
     }
 
     /// Like [`Self::debit_many`], for the messages of a transaction. `partitions` has the partition of each.
-    pub(crate) fn debit_all(&self, partitions: &[u32], messages: &[Record<'_>]) {
+    pub(crate) fn debit_all(
+        &self,
+        partitions: &[u32],
+        messages: &[Record<'_>],
+        buffers: &mut super::EncodeBuffers,
+    ) {
         for (partition, message) in partitions.iter().zip(messages) {
-            self.debit(*partition, message.size());
+            if let Ok(entry) = self.context.entry(message, buffers) {
+                self.debit(*partition, entry.size());
+            }
         }
     }
 

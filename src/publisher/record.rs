@@ -376,9 +376,9 @@ impl<'a> Record<'a> {
         wire::pack(out, limit.into_iter().chain(self.headers()))
     }
 
-    /// Returns the approximate size in bytes, excluding headers.
+    /// Returns the approximate size in bytes, excluding headers. The stored size is [`Entry::size`].
     #[inline]
-    pub(crate) fn size(&self) -> usize {
+    pub(super) fn size(&self) -> usize {
         let traceparent = self.traceparent.as_deref().unwrap_or_default();
         let parts = [&self.message_type, &self.key, &self.correlation_id];
         parts.iter().map(|part| part.len()).sum::<usize>() + self.body.len() + traceparent.len()

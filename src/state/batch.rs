@@ -488,10 +488,10 @@ impl BatchTransaction {
             }
 
             encoder.append(&mut current.encoded, &entry, partition, EvalMode::EvalSha);
-            Ok(partition)
+            Ok((partition, entry.size()))
         };
 
-        let partition = add().inspect_err(|e| context.counts.count_failure(e))?;
+        let (partition, bytes) = add().inspect_err(|e| context.counts.count_failure(e))?;
         let has_script = encoder.appends_with_script(record.body().len());
         current.first_script = current.first_script.or(has_script.then_some(start));
         current.keys.push(hash_of(encoder.stream(partition)));
@@ -499,7 +499,7 @@ impl BatchTransaction {
             output: Some(Output {
                 topic: index,
                 partition,
-                bytes: record.size(),
+                bytes,
                 script_count: has_script.then(|| encoder.partitions()),
             }),
             ..Origin::default()

@@ -255,7 +255,11 @@ impl TransactionConnection {
             result = self.execute(parts, &routes, &mut wait, deadline);
         }
         let result = result.map(|done| done.unwrap_or(CommitResult::ConditionFailed));
-        encoder.debit_all(&routes.partitions, &parts.messages);
+        encoder.debit_all(
+            &routes.partitions,
+            &parts.messages,
+            &mut self.encode_buffers,
+        );
 
         // A result without new messages may depend on an earlier attempt that is not durable yet.
         let has_messages =
