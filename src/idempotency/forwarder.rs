@@ -13,17 +13,17 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     handler::{Failure, HandlerResult},
     message::Message,
+    metrics::PublishCounter,
     net::{
-        Pool, Repeat, Target, retry_write,
+        Repeat, retry_write,
         scripts::{EvalMode, with_eval_fallback},
     },
     publisher::{
-        APPEND_ARGS, CallSlot, CallSlots, EncodeBuffers, Encoder, FORWARD, FirstWait,
-        MAX_CONCURRENT_CALLS, PublishContext, Record, SlotGuard, TopicConnection, check_marker,
-        check_ttl, encode_script_entry, error_of, exchange_write, not_durable, protocol_error,
-        release_if_large,
+        APPEND_ARGS, AtomicWriter, AtomicWriters, Encoder, FORWARD, PublishContext, Record,
+        RoutedMessage, check_marker, check_ttl, encode_script_entry, error_of, exchange_write,
+        protocol_error,
     },
-    services::{Context, SetUp},
+    services::Context,
     state::Reply,
     wire::{StreamId, resp},
 };
@@ -80,73 +80,38 @@ use crate::{
 #[doc = include_str!("forwarder.md")]
 #[derive(Clone)]
 pub struct Forwarder {
-    shared: Arc<ForwarderShared>,
+    writers: Arc<AtomicWriters>,
     /// Key of the hash of high-water marks.
     marks_key: String,
     marker_ttl: Duration,
     source_names: SourceNames,
-}
-
-struct ForwarderShared {
-    context: Arc<PublishContext>,
     /// Key of the hash of the first source ID of each consumer. Like the markers, it is shared by all forwarder names.
     sources_key: String,
-    pool: Arc<Pool>,
-    slots: CallSlots<ForwardState>,
-    log_throttle: Mutex<LogThrottle>,
+    log_throttle: Arc<Mutex<LogThrottle>>,
 }
 
-impl SetUp for ForwarderShared {
-    fn target(&self) -> &Arc<Target> {
-        &self.context.target
-    }
-
-    fn topic(&self) -> Option<&str> {
-        Some(&self.context.topic.name)
-    }
-
-    fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
-        let encoder = TopicConnection::set_up_pooled(&self.context, &self.pool, deadline)?;
-        encoder.require_plain("forwarders")
-    }
-}
-
-impl ForwarderShared {
-    fn acquire(&self, deadline: Deadline) -> Result<SlotGuard<'_, ForwardState>> {
-        self.slots.acquire(deadline, || ForwardState {
-            connection: TopicConnection::pooled(&self.context, &self.pool),
-            out: Vec::new(),
-            encode_buffers: EncodeBuffers::default(),
-            has_lost_reply: false,
-        })
-    }
-}
-
-struct ForwardState {
-    connection: TopicConnection,
-    out: Vec<u8>,
-    encode_buffers: EncodeBuffers,
-    /// Whether an attempt of the current call may have taken effect.
+/// The request for one source message.
+struct ForwardCall<'a> {
+    forwarder: &'a Forwarder,
+    source: &'a SourcePosition,
+    records: &'a [Record<'a>],
+    deadline: Deadline,
+    /// Whether an attempt may have taken effect.
     has_lost_reply: bool,
 }
 
-/// The result of a successful request.
-#[derive(PartialEq, Eq, Debug)]
-enum ForwardResult {
-    /// Contains the IDs of the published messages, in order.
-    Forwarded(Vec<StreamId>),
-    /// The source message is a duplicate, or an attempt whose reply was lost has published the messages.
-    AlreadyForwarded,
-}
+/// The IDs of the published messages, or `None` if the source message was already forwarded.
+type ForwardResult = Option<Vec<StreamId>>;
 
 /// The reply of the script.
 #[derive(PartialEq, Eq, Debug)]
 enum ScriptReply {
-    Done(ForwardResult),
+    /// Contains the IDs of the published messages, in order.
+    Forwarded(Vec<StreamId>),
+    /// The source message is a duplicate, or an attempt whose reply was lost has published the messages.
+    AlreadyForwarded,
     /// The position is below the high-water mark, and has no dedupe marker.
-    Behind {
-        mark: StreamId,
-    },
+    Behind { mark: StreamId },
 }
 
 /// The default of RedisEvents.
@@ -170,22 +135,14 @@ impl Forwarder {
             format.require_plain(&topic.name, "forwarders")?;
         }
 
-        let sources_key = topic.keys.forward_sources(&topic.name);
-        let context = Arc::new(context);
-        let forwarder = Self {
+        Ok(Self {
             marks_key: marks_key(&context, DEFAULT_NAME),
             marker_ttl: DEFAULT_MARKER_TTL,
             source_names: SourceNames::Consumer,
-            shared: Arc::new(ForwarderShared {
-                sources_key,
-                pool: client.new_handle_pool(&context.client_name),
-                slots: CallSlots::new(MAX_CONCURRENT_CALLS),
-                log_throttle: Mutex::default(),
-                context,
-            }),
-        };
-        client.setups.set_up(&forwarder.shared)?;
-        Ok(forwarder)
+            sources_key: topic.keys.forward_sources(&topic.name),
+            log_throttle: Arc::default(),
+            writers: AtomicWriters::open(client, context, Some("forwarders"))?,
+        })
     }
 
     /// Keeps the marks that a renamed consumer has stored under its original `name`.
@@ -242,7 +199,7 @@ impl Forwarder {
 
         let sources = sources.into_iter().map(Into::into).collect();
         self.source_names = SourceNames::redis_events(sources, Arc::new(dedupe_id))?;
-        self.marks_key = marks_key(&self.shared.context, name);
+        self.marks_key = marks_key(&self.writers.context, name);
         Ok(self)
     }
 
@@ -268,7 +225,7 @@ impl Forwarder {
 
     /// Returns the name of the target topic.
     pub fn topic(&self) -> &str {
-        &self.shared.context.topic.name
+        &self.writers.context.topic.name
     }
 
     /// Calls a forwarding handler and publishes its outputs, unless the message was already forwarded.
@@ -291,7 +248,7 @@ impl Forwarder {
 
     /// Like [`send`](Self::send), but has a span, counts a failure and names its source.
     fn forward(&self, source: &SourcePosition, messages: &[Record<'_>]) -> Result<ForwardResult> {
-        let context = &*self.shared.context;
+        let context = &self.writers.context;
         let _timer = context.counts.time_call();
         let result = context.with_span(messages, || self.send(source, messages), error_of);
         if let Err(e) = &result {
@@ -325,27 +282,30 @@ impl Forwarder {
             check_marker("forward", id.as_bytes(), self.marker_ttl)?;
         }
 
-        let context = &*self.shared.context;
+        let context = &self.writers.context;
         let deadline = Deadline::after(context.timeout);
-        let mut state = self.shared.acquire(deadline)?;
-        let forward = || state.forward(self, source, messages, deadline);
-        let mut result = retry_write(&context.target, deadline, forward);
-        // The rejection of a later attempt does not show that the earlier one had no effect.
-        if state.has_lost_reply {
-            result = result.map_err(|e| e.with_outcome(Outcome::Unknown));
-        }
+        let mut writer = self.writers.acquire(deadline)?;
+        let mut call = ForwardCall {
+            forwarder: self,
+            source,
+            records: messages,
+            deadline,
+            has_lost_reply: false,
+        };
 
-        state.connection.mark_idle();
-        release_if_large(&mut state.out);
-        result
+        match retry_write(&context.target, deadline, || call.attempt(&mut writer)) {
+            // The rejection of a later attempt does not show that the earlier one had no effect.
+            Err(e) if call.has_lost_reply => Err(e.with_outcome(Outcome::Unknown)),
+            result => result,
+        }
     }
 
-    /// Decides about a position that is below the mark and has no marker.
+    /// Fails unless a position that is below the mark and has no marker counts as forwarded.
     ///
     /// A marker is written after its message, so that of a recent message cannot have expired. Half of the TTL is a
     /// margin for clock skew.
     #[cold]
-    fn resolve_behind(&self, source: &SourcePosition, mark: StreamId) -> Result<ForwardResult> {
+    fn resolve_behind(&self, source: &SourcePosition, mark: StreamId) -> Result<()> {
         let stored_at = source.position.checked_timestamp();
         let age = stored_at.and_then(|time| clock::wall().duration_since(time).ok());
         if age.is_none_or(|age| age < self.marker_ttl / 2) {
@@ -357,7 +317,7 @@ impl Forwarder {
         }
 
         log::warn_throttled!(
-            self.shared.log_throttle.lock(),
+            self.log_throttle.lock(),
             "an old message is below the high-water mark and counts as forwarded, although it has no dedupe \
              marker (event=forward_assumed_duplicate topic={} source={} id={} mark={mark}); \
              unless this is a replay, check for a cloned source{suppressed}",
@@ -365,7 +325,7 @@ impl Forwarder {
             source.name,
             source.position
         );
-        Ok(ForwardResult::AlreadyForwarded)
+        Ok(())
     }
 }
 
@@ -389,10 +349,7 @@ pub fn forward_at(
         first_id_field: name.into(),
         consumer_field: name.into(),
     };
-    Ok(match forwarder.forward(&source, records)? {
-        ForwardResult::Forwarded(ids) => Some(ids),
-        ForwardResult::AlreadyForwarded => None,
-    })
+    forwarder.forward(&source, records)
 }
 
 fn marks_key(context: &PublishContext, name: &str) -> String {
@@ -402,106 +359,78 @@ fn marks_key(context: &PublishContext, name: &str) -> String {
         .state(&context.topic.name, &format!("{name}:high-water"))
 }
 
-impl CallSlot for ForwardState {
-    fn check_out(&mut self) {
-        self.has_lost_reply = false;
-        self.connection.check_out();
-    }
-
-    fn check_in(&mut self) {
-        self.connection.check_in();
-    }
-}
-
-impl ForwardState {
-    fn forward(
-        &mut self,
-        forwarder: &Forwarder,
-        source: &SourcePosition,
-        messages: &[Record<'_>],
-        deadline: Deadline,
-    ) -> Result<ForwardResult> {
-        let context = &forwarder.shared.context;
+impl ForwardCall<'_> {
+    fn attempt(&mut self, writer: &mut AtomicWriter) -> Result<ForwardResult> {
+        let context = &self.forwarder.writers.context;
+        let deadline = self.deadline;
         // Validate every message before connecting.
-        for m in messages {
-            context.entry(m, &mut self.encode_buffers)?;
+        writer.messages.clear();
+        for record in self.records {
+            let bytes = context.entry(record, &mut writer.buffers)?.size();
+            writer.messages.push(RoutedMessage {
+                bytes,
+                ..RoutedMessage::default()
+            });
         }
 
-        let encoder = self.connection.ensure_ready(deadline)?;
-        let partitions = messages
-            .iter()
-            .map(|m| encoder.route(m, || encoder.next_partition()))
-            .collect::<Result<Vec<_>>>()?;
+        let encoder = writer.connection.ensure_ready(deadline)?;
+        for (message, record) in writer.messages.iter_mut().zip(self.records) {
+            message.partition = encoder.route(record, || encoder.next_partition())?;
+        }
         // Only a marker detects the repetition of a dedupe ID. Otherwise the mark does.
-        if let MarkerId::Shared(_) = source.marker {
-            self.connection.check_dedupe(&encoder, 0, deadline)?;
+        if let MarkerId::Shared(_) = self.source.marker {
+            writer.connection.check_dedupe(&encoder, 0, deadline)?;
         }
-        encoder.admit_all(&partitions, deadline)?;
 
-        let mut wait = FirstWait::default();
+        let home = writer.messages[0].partition;
+        writer.write(
+            &encoder,
+            deadline,
+            |writer| self.execute(writer, &encoder),
+            |result| result.is_none().then_some(home),
+        )
+    }
+
+    fn execute(&mut self, writer: &mut AtomicWriter, encoder: &Encoder) -> Result<ForwardResult> {
         let reply = with_eval_fallback(|mode| {
-            self.encode(forwarder, &encoder, mode, source, messages, &partitions)?;
-            let reply = self.exchange(deadline);
-            wait = self.connection.read_wait(deadline);
+            self.encode(writer, encoder, mode)?;
+            let reply = self.exchange(writer);
+            writer.wait = writer.connection.read_wait(self.deadline);
             reply
         });
-        encoder.debit_all(&partitions, messages, &mut self.encode_buffers);
 
-        let reply = reply.inspect_err(|e| encoder.follow_growth(e));
-        let result = match parse_reply(reply?, messages.len())? {
-            ScriptReply::Done(result) => result,
-            ScriptReply::Behind { mark } => forwarder.resolve_behind(source, mark)?,
-        };
-        for p in &partitions {
-            match &result {
-                ForwardResult::Forwarded(_) => encoder.count_stored(*p),
-                ForwardResult::AlreadyForwarded => encoder.count_repeated(),
+        let reply = reply.inspect_err(|e| encoder.follow_growth(e))?;
+        match parse_reply(reply, self.records.len())? {
+            ScriptReply::Forwarded(ids) => {
+                writer.ids.extend(ids.iter().copied().map(Some));
+                return Ok(Some(ids));
             }
+            ScriptReply::AlreadyForwarded => {}
+            ScriptReply::Behind { mark } => self.forwarder.resolve_behind(self.source, mark)?,
         }
 
-        let (ids, repeated_in) = match &result {
-            ForwardResult::Forwarded(ids) => (&ids[..], None),
-            ForwardResult::AlreadyForwarded => (&[][..], Some(partitions[0])),
-        };
-        let connection = &mut self.connection;
-        let last = partitions.iter().zip(ids).next_back();
-        if let Some((partition, id)) = last {
-            context.trace.record_stored(*partition, *id);
-        }
-        connection
-            .confirm(wait, repeated_in, deadline)
-            .or_else(|e| connection.confirm_after_demotion(e, last, &self.out, deadline))
-            .map_err(|e| not_durable(&e, ids, None))?;
-
-        for (partition, id) in partitions.iter().zip(ids) {
-            encoder.record_durable(*partition, *id);
-        }
-        Ok(result)
+        let counts = &encoder.context().counts;
+        counts.add(PublishCounter::Repeated, self.records.len() as u64);
+        Ok(None)
     }
 
-    fn encode(
-        &mut self,
-        forwarder: &Forwarder,
-        encoder: &Encoder,
-        mode: EvalMode,
-        source: &SourcePosition,
-        messages: &[Record<'_>],
-        partitions: &[u32],
-    ) -> Result<()> {
+    fn encode(&self, writer: &mut AtomicWriter, encoder: &Encoder, mode: EvalMode) -> Result<()> {
         encoder.require_plain("forwarders")?;
-        let context = &forwarder.shared.context;
+        let (forwarder, source, messages) = (self.forwarder, self.source, self.records);
+        let context = &forwarder.writers.context;
+        let partitions = writer.messages.iter().map(|message| message.partition);
         let mut appends = Vec::new();
         let mut payloads = Vec::new();
-        for (number, (m, p)) in (1..).zip(messages.iter().zip(partitions)) {
-            let entry = context.entry(m, &mut self.encode_buffers)?;
-            let payload = encoder.claim_check().payload(entry.body, *p);
+        for (number, (m, p)) in (1..).zip(messages.iter().zip(partitions.clone())) {
+            let entry = context.entry(m, &mut writer.buffers)?;
+            let payload = encoder.claim_check().payload(entry.body, p);
             encode_script_entry(&mut appends, &entry, payload.as_ref());
             payloads.extend(payload.map(|payload| (payload, number, m.body())));
         }
 
-        let out = &mut self.out;
+        let out = &mut writer.out;
         out.clear();
-        let indexes = partitions.iter().filter_map(|p| encoder.latest_index(*p));
+        let indexes = partitions.clone().filter_map(|p| encoder.latest_index(p));
         let keys = 4 + 2 * payloads.len() + messages.len() + indexes.clone().count();
         FORWARD.begin(
             out,
@@ -512,7 +441,7 @@ impl ForwardState {
 
         // The keys of the script.
         resp::arg(out, forwarder.marks_key.as_bytes());
-        resp::arg(out, forwarder.shared.sources_key.as_bytes());
+        resp::arg(out, forwarder.sources_key.as_bytes());
         for key in source.marker_keys(&context.topic.keys, &context.topic.name) {
             resp::arg(out, key.as_bytes());
         }
@@ -520,7 +449,7 @@ impl ForwardState {
             payload.encode_keys(out);
         }
         for p in partitions {
-            resp::arg(out, encoder.stream(*p));
+            resp::arg(out, encoder.stream(p));
         }
         for index in indexes {
             resp::arg(out, index);
@@ -545,15 +474,16 @@ impl ForwardState {
     }
 
     /// Sends the buffered command and reads its reply. The mark makes it safe to repeat.
-    fn exchange(&mut self, deadline: Deadline) -> Result<Value> {
-        self.connection.ensure_ready(deadline)?;
-        let wait = self.connection.append_wait(&mut self.out, deadline);
-        self.connection.request(Repeat::Always, deadline, |c, by| {
+    fn exchange(&mut self, writer: &mut AtomicWriter) -> Result<Value> {
+        let (connection, deadline) = (&mut writer.connection, self.deadline);
+        connection.ensure_ready(deadline)?;
+        let first_wait = connection.append_wait(&mut writer.out, deadline);
+        connection.request(Repeat::Always, deadline, |c, by| {
             c.time_only_silence();
             if c.take_follows_outage() {
-                FORWARD.copy_with_source(&mem::take(&mut self.out), 0, &mut self.out);
+                FORWARD.copy_with_source(&mem::take(&mut writer.out), 0, &mut writer.out);
             }
-            let replies = exchange_write(c, &self.out, 1, wait, by);
+            let replies = exchange_write(c, &writer.out, 1, first_wait, by);
             self.has_lost_reply |= matches!(&replies, Err(e) if e.outcome() == Outcome::Unknown);
             replies?.remove(0)
         })
@@ -568,9 +498,9 @@ fn parse_reply(reply: Value, messages: usize) -> Result<ScriptReply> {
         Some(match (status.text()?, rest) {
             (b"forwarded", _) if rest.len() == messages => {
                 let ids = rest.iter().map(id).collect::<Option<_>>()?;
-                ScriptReply::Done(ForwardResult::Forwarded(ids))
+                ScriptReply::Forwarded(ids)
             }
-            (b"already", []) => ScriptReply::Done(ForwardResult::AlreadyForwarded),
+            (b"already", []) => ScriptReply::AlreadyForwarded,
             (b"behind", [mark]) => ScriptReply::Behind { mark: id(mark)? },
             _ => return None,
         })
@@ -583,7 +513,7 @@ impl fmt::Debug for Forwarder {
         f.debug_struct("Forwarder")
             .field("topic", &self.topic())
             .field("marks", &self.marks_key)
-            .field("endpoint", &self.shared.context.target.endpoint())
+            .field("endpoint", &self.writers.context.target.endpoint())
             .finish_non_exhaustive()
     }
 }
@@ -604,18 +534,14 @@ mod tests {
             (
                 texts(&["forwarded", "1-0"]),
                 1,
-                ScriptReply::Done(ForwardResult::Forwarded(vec![id(1)])),
+                ScriptReply::Forwarded(vec![id(1)]),
             ),
             (
                 texts(&["forwarded", "1-0", "2-0"]),
                 2,
-                ScriptReply::Done(ForwardResult::Forwarded(vec![id(1), id(2)])),
+                ScriptReply::Forwarded(vec![id(1), id(2)]),
             ),
-            (
-                texts(&["already"]),
-                2,
-                ScriptReply::Done(ForwardResult::AlreadyForwarded),
-            ),
+            (texts(&["already"]), 2, ScriptReply::AlreadyForwarded),
             (
                 texts(&["behind", "9-0"]),
                 1,

@@ -456,29 +456,10 @@ impl Encoder {
             .map_err(|e| self.add_context(e, partition))
     }
 
-    /// Admits all messages of a transaction, or none. Call [`Self::debit_all`] after sending them.
-    pub(crate) fn admit_all(&self, partitions: &[u32], deadline: Deadline) -> Result<()> {
-        partitions.iter().try_for_each(|p| self.admit(*p, deadline))
-    }
-
     /// Counts a message of `bytes` towards the partition's backlog. For a batch, use `debit_many`.
     #[inline]
     pub(crate) fn debit(&self, partition: u32, bytes: usize) {
         self.debit_many(partition, 1, bytes);
-    }
-
-    /// Like [`Self::debit_many`], for the messages of a transaction. `partitions` has the partition of each.
-    pub(crate) fn debit_all(
-        &self,
-        partitions: &[u32],
-        messages: &[Record<'_>],
-        buffers: &mut super::EncodeBuffers,
-    ) {
-        for (partition, message) in partitions.iter().zip(messages) {
-            if let Ok(entry) = self.context.entry(message, buffers) {
-                self.debit(*partition, entry.size());
-            }
-        }
     }
 
     /// Counts messages of `bytes` in total. Call this after sending them: a debit starts a measurement, which would
@@ -593,7 +574,7 @@ impl Encoder {
     /// needs [`EvalMode::Eval`], because `NOSCRIPT` would not stop the other commands. Nothing can then remove the script
     /// from the cache before the others.
     #[inline(never)]
-    pub(crate) fn append(
+    pub(super) fn append(
         &self,
         out: &mut Vec<u8>,
         entry: &Entry<'_>,
@@ -618,7 +599,7 @@ impl Encoder {
 
     /// Returns whether [`Self::append`] encodes a script for a body of this length.
     #[inline]
-    pub(crate) fn appends_with_script(&self, body_len: usize) -> bool {
+    pub(super) fn appends_with_script(&self, body_len: usize) -> bool {
         self.kind == AppendKind::Latest || self.claim_check.is_external(body_len)
     }
 

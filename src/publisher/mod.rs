@@ -23,8 +23,10 @@
 // Commands and replies: `encoder` (`XADD`), `claim_check`, `dedupe`, `delayed`,
 // `packer` and `durability`.
 // Delayed messages: `delay_calls` for publishers, and `delay_changes` for transactions.
+// `atomic_write` has the common steps of the outbox, the forwarder and transactional handlers.
 // `traits` lets tests replace a publisher.
 
+mod atomic_write;
 mod body;
 mod buffered;
 mod call_slots;
@@ -60,9 +62,10 @@ pub(crate) use self::dedupe::PUBLISH_DEDUPED;
 #[cfg(feature = "testing")]
 pub(crate) use self::topic_writer::not_sent_error;
 pub(crate) use self::{
+    atomic_write::{AtomicWriter, AtomicWriters, RoutedMessage},
     body::PooledBuffer,
     buffered::{BufferedRegistry, BufferedShutdown},
-    call_slots::{CallSlot, CallSlots, MAX_CONCURRENT_CALLS, SlotGuard},
+    call_slots::{CallSlots, MAX_CONCURRENT_CALLS},
     connections::PublisherConnections,
     context::{EncodeBuffers, PublishContext},
     delay_changes::{DelayChange, QueueUpdate},
@@ -74,7 +77,7 @@ pub(crate) use self::{
     record::Record,
     recovery::MIN_SERVER_LIMIT,
     shared::Publisher,
-    topic_connection::{FORWARD, FirstWait, TopicConnection, release_if_large, requires_reconnect},
+    topic_connection::{FORWARD, release_if_large, requires_reconnect},
     topic_writer::error_of,
 };
 pub use self::{

@@ -264,16 +264,16 @@ impl TopicConnection {
     /// The new primary has the whole write if it has `last`, one of its entries. That server can have given the ID to
     /// another message, so the entry's fields must also be in `sent`, the encoded write.
     #[cold]
-    pub(crate) fn confirm_after_demotion(
+    pub(super) fn confirm_after_demotion(
         &mut self,
         e: Error,
-        last: Option<(&u32, &StreamId)>,
+        last: Option<(u32, StreamId)>,
         sent: &[u8],
         deadline: Deadline,
     ) -> Result<()> {
         let is_demoted = e.server_code() == Some("UNBLOCKED")
             || e.server_error_kind() == Some(ServerErrorKind::ReadOnly);
-        let Some((&partition, &id)) = last.filter(|_| is_demoted) else {
+        let Some((partition, id)) = last.filter(|_| is_demoted) else {
             return Err(e);
         };
 

@@ -22,7 +22,7 @@ use crate::{
     net::{Connection, Target, add_encoded_context, commands, scripts::EvalMode},
     publisher::{
         APPEND, DelayChange, DeliveryTime, DurableWait, EncodeBuffers, Encoder, MIN_SERVER_LIMIT,
-        PublishContext, QueueUpdate, Record, release_if_large, requires_reconnect,
+        PublishContext, QueueUpdate, Record, RoutedMessage, release_if_large, requires_reconnect,
     },
     services::{Context, ServerWatch, WriteKind},
     wire::{
@@ -117,10 +117,7 @@ struct Origin {
 struct Output {
     /// The index in [`BatchTransaction::topics`].
     topic: usize,
-    partition: u32,
-    bytes: usize,
-    /// If a script appends the message, the partition count with which it was routed.
-    script_count: Option<u32>,
+    message: RoutedMessage,
 }
 
 impl Effects {
@@ -479,28 +476,26 @@ impl BatchTransaction {
         let start = current.encoded.len();
 
         let mut add = || {
-            encoder.require_plain("transactions")?;
-            let entry = context.entry(record, &mut self.encode_buffers)?;
-            let partition = encoder.route(record, || encoder.next_partition())?;
-            if !encoder.is_admitted(partition) {
-                let deadline = Deadline::after(context.timeout);
-                encoder.admit(partition, deadline)?;
+            let (out, buffers) = (&mut current.encoded, &mut self.encode_buffers);
+            let keyless = || encoder.next_partition();
+            let message =
+                RoutedMessage::encode(out, encoder, record, buffers, keyless, EvalMode::EvalSha)?;
+            if !encoder.is_admitted(message.partition) {
+                let admitted = encoder.admit(message.partition, Deadline::after(context.timeout));
+                admitted.inspect_err(|_| out.truncate(start))?;
             }
-
-            encoder.append(&mut current.encoded, &entry, partition, EvalMode::EvalSha);
-            Ok((partition, entry.size()))
+            Ok(message)
         };
 
-        let (partition, bytes) = add().inspect_err(|e| context.counts.count_failure(e))?;
-        let has_script = encoder.appends_with_script(record.body().len());
-        current.first_script = current.first_script.or(has_script.then_some(start));
-        current.keys.push(hash_of(encoder.stream(partition)));
+        let message = add().inspect_err(|e| context.counts.count_failure(e))?;
+        current.first_script = current.first_script.or(message.script_count.map(|_| start));
+        current
+            .keys
+            .push(hash_of(encoder.stream(message.partition)));
         current.origins.push(Origin {
             output: Some(Output {
                 topic: index,
-                partition,
-                bytes,
-                script_count: has_script.then(|| encoder.partitions()),
+                message,
             }),
             ..Origin::default()
         });
@@ -639,8 +634,8 @@ impl BatchTransaction {
             self.accepted_bytes = self.accepted_bytes.max(bytes);
             self.execute(&writes, after)
         });
-        for output in self.completed.origins.iter().filter_map(|o| o.output) {
-            self.topics[output.topic].debit(output.partition, output.bytes);
+        for Output { topic, message } in self.completed.origins.iter().filter_map(|o| o.output) {
+            self.topics[topic].debit(message.partition, message.bytes);
         }
 
         self.completed.reads.clear();
@@ -697,14 +692,8 @@ impl BatchTransaction {
         let c = &mut self.connection;
         let effects = &self.completed;
         let outputs = effects.origins.iter().filter_map(|origin| origin.output);
-        let appends = outputs.filter_map(|output| {
-            Some((
-                &*self.topics[output.topic],
-                output.partition,
-                output.script_count?,
-            ))
-        });
-        let checks = ScriptCheck::list(&effects.updates, appends);
+        let messages = outputs.map(|output| (&*self.topics[output.topic], output.message));
+        let checks = ScriptCheck::list(&effects.updates, messages);
 
         let begun = begin(c, &effects.reads, &checks, deadline)?;
         // The conditions can be large reads, so the next round trip has its own timeout.
@@ -781,7 +770,7 @@ impl BatchTransaction {
                 }
                 (Ok(Head::Text(text)), Some(output)) => {
                     StreamId::parse(text.of(reply)).ok_or_else(mismatched_reply)?;
-                    self.topics[output.topic].count_stored(output.partition);
+                    self.topics[output.topic].count_stored(output.message.partition);
                 }
                 (Ok(Head::Scalar(took_lock)), _) if let Some(update) = origin.update => {
                     effects.updates[update].finish(took_lock.of(reply) == b"1");

@@ -6,18 +6,15 @@ use super::{
     command::{Command, Reply},
     commit_result::CommitResult,
     condition::Condition,
-    transaction::{Timer, TransactionConnection, TransactionParts},
+    transaction::{Timer, TransactionParts},
 };
 use crate::{
     base::{Deadline, exponential},
-    error::{Error, ErrorKind, Result},
+    error::{Error, ErrorKind, Outcome, Result},
     metrics::{PublishCounter, PublishCounts},
-    net::{Connection, Pool, Target},
-    publisher::{
-        CallSlots, DeliveryTime, MAX_CONCURRENT_CALLS, PublishContext, Record, ScheduledMessage,
-        SlotGuard, TopicConnection, error_of,
-    },
-    services::{Context, SetUp},
+    net::{Connection, Repeat, follow_redirects},
+    publisher::{AtomicWriters, DeliveryTime, PublishContext, Record, ScheduledMessage, error_of},
+    services::Context,
     wire::Keys,
 };
 
@@ -65,36 +62,7 @@ pub(crate) fn conflict_backoff(conflicts: u32) -> Duration {
 #[doc = include_str!("outbox.md")]
 #[derive(Clone)]
 pub struct Outbox {
-    context: Arc<PublishContext>,
-    connections: Arc<OutboxConnections>,
-}
-
-/// The connections of an outbox and its clones.
-struct OutboxConnections {
-    context: Arc<PublishContext>,
-    pool: Arc<Pool>,
-    slots: CallSlots<TransactionConnection>,
-}
-
-impl SetUp for OutboxConnections {
-    fn target(&self) -> &Arc<Target> {
-        &self.context.target
-    }
-
-    fn topic(&self) -> Option<&str> {
-        Some(&self.context.topic.name)
-    }
-
-    fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
-        TopicConnection::set_up_pooled(&self.context, &self.pool, deadline).map(drop)
-    }
-}
-
-impl OutboxConnections {
-    fn acquire(&self, deadline: Deadline) -> Result<SlotGuard<'_, TransactionConnection>> {
-        let create = || TransactionConnection::new(&self.context, &self.pool);
-        self.slots.acquire(deadline, create)
-    }
+    writers: Arc<AtomicWriters>,
 }
 
 /// Returns the key of the application state `name` in the slot of `topic`.
@@ -109,22 +77,13 @@ pub(super) fn state_key(keys: &Keys, topic: &str, name: &str) -> Result<String> 
 
 impl Outbox {
     pub(crate) fn new(client: &Context, context: PublishContext) -> Result<Self> {
-        let context = Arc::new(context);
-        let connections = Arc::new(OutboxConnections {
-            context: Arc::clone(&context),
-            pool: client.new_handle_pool(&context.client_name),
-            slots: CallSlots::new(MAX_CONCURRENT_CALLS),
-        });
-        client.setups.set_up(&connections)?;
-        Ok(Self {
-            context,
-            connections,
-        })
+        let writers = AtomicWriters::open(client, context, None)?;
+        Ok(Self { writers })
     }
 
     /// Returns the topic name.
     pub fn topic(&self) -> &str {
-        &self.context.topic.name
+        &self.context().topic.name
     }
 
     /// Returns a key for application state in the topic's slot, such as
@@ -136,7 +95,7 @@ impl Outbox {
     ///
     /// Fails if the name is blank.
     pub fn state_key(&self, name: impl AsRef<str>) -> Result<String> {
-        state_key(&self.context.topic.keys, self.topic(), name.as_ref())
+        state_key(&self.context().topic.keys, self.topic(), name.as_ref())
     }
 
     /// Returns the key of a hash of views (read models) that belongs to the service `owner`, such as
@@ -150,7 +109,7 @@ impl Outbox {
             let reason = "a view needs a name, and an owner without a colon";
             return Err(Error::new(ErrorKind::Argument, "outbox", reason).with_key(self.topic()));
         }
-        Ok(self.context.topic.keys.view(self.topic(), owner, name))
+        Ok(self.context().topic.keys.view(self.topic(), owner, name))
     }
 
     /// Runs a read-only command, such as `GET`, `HGETALL` or `ZRANGE`, and returns its reply.
@@ -169,7 +128,7 @@ impl Outbox {
         self.transaction()
             .when(condition)
             .parts
-            .check(&self.context)?;
+            .check(self.context())?;
         let key = command.keys().next().unwrap_or_default();
         self.with_connection(|c, deadline| command.call(c, deadline))
             .map_err(|e| e.with_operation("read state").with_key(key))
@@ -193,7 +152,7 @@ impl Outbox {
         &self,
         mut decide: impl FnMut(&mut Update) -> Result<T, E>,
     ) -> Result<T, E> {
-        let deadline = Deadline::after(self.context.timeout);
+        let deadline = Deadline::after(self.context().timeout);
         let mut attempts = 0;
         loop {
             let mut update = Update(self.transaction());
@@ -227,34 +186,39 @@ impl Outbox {
     }
 
     pub(crate) fn context(&self) -> &PublishContext {
-        &self.context
+        &self.writers.context
     }
 
     /// Runs read-only commands on a connection of the outbox.
     pub(super) fn with_connection<T>(
         &self,
-        f: impl FnMut(&mut Connection, Deadline) -> Result<T>,
+        mut f: impl FnMut(&mut Connection, Deadline) -> Result<T>,
     ) -> Result<T> {
-        let deadline = Deadline::after(self.context.timeout);
-        let reply = self
-            .connections
-            .acquire(deadline)
-            .and_then(|mut s| s.read(deadline, f));
-        reply.map_err(|e| self.context.target.add_context(e))
+        let deadline = Deadline::after(self.context().timeout);
+        let target = &self.context().target;
+        let reply = self.writers.acquire(deadline).and_then(|mut writer| {
+            follow_redirects(target, deadline, || {
+                writer.connection.ensure_ready(deadline)?;
+                let reply = writer.connection.request(Repeat::Always, deadline, &mut f);
+                reply.map_err(|e| e.with_outcome(Outcome::NotApplied))
+            })
+        });
+        reply.map_err(|e| target.add_context(e))
     }
 
     fn commit(&self, parts: &TransactionParts) -> Result<CommitResult> {
-        let deadline = Deadline::after(self.context.timeout);
-        parts.check(&self.context)?;
-        self.connections.acquire(deadline)?.commit(parts, deadline)
+        let deadline = Deadline::after(self.context().timeout);
+        parts.check(self.context())?;
+        let mut writer = self.writers.acquire(deadline)?;
+        parts.commit(self.context(), &mut writer, deadline)
     }
 }
 
 impl fmt::Debug for Outbox {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Outbox")
-            .field("topic", &self.context.topic.name)
-            .field("endpoint", &self.context.target.endpoint())
+            .field("topic", &self.context().topic.name)
+            .field("endpoint", &self.context().target.endpoint())
             .finish_non_exhaustive()
     }
 }
@@ -336,7 +300,7 @@ impl Transaction {
     ///   messages that were published.
     pub fn commit(self) -> Result<CommitResult> {
         let Self { outbox, parts } = self;
-        let context = &outbox.context;
+        let context = &outbox.writers.context;
         let messages = parts.messages.len() + parts.scheduled();
         let _timer = (messages > 0).then(|| context.counts.time_call());
 

@@ -7,7 +7,7 @@ use std::ptr;
 
 use crate::{
     error::Error,
-    publisher::{Encoder, QueueUpdate},
+    publisher::{Encoder, QueueUpdate, RoutedMessage},
 };
 
 /// A command that fails if a script would fail. That script's keys are not watched, because every publisher writes them.
@@ -18,12 +18,13 @@ pub(super) enum ScriptCheck<'a> {
 }
 
 impl<'a> ScriptCheck<'a> {
-    /// Returns a check for each update, and for each distinct partition of `appends`.
+    /// Returns a check for each update, and for each distinct partition to which a script appends one of `messages`.
     pub(super) fn list(
         updates: &'a [QueueUpdate],
-        appends: impl Iterator<Item = (&'a Encoder, u32, u32)>,
+        messages: impl Iterator<Item = (&'a Encoder, RoutedMessage)>,
     ) -> Vec<Self> {
         let mut checks: Vec<_> = updates.iter().map(Self::Delays).collect();
+        let appends = messages.filter_map(|(e, m)| Some((e, m.partition, m.script_count?)));
         for (encoder, partition, count) in appends {
             let is_same = |check: &Self| match *check {
                 Self::Delays(_) => false,

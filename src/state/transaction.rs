@@ -17,11 +17,10 @@ use super::{
 use crate::{
     base::Deadline,
     error::{Error, ErrorKind, Outcome, Result},
-    net::{Connection, Pool, Repeat, commands, follow_redirects, retry_write, scripts::EvalMode},
+    net::{Connection, Repeat, commands, retry_write, scripts::EvalMode},
     publisher::{
-        CallSlot, DelayChange, DeliveryTime, EncodeBuffers, Encoder, FirstWait, PublishContext,
-        QueueUpdate, Record, ScheduledMessage, TopicConnection, exchange_write, not_durable,
-        release_if_large, requires_reconnect,
+        AtomicWriter, DelayChange, DeliveryTime, Encoder, PublishContext, QueueUpdate, Record,
+        RoutedMessage, ScheduledMessage, exchange_write, requires_reconnect,
     },
     wire::{StreamId, hash_tag, resp},
 };
@@ -121,21 +120,26 @@ impl TransactionParts {
         }
     }
 
-    /// Adds the index, name and key of command `i` to an error.
-    fn add_command_context(&self, e: Error, i: usize, routes: &TransactionRoutes<'_>) -> Error {
-        let first_update = self.commands.len() + self.messages.len();
-        let (name, key) = match self.commands.get(i) {
-            Some(c) => (c.name(), c.keys().next()),
-            None if i < first_update => {
-                ("XADD".into(), Some(routes.stream(i - self.commands.len())))
+    pub(super) fn commit(
+        &self,
+        context: &PublishContext,
+        writer: &mut AtomicWriter,
+        deadline: Deadline,
+    ) -> Result<CommitResult> {
+        retry_write(&context.target, deadline, || {
+            let mut attempt = Attempt::encode(self, writer, deadline)?;
+            match attempt.commit(writer) {
+                // The connection has failed between the two round trips. The first has its own retry.
+                Err(e)
+                    if attempt.has_begun
+                        && e.kind() == ErrorKind::Io
+                        && e.outcome() == Outcome::NotApplied =>
+                {
+                    Attempt::encode(self, writer, deadline)?.commit(writer)
+                }
+                commit => commit,
             }
-            None => ("EVAL".into(), Some(routes.updates[i - first_update].key())),
-        };
-        let e = in_step(&format!("command {i} of the transaction, {name}"), e);
-        match key {
-            Some(key) => e.with_key(key),
-            None => e,
-        }
+        })
     }
 }
 
@@ -144,164 +148,130 @@ fn invalid_argument(reason: impl Into<Cow<'static, str>>) -> Error {
     Error::new(ErrorKind::Argument, "outbox", reason)
 }
 
-struct TransactionRoutes<'a> {
-    encoder: &'a Encoder,
-    /// The partition of each message.
-    partitions: Vec<u32>,
+/// One attempt of a commit. Its writer has the routed messages, and the commands of the second round trip.
+struct Attempt<'a> {
+    parts: &'a TransactionParts,
+    encoder: Arc<Encoder>,
     /// A partition in the slot of the messages and timers.
     home: u32,
     /// The commands for the timers, which follow the messages.
     updates: Vec<QueueUpdate>,
-    encoded_updates: Vec<u8>,
-}
-
-impl TransactionRoutes<'_> {
-    fn stream(&self, message: usize) -> &[u8] {
-        self.encoder.stream(self.partitions[message])
-    }
-
-    fn script_checks(&self, messages: &[Record<'_>]) -> Vec<ScriptCheck<'_>> {
-        let appends = messages
-            .iter()
-            .zip(&self.partitions)
-            .filter(|(m, _)| self.encoder.appends_with_script(m.body().len()))
-            .map(|(_, partition)| (self.encoder, *partition, self.encoder.partitions()));
-        ScriptCheck::list(&self.updates, appends)
-    }
-}
-
-/// A connection that runs one transaction at a time.
-#[derive(Debug)]
-pub(super) struct TransactionConnection {
-    context: Arc<PublishContext>,
-    connection: TopicConnection,
-    /// The commands of the second round trip.
-    out: Vec<u8>,
-    /// Whether the first round trip of the last attempt has succeeded.
+    deadline: Deadline,
+    /// Whether the first round trip has succeeded.
     has_begun: bool,
-    encode_buffers: EncodeBuffers,
 }
 
-impl CallSlot for TransactionConnection {
-    fn check_out(&mut self) {
-        self.connection.check_out();
-    }
-
-    fn check_in(&mut self) {
-        self.connection.check_in();
-    }
-}
-
-impl TransactionConnection {
-    pub(super) fn new(context: &Arc<PublishContext>, pool: &Arc<Pool>) -> Self {
-        Self {
-            connection: TopicConnection::pooled(context, pool),
-            out: Vec::new(),
-            has_begun: false,
-            context: Arc::clone(context),
-            encode_buffers: EncodeBuffers::default(),
-        }
-    }
-
-    /// Runs read-only commands.
-    pub(super) fn read<T>(
-        &mut self,
+impl<'a> Attempt<'a> {
+    /// Connects, and encodes the user commands, the messages, the timers and `EXEC`.
+    fn encode(
+        parts: &'a TransactionParts,
+        writer: &mut AtomicWriter,
         deadline: Deadline,
-        mut f: impl FnMut(&mut Connection, Deadline) -> Result<T>,
-    ) -> Result<T> {
-        let target = Arc::clone(&self.context.target);
-        follow_redirects(&target, deadline, || {
-            self.connection.ensure_ready(deadline)?;
-            let reply = self.connection.request(Repeat::Always, deadline, &mut f);
-            reply.map_err(|e| e.with_outcome(Outcome::NotApplied))
+    ) -> Result<Self> {
+        let encoder = writer.connection.ensure_ready(deadline)?;
+        encoder.context().check_transactions()?; // The server may have been unreachable at the start.
+        encoder.check_server(0, deadline)?; // A commit without messages also writes state.
+
+        let (out, buffers) = (&mut writer.out, &mut writer.buffers);
+        out.clear();
+        for command in &parts.commands {
+            command.encode(out);
+        }
+
+        let spread = !encoder.context().topic.settings.co_locate_partitions;
+        let keyless = |home| match home {
+            // One transaction cannot span slots.
+            Some(p) if spread => p,
+            _ => encoder.next_partition(),
+        };
+
+        let mut home = None;
+        let mut mode = EvalMode::Eval;
+        writer.messages.clear();
+        for record in &parts.messages {
+            let message =
+                RoutedMessage::encode(out, &encoder, record, buffers, || keyless(home), mode)?;
+            if message.script_count.is_some() {
+                mode = EvalMode::EvalSha;
+            }
+            home.get_or_insert(message.partition);
+            writer.messages.push(message);
+        }
+
+        let mut changes = Vec::with_capacity(parts.timers.len());
+        for timer in &parts.timers {
+            let change = timer.prepare(&encoder, || keyless(home), deadline)?;
+            home.get_or_insert(change.partition());
+            changes.push(change);
+        }
+
+        if spread && let Some(first) = home {
+            let of_messages = writer.messages.iter().map(|m| m.partition);
+            let mut partitions = of_messages.chain(changes.iter().map(DelayChange::partition));
+            if let Some(other) = partitions.find(|p| *p != first) {
+                let reason = format!(
+                    "the messages go to partitions {first} and {other}, which co_locate_partitions=false \
+                     spreads over slots: a transaction cannot span slots, so give them one key or one \
+                     partition"
+                );
+                return Err(invalid_argument(reason));
+            }
+            parts.check_slot(encoder.stream(first))?;
+        }
+
+        let updates = QueueUpdate::encode_all(&changes, out);
+        resp::encode_command(out, &[b"EXEC"]);
+        Ok(Self {
+            parts,
+            encoder,
+            home: home.unwrap_or(0),
+            updates,
+            deadline,
+            has_begun: false,
         })
     }
 
-    pub(super) fn commit(
-        &mut self,
-        parts: &TransactionParts,
-        deadline: Deadline,
-    ) -> Result<CommitResult> {
-        let target = Arc::clone(&self.context.target);
-        let commit = retry_write(&target, deadline, || {
-            match self.try_commit(parts, deadline) {
-                // The connection has failed between the two round trips. The first has its own retry.
-                Err(e)
-                    if self.has_begun
-                        && e.kind() == ErrorKind::Io
-                        && e.outcome() == Outcome::NotApplied =>
-                {
-                    self.try_commit(parts, deadline)
-                }
-                commit => commit,
-            }
-        });
-        self.connection.mark_idle();
-        release_if_large(&mut self.out);
-        commit
-    }
-
-    fn try_commit(&mut self, parts: &TransactionParts, deadline: Deadline) -> Result<CommitResult> {
-        self.has_begun = false;
-        let encoder = self.connection.ensure_ready(deadline)?;
-        self.context.check_transactions()?; // The server may have been unreachable at the start.
-        encoder.check_server(0, deadline)?; // A commit without messages also writes state.
-        let routes = self.route(parts, &encoder, deadline)?;
-        encoder.admit_all(&routes.partitions, deadline)?;
-        let mut wait = FirstWait::default();
-        let mut result = self.execute(parts, &routes, &mut wait, deadline);
-        if matches!(result, Ok(None)) && encoder.latest_index(0).is_some() {
-            // A growth also aborts the transaction. The checks of another attempt detect that.
-            result = self.execute(parts, &routes, &mut wait, deadline);
-        }
-        let result = result.map(|done| done.unwrap_or(CommitResult::ConditionFailed));
-        encoder.debit_all(
-            &routes.partitions,
-            &parts.messages,
-            &mut self.encode_buffers,
-        );
+    fn commit(&mut self, writer: &mut AtomicWriter) -> Result<CommitResult> {
+        let (encoder, home, deadline) = (Arc::clone(&self.encoder), self.home, self.deadline);
 
         // A result without new messages may depend on an earlier attempt that is not durable yet.
         let has_messages =
-            !parts.messages.is_empty() || routes.updates.iter().any(QueueUpdate::schedules);
-        let (ids, repeated_in) = match &result {
-            Ok(CommitResult::Committed(done)) if has_messages => (&done.ids[..], None),
-            Ok(_) => (&[][..], Some(routes.home)),
-            Err(_) => return result,
+            !writer.messages.is_empty() || self.updates.iter().any(QueueUpdate::schedules);
+        let repeated_in = |result: &CommitResult| match result {
+            CommitResult::Committed(_) if has_messages => None,
+            _ => Some(home),
         };
-        let connection = &mut self.connection;
-        let last = routes.partitions.iter().zip(ids).next_back();
-        connection
-            .confirm(wait, repeated_in, deadline)
-            .or_else(|e| connection.confirm_after_demotion(e, last, &self.out, deadline))
-            .map_err(|e| not_durable(&e, ids, None))?;
 
-        for (partition, id) in routes.partitions.iter().zip(ids) {
-            encoder.record_durable(*partition, *id);
-        }
-        result
+        let execute = |writer: &mut AtomicWriter| {
+            let end = writer.out.len();
+            let mut result = self.execute(writer)?;
+            if result.is_none() && encoder.latest_index(0).is_some() {
+                // A growth also aborts the transaction. The checks of another attempt detect that.
+                writer.out.truncate(end);
+                result = self.execute(writer)?;
+            }
+            Ok(result.unwrap_or(CommitResult::ConditionFailed))
+        };
+        writer.write(&encoder, deadline, execute, repeated_in)
     }
 
-    /// Sets `wait` if the transaction was sent. Returns `None` if a watched key has changed.
-    fn execute(
-        &mut self,
-        parts: &TransactionParts,
-        routes: &TransactionRoutes<'_>,
-        wait: &mut FirstWait,
-        deadline: Deadline,
-    ) -> Result<Option<CommitResult>> {
-        self.encode(parts, routes)?;
-        let checks = routes.script_checks(&parts.messages);
+    /// Returns `None` if a watched key has changed.
+    fn execute(&mut self, writer: &mut AtomicWriter) -> Result<Option<CommitResult>> {
+        let (parts, deadline) = (self.parts, self.deadline);
+        let messages = writer.messages.iter().map(|m| (&*self.encoder, *m));
+        let checks = ScriptCheck::list(&self.updates, messages);
 
         // Nothing is written before `EXEC`, so this step can be repeated.
-        let begun = self.connection.request(Repeat::Always, deadline, |c, by| {
-            begin(c, &parts.conditions, &checks, by)
-        });
-        let first_wait = self.connection.append_wait(&mut self.out, deadline);
+        let begun = writer
+            .connection
+            .request(Repeat::Always, deadline, |c, by| {
+                begin(c, &parts.conditions, &checks, by)
+            });
+        let first_wait = writer.connection.append_wait(&mut writer.out, deadline);
 
         // On an early return or a panic, dropping the connection discards its `WATCH` and `MULTI`
         // state.
-        let taken = self.connection.take_connection();
+        let taken = writer.connection.take_connection();
         let begun = begun?;
         let mut c = taken?;
         self.has_begun = true;
@@ -310,7 +280,7 @@ impl TransactionConnection {
             if !begun.holds.as_ref().is_err_and(requires_reconnect) {
                 let discarded = discard(&mut c, begun.in_multi, deadline);
                 if discarded.is_ok() {
-                    self.connection.return_connection(c);
+                    writer.connection.return_connection(c);
                 }
             }
             return begun.holds.map(|_| Some(CommitResult::ConditionFailed));
@@ -326,93 +296,79 @@ impl TransactionConnection {
 
         c.check_idle()
             .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
-        let queued = parts.commands.len() + parts.messages.len() + routes.updates.len();
-        let replies = exchange_write(&mut c, &self.out, queued + 1, first_wait, deadline)?;
+        let queued = parts.commands.len() + parts.messages.len() + self.updates.len();
+        let replies = exchange_write(&mut c, &writer.out, queued + 1, first_wait, deadline)?;
         let executed = parse_exec_replies(replies);
         if !matches!(&executed, ExecResult::Failed(_, e) if requires_reconnect(e)) {
-            self.connection.return_connection(c);
-            *wait = self.connection.read_wait(deadline);
+            writer.connection.return_connection(c);
+            writer.wait = writer.connection.read_wait(deadline);
         }
 
         match executed {
-            ExecResult::Done(values) => split_exec_reply(parts, routes, values).map(Some),
+            ExecResult::Done(values) => self.split_exec_reply(writer, values).map(Some),
             ExecResult::WatchFailed => Ok(None),
-            ExecResult::Failed(Some(i), e) => Err(parts.add_command_context(e, i, routes)),
+            ExecResult::Failed(Some(i), e) => Err(self.add_command_context(e, i, writer)),
             ExecResult::Failed(None, e) => Err(e),
         }
     }
 
-    fn route<'e>(
+    /// Splits the `EXEC` reply into command replies and message IDs, and reports the first failure.
+    fn split_exec_reply(
         &self,
-        parts: &TransactionParts,
-        encoder: &'e Arc<Encoder>,
-        deadline: Deadline,
-    ) -> Result<TransactionRoutes<'e>> {
-        let spread = !self.context.topic.settings.co_locate_partitions;
-        let keyless = |partitions: &[u32]| match partitions.first() {
-            // One transaction cannot span slots.
-            Some(p) if spread => *p,
-            _ => encoder.next_partition(),
+        writer: &mut AtomicWriter,
+        values: Vec<Value>,
+    ) -> Result<CommitResult> {
+        let parts = self.parts;
+        let mut replies: Vec<_> = values.into_iter().map(Reply::from_value).collect();
+        let failed = replies
+            .iter()
+            .enumerate()
+            .find_map(|(i, reply)| match reply {
+                Reply::Failed(text) => Some((i, Error::server("outbox", text.as_bytes()))),
+                _ => None,
+            });
+
+        let updated = replies.split_off(parts.commands.len() + parts.messages.len());
+        for (reply, update) in updated.iter().zip(&self.updates) {
+            if let Reply::Int(took_lock) = reply {
+                update.finish(*took_lock == 1);
+            }
+        }
+
+        for id in replies.drain(parts.commands.len()..) {
+            writer.ids.push(parse_xadd_reply(&id)?);
+        }
+        let ids: Vec<_> = writer.ids.iter().flatten().copied().collect();
+        let Some((command, e)) = failed else {
+            return Ok(CommitResult::Committed(Committed { ids, replies }));
         };
 
-        let mut partitions = Vec::with_capacity(parts.messages.len() + parts.timers.len());
-        for m in &parts.messages {
-            encoder.require_plain("transactions")?;
-            partitions.push(encoder.route(m, || keyless(&partitions))?);
+        let e = self.add_command_context(e, command, writer);
+        if parts.commands.is_empty() && updated.is_empty() && ids.is_empty() {
+            return Err(e);
         }
 
-        let mut changes = Vec::with_capacity(parts.timers.len());
-        for timer in &parts.timers {
-            let change = timer.prepare(encoder, || keyless(&partitions), deadline)?;
-            partitions.push(change.partition());
-            changes.push(change);
-        }
-
-        if spread && let Some(&first) = partitions.first() {
-            if let Some(other) = partitions.iter().find(|p| **p != first) {
-                let reason = format!(
-                    "the messages go to partitions {first} and {other}, which co_locate_partitions=false \
-                     spreads over slots: a transaction cannot span slots, so give them one key or one \
-                     partition"
-                );
-                return Err(invalid_argument(reason));
-            }
-            parts.check_slot(encoder.stream(first))?;
-        }
-
-        let home = partitions.first().copied().unwrap_or(0);
-        // The timers' partitions only had to share the slot. Admission and the replies expect one for each message.
-        partitions.truncate(parts.messages.len());
-        let mut encoded_updates = Vec::new();
-        Ok(TransactionRoutes {
-            encoder,
-            partitions,
-            home,
-            updates: QueueUpdate::encode_all(&changes, &mut encoded_updates),
-            encoded_updates,
-        })
+        let published = writer.ids.clone();
+        let partial = PartialFailure { command, published };
+        Err(e.with_outcome(Outcome::Applied).with_source(partial))
     }
 
-    /// Encodes the user commands, the messages, the timers and `EXEC`.
-    fn encode(&mut self, parts: &TransactionParts, routes: &TransactionRoutes<'_>) -> Result<()> {
-        let out = &mut self.out;
-        out.clear();
-        for command in &parts.commands {
-            command.encode(out);
-        }
-
-        let mut mode = EvalMode::Eval;
-        for (m, partition) in parts.messages.iter().zip(&routes.partitions) {
-            let entry = self.context.entry(m, &mut self.encode_buffers)?;
-            routes.encoder.append(out, &entry, *partition, mode);
-            if routes.encoder.appends_with_script(entry.body.len()) {
-                mode = EvalMode::EvalSha;
+    /// Adds the index, name and key of command `i` to an error.
+    fn add_command_context(&self, e: Error, i: usize, writer: &AtomicWriter) -> Error {
+        let commands = &self.parts.commands;
+        let first_update = commands.len() + writer.messages.len();
+        let (name, key) = match commands.get(i) {
+            Some(c) => (c.name(), c.keys().next()),
+            None if let Some(message) = writer.messages.get(i - commands.len()) => {
+                ("XADD".into(), Some(self.encoder.stream(message.partition)))
             }
+            None => ("EVAL".into(), Some(self.updates[i - first_update].key())),
+        };
+        let e = in_step(&format!("command {i} of the transaction, {name}"), e);
+        match key {
+            Some(key) => e.with_key(key),
+            None => e,
         }
-
-        out.extend_from_slice(&routes.encoded_updates);
-        resp::encode_command(out, &[b"EXEC"]);
-        Ok(())
     }
 }
 
@@ -485,53 +441,6 @@ pub(super) fn discard(c: &mut Connection, in_multi: bool, deadline: Deadline) ->
         commands::unwatch()
     };
     cmd.run(c, deadline.io_timeout())
-}
-
-/// Splits the `EXEC` reply into command replies and message IDs, and reports the first failure.
-fn split_exec_reply(
-    parts: &TransactionParts,
-    routes: &TransactionRoutes<'_>,
-    values: Vec<Value>,
-) -> Result<CommitResult> {
-    let mut replies: Vec<_> = values.into_iter().map(Reply::from_value).collect();
-    let failed = replies
-        .iter()
-        .enumerate()
-        .find_map(|(i, reply)| match reply {
-            Reply::Failed(text) => Some((i, Error::server("outbox", text.as_bytes()))),
-            _ => None,
-        });
-
-    let updated = replies.split_off(parts.commands.len() + parts.messages.len());
-    for (reply, update) in updated.iter().zip(&routes.updates) {
-        if let Reply::Int(took_lock) = reply {
-            update.finish(*took_lock == 1);
-        }
-    }
-
-    let ids = replies.drain(parts.commands.len()..);
-    let published: Vec<_> = ids.map(|id| parse_xadd_reply(&id)).collect::<Result<_>>()?;
-    for (id, partition) in published.iter().zip(&routes.partitions) {
-        if id.is_some() {
-            routes.encoder.count_stored(*partition);
-        }
-    }
-
-    let Some((command, e)) = failed else {
-        let ids: Vec<_> = published.into_iter().flatten().collect();
-        if let (Some(p), Some(id)) = (routes.partitions.last(), ids.last()) {
-            routes.encoder.context().trace.record_stored(*p, *id);
-        }
-        return Ok(CommitResult::Committed(Committed { ids, replies }));
-    };
-
-    let e = parts.add_command_context(e, command, routes);
-    if parts.commands.is_empty() && updated.is_empty() && published.iter().all(Option::is_none) {
-        return Err(e);
-    }
-
-    let partial = PartialFailure { command, published };
-    Err(e.with_outcome(Outcome::Applied).with_source(partial))
 }
 
 /// Parses an `XADD` reply. Returns `None` for an error reply.
