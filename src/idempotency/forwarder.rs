@@ -483,7 +483,7 @@ impl ForwardCall<'_> {
             if c.take_follows_outage() {
                 FORWARD.copy_with_source(&mem::take(&mut writer.out), 0, &mut writer.out);
             }
-            let replies = exchange_write(c, &writer.out, 1, first_wait, by);
+            let replies = exchange_write(c, &writer.out, 1, first_wait, false, by);
             self.has_lost_reply |= matches!(&replies, Err(e) if e.outcome() == Outcome::Unknown);
             replies?.remove(0)
         })

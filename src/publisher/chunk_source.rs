@@ -56,7 +56,7 @@ pub(super) trait ChunkSource {
             match self.add(index, encoder, deadline) {
                 Ok(ControlFlow::Continue(())) => {}
                 Err((partition, e)) if deadline.is_some() => {
-                    self.parts().0.next.push_rejected(partition, e)
+                    self.parts().0.next.push_rejected(partition, e);
                 }
                 Ok(ControlFlow::Break(())) | Err(_) => break,
             }

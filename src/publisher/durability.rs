@@ -164,17 +164,18 @@ pub(crate) fn encode_first_wait(
 }
 
 /// Sends `out`, which has one script or transaction, and reads `n` replies. The reply to `wait`, the result of
-/// [`encode_first_wait`], is left to read.
+/// [`encode_first_wait`], is left to read. So is that to another command at the end, with `has_more`.
 pub(crate) fn exchange_write(
     c: &mut Connection,
     out: &[u8],
     n: usize,
     wait: Option<WaitCommand>,
+    has_more: bool,
     deadline: Deadline,
 ) -> Result<Vec<Result<Value>>> {
     let sent = c.send_with_wait(out, wait, deadline.io_timeout());
-    if wait.is_some() {
-        sent?; // The failure may have cut off only the wait.
+    if wait.is_some() || has_more {
+        sent?; // The failure may have cut off only those.
         return c.read_some_replies(n, deadline.io_timeout());
     }
 

@@ -196,7 +196,7 @@ impl TopicConnection {
     }
 
     #[inline]
-    pub(super) fn connection_mut(&mut self) -> Result<&mut Connection> {
+    pub(crate) fn connection_mut(&mut self) -> Result<&mut Connection> {
         self.connection.as_mut().ok_or_else(not_connected)
     }
 
@@ -386,6 +386,11 @@ impl TopicConnection {
         if e.kind() != ErrorKind::NotDurable {
             self.disconnect();
         }
+    }
+
+    /// Returns the coarse time of the last use.
+    pub(crate) fn used_ms(&self) -> u64 {
+        self.used_ms
     }
 
     /// Records the end of a call.

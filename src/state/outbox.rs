@@ -281,8 +281,8 @@ impl Transaction {
 
     /// Executes the transaction if all its conditions hold.
     ///
-    /// Blocks for two round trips. The total, including any wait for an unreachable server, is limited by
-    /// `publish_timeout` (default 5 s). The transaction is never executed twice.
+    /// Blocks for two round trips, or [one](crate::guide::state#outbox) on a busy outbox. The total, including any wait
+    /// for an unreachable server, is limited by `publish_timeout` (default 5 s). The transaction is never executed twice.
     ///
     /// # Errors
     ///
@@ -290,7 +290,7 @@ impl Transaction {
     ///   another slot, or a timer has an invalid name or time; [`ErrorKind::TooLarge`] for an oversized message;
     ///   [`ErrorKind::Config`] for a message or timer on a packed topic; [`ErrorKind::TopicFull`] if a partition or
     ///   the server is full.
-    /// - [`Outcome::NotApplied`](crate::Outcome::NotApplied): the transaction was not fully sent,
+    /// - [`Outcome::NotApplied`](crate::Outcome::NotApplied): the transaction was not sent,
     ///   or Redis rejected it. A rejection has the code and key of the first rejected command.
     /// - [`Outcome::Unknown`](crate::Outcome::Unknown): the reply was lost. Read the state to find
     ///   out whether the transaction ran.

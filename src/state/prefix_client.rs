@@ -146,7 +146,7 @@ impl PrefixClient {
             let mut out = command(true).get_packed_command();
             let sent = encode_first_wait(&mut out, IN_SYNC, c, by);
             let with_context = |e| add_encoded_context(e, &out, 0);
-            let replies = exchange_write(c, &out, 1, sent, by);
+            let replies = exchange_write(c, &out, 1, sent, false, by);
             let reply = replies.map_err(with_context)?.remove(0);
             if reply.is_err() && sent.is_some() {
                 let _ = c.read_reply(by); // A failure closes the connection.

@@ -1,5 +1,6 @@
-//! Runs an outbox transaction in two round trips: `WATCH`, condition reads and `MULTI`, then the
-//! commands and `EXEC`.
+//! Runs an outbox transaction in two round trips: `WATCH`, condition reads and `MULTI`, then the commands and `EXEC`.
+//!
+//! A transaction without conditions or script checks omits the first if the previous one has left a `MULTI` open.
 
 use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
 
@@ -261,10 +262,19 @@ impl<'a> Attempt<'a> {
         let messages = writer.messages.iter().map(|m| (&*self.encoder, *m));
         let checks = ScriptCheck::list(&self.updates, messages);
 
+        let used_ms = writer.connection.used_ms();
+        let has_reads = !parts.conditions.is_empty() || !checks.is_empty();
+
         // Nothing is written before `EXEC`, so this step can be repeated.
         let begun = writer
             .connection
             .request(Repeat::Always, deadline, |c, by| {
+                if !has_reads && c.take_open_multi() {
+                    return Ok(BeginResult {
+                        holds: Ok(true),
+                        in_multi: true,
+                    });
+                }
                 begin(c, &parts.conditions, &checks, by)
             });
         let first_wait = writer.connection.append_wait(&mut writer.out, deadline);
@@ -297,11 +307,15 @@ impl<'a> Attempt<'a> {
         c.check_idle()
             .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
         let queued = parts.commands.len() + parts.messages.len() + self.updates.len();
-        let replies = exchange_write(&mut c, &writer.out, queued + 1, first_wait, deadline)?;
+        let opens_next = !has_reads && c.append_next_multi(&mut writer.out, used_ms);
+        let replies = exchange_write(&mut c, &writer.out, queued + 1, first_wait, opens_next, deadline)?;
         let executed = parse_exec_replies(replies);
         if !matches!(&executed, ExecResult::Failed(_, e) if requires_reconnect(e)) {
             writer.connection.return_connection(c);
             writer.wait = writer.connection.read_wait(deadline);
+            if opens_next && let Ok(c) = writer.connection.connection_mut() {
+                c.read_next_multi(deadline);
+            }
         }
 
         match executed {

@@ -49,7 +49,7 @@ use super::{
     transport::Interrupt,
 };
 use crate::{
-    base::Deadline,
+    base::{Deadline, clock},
     config::{AclRules, Address},
     error::{Error, ErrorKind, Outcome, Result},
     wire::resp::{self, Head, ReadError, Reply, ReplyReader},
@@ -63,6 +63,14 @@ pub(crate) const IDLE_CHECK_MS: u64 = 5;
 const SEND_BUFFER_BYTES: usize = 4096;
 /// A larger send buffer is shrunk before the next request.
 const MAX_RETAINED_BYTES: usize = 1 << 20;
+
+const MULTI: &[u8] = b"*1\r\n$5\r\nMULTI\r\n";
+const DISCARD: &[u8] = b"*1\r\n$7\r\nDISCARD\r\n";
+const OK: &[u8] = b"+OK\r\n";
+
+/// An open `MULTI` that is older is not used. The connection may have died silently, and the round trip of a new `MULTI` detects that
+/// while the transaction can still be repeated.
+const MAX_MULTI_AGE_MS: u64 = 100;
 
 /// Identifies the socket that made a write. Only a `WAIT` on that socket can confirm the write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -95,6 +103,8 @@ pub(crate) struct Connection {
     acl: Option<Arc<AclRules>>,
     /// Boxed, because publishers move their connections and never have one.
     pacer: Option<Box<Pacer>>,
+    /// If the server is inside an empty `MULTI`, the coarse time of its reply.
+    multi_opened_ms: Option<u64>,
 }
 
 impl Connection {
@@ -110,6 +120,7 @@ impl Connection {
             follows_outage: false,
             acl: None,
             pacer: None,
+            multi_opened_ms: None,
         }
     }
 
@@ -341,6 +352,7 @@ impl Connection {
     ) -> Result<()> {
         let Channel { node, router } = &mut self.channel;
         match router {
+            None if self.multi_opened_ms.is_some() => self.send_after_discard(bytes, timeout),
             None => node.send(bytes, timeout),
             Some(router) => {
                 node.process.check()?;
@@ -639,6 +651,82 @@ impl Connection {
             None => self.channel.node.parse_wait(step, self.reader.reply()),
         }
     }
+}
+
+// These methods leave a connection inside an empty `MULTI`, so that its next transaction needs only one round trip.
+//
+// Commands cannot be pipelined behind their own `MULTI`. Redis can reject it at any time, for example after an ACL change,
+// and would then run them outside a transaction. The previous transaction therefore sends it, and reads its reply.
+//
+// Any other request first discards the `MULTI`. It must be repeatable, because it may have run although `send` has failed.
+impl Connection {
+    /// Ends the pipeline in `out` with `MULTI` and returns `true`, if another transaction is likely to follow in time.
+    /// `used_ms` is the coarse time of the previous call. Call [`Self::read_next_multi`] after the other replies.
+    pub(crate) fn append_next_multi(&self, out: &mut Vec<u8>, used_ms: u64) -> bool {
+        // In a cluster, a wait must end its pipeline.
+        let is_useful = self.channel.router.is_none() && is_recent(used_ms);
+        if is_useful {
+            out.extend_from_slice(MULTI);
+        }
+        is_useful
+    }
+
+    /// A failure does not affect the transaction before it. The next request finds the connection closed.
+    pub(crate) fn read_next_multi(&mut self, deadline: Deadline) {
+        let reply = self.read_reply(deadline);
+        let is_open = reply.is_ok_and(|reply| reply.bytes() == OK);
+        self.multi_opened_ms = is_open.then(clock::coarse_ms);
+    }
+
+    /// Returns `true` if the next write continues an open `MULTI`.
+    pub(crate) fn take_open_multi(&mut self) -> bool {
+        let is_usable = self.multi_opened_ms.is_some_and(is_recent) && !self.must_reauthenticate();
+        if is_usable {
+            self.multi_opened_ms = None;
+            self.defer_reauthentication();
+        }
+        is_usable
+    }
+
+    fn must_reauthenticate(&self) -> bool {
+        let login = self.channel.node.login.as_ref();
+        login.is_some_and(|login| login.is_expiring())
+    }
+
+    /// Sends `DISCARD` and `bytes` in the same round trip, unless `AUTH` must come between them.
+    #[cold]
+    fn send_after_discard(&mut self, bytes: &[u8], timeout: Duration) -> Result<()> {
+        let deadline = Deadline::after(timeout);
+        self.multi_opened_ms = None;
+        self.defer_reauthentication();
+        self.send(DISCARD, timeout)?;
+        if self.must_reauthenticate() {
+            self.read_discard(deadline)?;
+            return self.send(bytes, deadline.io_timeout());
+        }
+
+        self.defer_reauthentication();
+        self.send(bytes, deadline.io_timeout())?;
+        self.read_discard(deadline)
+    }
+
+    /// After a rejection, later commands are only queued. The error makes the caller repeat them on a new connection.
+    fn read_discard(&mut self, deadline: Deadline) -> Result<()> {
+        if self.read_reply(deadline)?.bytes() == OK {
+            return Ok(());
+        }
+
+        let reason = "DISCARD was rejected; grant the ACL permission +discard";
+        Err(self
+            .channel
+            .node
+            .fail_invalid(reason)
+            .with_kind(ErrorKind::Io))
+    }
+}
+
+fn is_recent(ms: u64) -> bool {
+    clock::coarse_ms().saturating_sub(ms) <= MAX_MULTI_AGE_MS
 }
 
 // These methods use the types of the `redis` crate, which allocate.

@@ -182,6 +182,9 @@ fn pool_of_silent_or_closed_connections_costs_at_most_one_timeout() {
         call_concurrently(&server, &relay, &api);
 
         relay.fault_existing(Direction::Replies, Fault::Swallow);
+        if api.name == "outbox" {
+            thread::sleep(ms(150)); // A busy outbox sends its commands without a first round trip.
+        }
         let result = (api.call)();
         if api.name == "idempotency" {
             // Its socket has just been used. A second copy of the write would report the first as a duplicate.

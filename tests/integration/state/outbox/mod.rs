@@ -3,6 +3,7 @@
 //! `transactions` tests commits, `update` retries on conflict, and `event_store` event streams.
 
 mod event_store;
+mod round_trips;
 mod timers;
 mod transactions;
 mod update;
