@@ -1,6 +1,6 @@
 //! User-supplied Redis commands and their replies.
 
-use std::{fmt, ops::Range};
+use std::{borrow::Cow, fmt, ops::Range};
 
 use redis::Value;
 
@@ -88,9 +88,12 @@ impl Command {
     }
 
     /// Returns the command name in upper case.
-    pub(crate) fn name(&self) -> String {
-        let name = self.args().next().unwrap_or_default();
-        String::from_utf8_lossy(name).to_ascii_uppercase()
+    pub(crate) fn name(&self) -> Cow<'_, str> {
+        let mut name = String::from_utf8_lossy(self.args().next().unwrap_or_default());
+        if name.bytes().any(|byte| byte.is_ascii_lowercase()) {
+            name.to_mut().make_ascii_uppercase();
+        }
+        name
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {

@@ -93,7 +93,8 @@ impl TransactionParts {
 
         self.conditions.iter().try_for_each(Condition::check_read)?;
         self.commands.iter().try_for_each(Command::check)?;
-        if context.topic.settings.co_locate_partitions {
+        let has_keys = !self.commands.is_empty() || !self.conditions.is_empty();
+        if has_keys && context.topic.settings.co_locate_partitions {
             let any = context.topic.keys.stream(&context.topic.name, 0, true);
             self.check_slot(any.as_bytes())?;
         }
