@@ -171,11 +171,10 @@ impl TopicWriter {
             rest: messages,
             results,
         };
-        match context {
-            Some(context) => {
-                drop(context.with_span(messages, || batch.publish(deadline), Option::clone))
-            }
-            None => drop(batch.publish(deadline)),
+        if let Some(context) = context {
+            context.with_span(messages, || batch.publish(deadline), Option::clone);
+        } else {
+            batch.publish(deadline);
         }
     }
 

@@ -309,7 +309,14 @@ impl<'a> Attempt<'a> {
             .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
         let queued = parts.commands.len() + parts.messages.len() + self.updates.len();
         let opens_next = !has_reads && c.append_next_multi(&mut writer.out, used_ms);
-        let replies = exchange_write(&mut c, &writer.out, queued + 1, first_wait, opens_next, deadline)?;
+        let replies = exchange_write(
+            &mut c,
+            &writer.out,
+            queued + 1,
+            first_wait,
+            opens_next,
+            deadline,
+        )?;
         let executed = parse_exec_replies(replies);
         if !matches!(&executed, ExecResult::Failed(_, e) if requires_reconnect(e)) {
             writer.connection.return_connection(c);
