@@ -24,6 +24,7 @@ mod testing;
 mod topic;
 mod trace;
 mod wire;
+mod write_paths;
 
 #[path = "../support/mod.rs"]
 mod support;

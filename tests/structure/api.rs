@@ -351,17 +351,17 @@ fn is_documented(export: &Export<'_>) -> bool {
     export.path[0] != "__private" && !export.item.has_attribute("doc(hidden)")
 }
 
-/// Returns the members of `module` that mention one of the `hidden` types, and do not belong to one.
+/// Returns the members of the other types in `module` that mention one of the `hidden` types.
 fn mentions_of(module: &Module, hidden: &[&str]) -> Vec<String> {
     let members = module.members.iter();
     members
-        .filter(|member| !hidden.contains(&&*member.owner))
+        .filter(|member| !member.owner.is_empty() && !hidden.contains(&&*member.owner))
         .filter(|member| words(&member.signature).any(|word| hidden.contains(&word)))
         .map(|member| format!("{}: {}", member.owner, member.signature))
         .collect()
 }
 
-fn words(text: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_alphanumeric() && c != '_')
 }
 

@@ -6,3 +6,4 @@ mod docs;
 mod layers;
 mod log_events;
 mod source_tree;
+mod write_paths;

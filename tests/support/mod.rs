@@ -36,6 +36,7 @@ pub mod replication;
 pub mod retention;
 pub mod rng;
 pub mod round_trips;
+pub mod senders;
 pub mod timers;
 pub mod tls;
 #[cfg(feature = "tls")]

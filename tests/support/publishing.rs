@@ -1,17 +1,13 @@
 //! Publishes test messages through each API.
 
-use std::{
-    cell::RefCell,
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-    time::Duration,
-};
+use std::time::Duration;
 
-use streamlane::{
-    __private::forward_at, admin::entries::StoredEntry, config::TopicSettings,
-    metrics::PublishStats, *,
-};
+use streamlane::{admin::entries::StoredEntry, config::TopicSettings, metrics::PublishStats, *};
 
-use super::{DAY, HOUR, SHORT, wait_until};
+use super::{
+    HOUR,
+    senders::{self, OpenSender},
+};
 
 /// Publishes the numbers as message bodies, all with the same key.
 pub fn publish(streams: &Streams, topic: &str, range: std::ops::Range<u32>) {
@@ -109,108 +105,27 @@ impl<'a> TestMessage<'a> {
 /// Publishes a message and returns its ID. The event store returns the ID in the state stream.
 pub type PublishFn = Box<dyn Fn(TestMessage<'_>) -> Result<StreamId>>;
 
-/// Source of unique dedupe IDs and positions.
-static NEXT_ID: AtomicU64 = AtomicU64::new(1);
-
-/// Returns a named publish function for each API.
+/// Returns a named publish function for each API that supports the topic.
 pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, PublishFn)> {
-    let publisher = || streams.publisher(topic).unwrap();
-    let shared = publisher();
-    let batch = publisher();
-    let once = publisher();
-    let dedicated = publisher().dedicated();
-    let client = streams.clone();
-    let name = topic.to_owned();
-    let buffered = RefCell::new(streams.buffered(topic).unwrap());
-
-    let next = || NEXT_ID.fetch_add(1, Relaxed);
-    let draft = |p: &Publisher, m: TestMessage<'_>, id: Option<&str>| {
-        let draft = Record::new("T", m.body).key(m.key);
-        let draft = match m.partition {
-            Some(p) => draft.partition(p),
-            None => draft,
-        };
-        match id {
-            Some(id) => p.send(&draft.dedupe(id, DAY)).map(|p| p.id),
-            None => p.send(&draft).map(StreamId::from),
-        }
-    };
-
-    let only = |mut results: Vec<Result<publisher::PublishAck>>| {
-        assert_eq!(results.len(), 1);
-        results.remove(0).map(StreamId::from)
-    };
-    let mut apis: Vec<(_, PublishFn)> = vec![
-        ("shared", Box::new(move |m| draft(&shared, m, None))),
-        ("dedicated", Box::new(move |m| draft(&dedicated, m, None))),
-        (
-            "batch",
-            Box::new(move |m| only(batch.send_batch(&[m.outgoing()]))),
-        ),
-        (
-            "once",
-            Box::new(move |m| draft(&once, m, Some(&next().to_string()))),
-        ),
-        (
-            "buffered",
-            Box::new(move |m| {
-                let mut receipt = buffered.borrow().enqueue_tracked(&m.outgoing())?;
-                let mut result = None;
-                wait_until("the receipt or a permanent error", || {
-                    let error = buffered.borrow_mut().flush(SHORT).error;
-                    let waited = receipt.wait(Duration::ZERO);
-                    result = receipt.is_final().then_some(waited);
-                    if result.is_none()
-                        && let Some(e) = error.filter(|e| !e.is_retryable())
-                    {
-                        // The publisher keeps the message until the cause is fixed.
-                        // Its outcome is unknown if the close interrupts a retry.
-                        let closed = buffered.borrow().close(Duration::ZERO);
-                        assert_eq!(closed.undelivered.len() + closed.unknown.len(), 1);
-                        buffered.replace(client.buffered(&*name).unwrap());
-                        result = Some(Err(e));
-                    }
-
-                    result.is_some()
-                });
-                result.unwrap()
-            }),
-        ),
+    let mut apis: Vec<(_, OpenSender)> = vec![
+        ("shared", senders::shared),
+        ("dedicated", senders::dedicated),
+        ("batch", senders::batch),
+        ("once", senders::deduplicated),
+        ("buffered", senders::buffered),
     ];
-    if streams
-        .settings()
-        .topics
-        .get(topic)
-        .is_some_and(|t| !t.co_locate_partitions)
-    {
-        return apis;
+    if streams.settings().topic(topic).co_locate_partitions {
+        apis.push(("outbox", senders::outbox));
+        apis.push(("event store", senders::event_store));
+        apis.push(("forwarder", senders::forwarder));
     }
 
-    let outbox = streams.outbox(topic).unwrap();
-    let store = streams.event_store(topic).unwrap();
-    let forwarder = streams.forwarder(topic).unwrap();
-    apis.extend::<[(_, PublishFn); 3]>([
-        (
-            "outbox",
-            Box::new(move |m| {
-                let commit = outbox.transaction().send(&m.outgoing()).commit()?;
-                Ok(commit.committed().unwrap().ids[0])
-            }),
-        ),
-        (
-            "event store",
-            Box::new(move |m| Ok(store.append_always("s", &[m.outgoing()])?[0])),
-        ),
-        (
-            "forwarder",
-            Box::new(move |m| {
-                let source = ("s", StreamId::new(next(), 0));
-                let ids = forward_at(&forwarder, source, &[m.outgoing()])?;
-                Ok(ids.expect("the position is new")[0])
-            }),
-        ),
-    ]);
-    apis
+    let open = |(name, open): (_, OpenSender)| {
+        let send = open(streams, topic).unwrap();
+        let publish: PublishFn = Box::new(move |m| send(&[m.outgoing()]).remove(0));
+        (name, publish)
+    };
+    apis.into_iter().map(open).collect()
 }
 
 /// Asserts that no kind of handle can be created with the settings of `streams`.

@@ -28,17 +28,17 @@ pub struct Module {
     pub references: Vec<(ItemPath, usize)>,
     /// The self type of each inherent `impl` as written, with its line number.
     pub inherent_impls: Vec<(ItemPath, usize)>,
-    /// The public fields, methods and associated constants that are not hidden.
+    /// The public fields, functions and associated constants that are not hidden.
     pub members: Vec<Member>,
     /// The rules of each `macro_rules!` without whitespace, by name.
     pub macros: BTreeMap<String, String>,
 }
 
-/// A field, method or associated constant.
+/// A field, function or associated constant.
 pub struct Member {
-    /// The name of its type.
+    /// The name of its type or trait. Empty for a free function.
     pub owner: String,
-    /// The signature of a method, or else the type.
+    /// The signature of a function, or else the type.
     pub signature: String,
 }
 

@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use proc_macro2::{Delimiter, Ident, TokenStream, TokenTree};
 use quote::{ToTokens, quote};
 use syn::{
-    Attribute, Fields, ImplItem, Meta, Token, Type, TypeParamBound, UseTree, Visibility,
+    Attribute, Fields, ImplItem, Meta, Token, TraitItem, Type, TypeParamBound, UseTree, Visibility,
     parse::{ParseStream, Parser},
     visit::{self, Visit},
 };
@@ -327,6 +327,26 @@ impl Visit<'_> for Reader {
 
         for field in &item.fields {
             self.add_member(&item.ident.to_string(), &field.vis, &field.attrs, &field.ty);
+        }
+    }
+
+    fn visit_item_fn(&mut self, item: &syn::ItemFn) {
+        visit::visit_item_fn(self, item);
+        if !self.is_test {
+            self.add_member("", &item.vis, &item.attrs, &item.sig);
+        }
+    }
+
+    fn visit_item_trait(&mut self, item: &syn::ItemTrait) {
+        visit::visit_item_trait(self, item);
+        if self.is_test {
+            return;
+        }
+
+        for member in &item.items {
+            if let TraitItem::Fn(m) = member {
+                self.add_member(&item.ident.to_string(), &item.vis, &m.attrs, &m.sig);
+            }
         }
     }
 

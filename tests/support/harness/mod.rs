@@ -1,6 +1,7 @@
 //! Temporary clusters, a scripted server, and a checker for lost, duplicated and reordered messages.
 //!
 //! - `cluster` and `stub` start servers, and `engine` identifies one.
+//! - `cutter` is a proxy that closes a connection at each command in turn.
 //! - `event_log` records events, `checker` compares them, and `report` holds the findings.
 
 // Each binary uses a subset.
@@ -9,6 +10,7 @@
 
 mod checker;
 mod cluster;
+mod cutter;
 mod engine;
 mod event_log;
 #[path = "../../../src/testing/listener.rs"]
@@ -21,6 +23,7 @@ use streamlane::testing::Reply;
 pub use self::{
     checker::Checker,
     cluster::PrivateCluster,
+    cutter::{CutPlan, Cutter, Moment},
     engine::Engine,
     event_log::{Event, Kind, Line, Recorder, now_ns},
     report::{Counts, Duplicate, MessageRef, Overlap, Owner, Reorder, Report, Rules},

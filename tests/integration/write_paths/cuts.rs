@@ -1,0 +1,341 @@
+//! Closes the connection at each command of each path, before and after the server runs it.
+//!
+//! The reported outcome must be true, and no message may be lost, stored twice or reordered.
+
+use streamlane::{
+    config::{EntryFormat, TopicSettings},
+    testing::PrivateServer,
+    *,
+};
+
+use super::{
+    Cell::{self, *},
+    WritePath::{self, *},
+    case::{Case, Setup, name_of},
+    check_all, rows,
+    writers::WriteResult,
+};
+use crate::support::{
+    harness::{CutPlan, Cutter, Moment},
+    replication::Replicated,
+    *,
+};
+
+const BEFORE_AND_AFTER: &[Moment] = &[Moment::Before, Moment::After];
+
+/// A path that needs more runs repeats a command without end.
+const MAX_RUNS: usize = 1000;
+
+/// What a path promises for a call that loses one connection.
+#[derive(PartialEq)]
+enum Recovery {
+    /// The call succeeds.
+    Resends,
+    /// The call can fail, with a true outcome, and stores all its messages or none.
+    FailsAtomically,
+    /// The call can fail after it has stored some messages, and is safe to repeat.
+    FailsPartly,
+}
+
+fn recovery(path: WritePath) -> Recovery {
+    match path {
+        Shared | Dedicated | Large | ClaimChecked | Deduplicated | Batch | Buffered | Forwarder
+        | HandlerOutput | Timer | NamedTimer | HandlerTimer | HandlerNamedTimer | DueTimer
+        | Request | TransactionalRequest | Reply | TransactionalReply => Recovery::Resends,
+        Outbox | Update | EventStore | OutboxTimer | OutboxNamedTimer => Recovery::FailsAtomically,
+        ReplayToTopic | ReplayToConsumer => Recovery::FailsPartly,
+    }
+}
+
+/// Returns the messages of one call.
+fn records(case: &Case<'_>) -> Vec<Record<'static>> {
+    let count = match case.path {
+        Batch | Buffered | Outbox | Update | EventStore | Forwarder | OutboxTimer
+        | OutboxNamedTimer | ReplayToTopic | ReplayToConsumer => 2,
+        Shared | Dedicated | Large | ClaimChecked | Deduplicated | HandlerOutput | Timer
+        | NamedTimer | HandlerTimer | HandlerNamedTimer | DueTimer | Request
+        | TransactionalRequest | Reply | TransactionalReply => 1,
+    };
+    (0..count).map(|_| case.record()).collect()
+}
+
+/// The calls of a case so far.
+#[derive(Default)]
+struct Ledger(Vec<Call>);
+
+struct Call {
+    cut: String,
+    names: Vec<String>,
+    results: Vec<WriteResult>,
+}
+
+impl Ledger {
+    /// Makes a call without a cut, which must succeed.
+    fn write(&mut self, case: &Case<'_>) {
+        let record = case.record();
+        let name = name_of(record.body());
+        let result = case.write(record);
+        let previous = self.0.last().map_or("no cut", |call| &call.cut);
+        assert!(result.is_ok(), "after {previous}: {result:?}");
+        self.0.push(Call {
+            cut: format!("the call after {previous}"),
+            names: vec![name],
+            results: vec![result],
+        });
+    }
+
+    /// Makes a call with the next cut. Returns `false` if there was no cut left.
+    fn write_with_cut(&mut self, case: &Case<'_>, cutter: &Cutter) -> bool {
+        let records = records(case);
+        let (results, cut) = cutter.run(|| case.write_all(&records));
+        self.0.push(Call {
+            cut: cut.as_ref().map_or("no cut".into(), ToString::to_string),
+            names: records.iter().map(|r| name_of(r.body())).collect(),
+            results,
+        });
+        cut.is_some()
+    }
+
+    fn has_last_call_succeeded(&self) -> bool {
+        self.0.last().unwrap().results.iter().all(Result::is_ok)
+    }
+
+    fn check(&self, case: &Case<'_>) {
+        let stored: Vec<_> = case.stored().into_iter().map(|m| m.name).collect();
+        let recovery = recovery(case.path);
+        let mut expected = Vec::new();
+        for Call {
+            cut,
+            names,
+            results,
+        } in &self.0
+        {
+            let copies = |name| stored.iter().filter(|other| *other == name).count();
+            for (name, result) in names.iter().zip(results) {
+                let allowed = match result {
+                    Ok(()) => 1..=1,
+                    Err(e) if recovery == Recovery::Resends => panic!("{cut}: {}", e.text),
+                    Err(e) if e.outcome == Outcome::NotApplied => 0..=0,
+                    Err(_) => 0..=1,
+                };
+                let copies = copies(name);
+                assert!(
+                    allowed.contains(&copies),
+                    "{cut}: {name} is stored {copies} times after {result:?}"
+                );
+            }
+
+            let is_whole = names.iter().all(|name| copies(name) == copies(&names[0]));
+            assert!(is_whole || recovery == Recovery::FailsPartly, "{cut}");
+            expected.extend(names.iter().filter(|name| copies(name) > 0).cloned());
+        }
+        assert_eq!(stored, expected, "the order has changed");
+    }
+}
+
+/// Runs `work` with a proxy and its setup on each of `threads`. Together they must make all cuts of the path.
+fn cut_all(
+    path: WritePath,
+    server: &PrivateServer,
+    moments: &'static [Moment],
+    threads: usize,
+    work: impl Fn(&Cutter, Setup) + Sync,
+) {
+    // The periodic work is no part of a write, and would never run out of commands.
+    let mut spared = vec![
+        "streams-leases",
+        "streams-positions",
+        "streams-rd",
+        "streams-replicas",
+        "streams-sampler",
+        "streams-topics",
+        "streams-wakeups",
+    ];
+    spared.extend((path != DueTimer).then_some("streams-delays"));
+
+    let plan = CutPlan::new(moments, spared);
+    check_all(&vec![path; threads], |_| {
+        let cutter = Cutter::start(server, &plan).unwrap();
+        let setup = Setup {
+            url: Some(cutter.url()),
+            ..Setup::default()
+        };
+        work(&cutter, setup);
+    });
+    assert!(plan.count() >= moments.len(), "no command was cut");
+    println!("{path:?}: {} cuts", plan.count());
+}
+
+/// Repeats `run` until it finds no command left to cut.
+fn repeat(mut run: impl FnMut() -> bool) {
+    assert!((0..MAX_RUNS).any(|_| !run()), "the commands do not end");
+}
+
+/// One column for handles that are set up and connected.
+struct Column<'a> {
+    server: &'a PrivateServer,
+    topic: TopicSettings,
+    moments: &'static [Moment],
+    replica: Option<&'a PrivateServer>,
+    /// Whether the server loses its scripts before each cut.
+    flushes_scripts: bool,
+}
+
+impl<'a> Column<'a> {
+    fn on(server: &'a PrivateServer) -> Self {
+        Self {
+            server,
+            topic: TopicSettings::default(),
+            moments: BEFORE_AND_AFTER,
+            replica: None,
+            flushes_scripts: false,
+        }
+    }
+
+    fn check(&self, path: WritePath) {
+        cut_all(path, self.server, self.moments, 1, |cutter, setup| {
+            let topic = self.topic.clone();
+            let case = Case::new(path, self.server, &Setup { topic, ..setup });
+            self.check_case(&case, cutter);
+        });
+    }
+
+    fn check_case(&self, case: &Case<'_>, cutter: &Cutter) {
+        let mut ledger = Ledger::default();
+        repeat(|| {
+            // Replace the connection that the previous cut has closed. Each admin call has a new one.
+            if !matches!(case.path, ReplayToTopic | ReplayToConsumer) {
+                ledger.write(case);
+            }
+            if self.flushes_scripts {
+                run_command(self.server, &["SCRIPT", "FLUSH"]);
+            }
+
+            let is_cut = ledger.write_with_cut(case, cutter);
+            if let Some(replica) = self.replica.filter(|_| ledger.has_last_call_succeeded()) {
+                case.assert_is_on(replica);
+            }
+            ledger.check(case);
+            is_cut
+        });
+    }
+
+    #[track_caller]
+    fn check_all(&self, column: fn(WritePath) -> Cell) {
+        check_all(&rows(column), |path| self.check(*path));
+    }
+}
+
+#[test]
+fn plain_topic() {
+    let server = server();
+    let column = Column {
+        moments: &[Moment::Before, Moment::After, Moment::InReply],
+        ..Column::on(&server)
+    };
+    column.check_all(|_| Applies);
+}
+
+#[test]
+fn packed_topic() {
+    let server = server();
+    let column = Column {
+        topic: TopicSettings::default().format(EntryFormat::Packed),
+        ..Column::on(&server)
+    };
+    column.check_all(|path| match path {
+        Shared | Dedicated | Large | Batch | Buffered | Request | ReplayToTopic => Applies,
+        ClaimChecked | Deduplicated | Outbox | Update | EventStore | Forwarder | HandlerOutput
+        | Timer | NamedTimer | OutboxTimer | OutboxNamedTimer | HandlerTimer
+        | HandlerNamedTimer | DueTimer => Exempt("a packed topic refuses it"),
+        TransactionalRequest => Exempt("it appends like a plain request"),
+        Reply | TransactionalReply | ReplayToConsumer => Exempt("it is stored in no partition"),
+    });
+}
+
+#[test]
+fn topic_with_keep_latest() {
+    let server = server();
+    let column = Column {
+        topic: TopicSettings::default().keep_latest(true),
+        ..Column::on(&server)
+    };
+    column.check_all(|path| match path {
+        Shared | Dedicated | Large | Deduplicated | Batch | Buffered | Outbox | Forwarder
+        | HandlerOutput | DueTimer => Applies,
+        Update | EventStore => Exempt("it appends like the outbox"),
+        Request | TransactionalRequest => Exempt("it appends like the shared connection"),
+        ClaimChecked => Exempt("such a topic stores every body inline"),
+        ReplayToTopic => Exempt("such a topic refuses it"),
+        Timer | NamedTimer | OutboxTimer | OutboxNamedTimer | HandlerTimer | HandlerNamedTimer
+        | Reply | TransactionalReply | ReplayToConsumer => Exempt("it is stored in no partition"),
+    });
+}
+
+#[test]
+fn server_with_a_slow_replica() {
+    let pair = Replicated::start();
+    pair.slow_down(ms(20));
+    let column = Column {
+        replica: Some(&pair.replica),
+        ..Column::on(&pair.primary)
+    };
+    column.check_all(super::waits_for_replicas);
+}
+
+#[test]
+fn server_that_has_lost_its_scripts() {
+    // With `keep_latest`, every message is appended by a script.
+    let paths = rows(|path| match path {
+        Shared | ClaimChecked | Deduplicated | Batch | Buffered | Outbox | Forwarder
+        | HandlerOutput | Timer | OutboxTimer | DueTimer => Applies,
+        Dedicated | Large | Update | EventStore | NamedTimer | OutboxNamedTimer | HandlerTimer
+        | HandlerNamedTimer | Request | TransactionalRequest | Reply | TransactionalReply
+        | ReplayToTopic | ReplayToConsumer => Exempt("it loads scripts like a path above"),
+    });
+
+    check_all(&paths, |&path| {
+        let server = server(); // A flush would disturb the other paths.
+        let column = Column {
+            topic: TopicSettings::default().keep_latest(path != ClaimChecked),
+            flushes_scripts: true,
+            ..Column::on(&server)
+        };
+        column.check(path);
+    });
+}
+
+/// Also cuts the creation of the handle and of the topic, and each handshake. Each cut needs a new client, so there
+/// is only one per command.
+#[test]
+fn first_call_of_a_client() {
+    let paths = rows(|path| match path {
+        Shared | Buffered | Outbox | HandlerOutput | Request => Applies,
+        Dedicated | Large | ClaimChecked | Deduplicated | Batch | Timer | NamedTimer | DueTimer
+        | Update | EventStore | Forwarder | OutboxTimer | OutboxNamedTimer | HandlerTimer
+        | HandlerNamedTimer | TransactionalRequest => Exempt("it is set up like a path above"),
+        Reply | TransactionalReply | ReplayToTopic | ReplayToConsumer => {
+            Exempt("it creates neither a handle nor a topic")
+        }
+    });
+
+    let server = server();
+    check_all(&paths, |&path| {
+        // A failed set-up is repeated after a backoff.
+        cut_all(path, &server, &[Moment::After], 4, |cutter, setup| {
+            repeat(|| {
+                let case = Case::new(path, &server, &setup);
+                if path == HandlerOutput {
+                    case.open().unwrap(); // The start of a consumer is no write.
+                }
+
+                let mut ledger = Ledger::default();
+                let is_cut = ledger.write_with_cut(&case, cutter);
+                ledger.check(&case);
+                ledger.write(&case);
+                ledger.check(&case);
+                is_cut
+            });
+        });
+    });
+}
