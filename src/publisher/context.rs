@@ -126,18 +126,19 @@ impl PublishContext {
     /// Runs `publish` inside a trace span; `error` extracts the failure from its result. Hot paths
     /// skip this call when tracing is off.
     #[cold]
-    pub(crate) fn with_span<R>(
+    pub(crate) fn with_span<'a, R>(
         self: &Arc<Self>,
-        messages: &[Record<'_>],
+        messages: impl IntoIterator<Item = &'a Record<'a>>,
         publish: impl FnOnce() -> R,
         error: impl FnOnce(&R) -> Option<Error>,
     ) -> R {
-        let first = messages.first();
+        let mut messages = messages.into_iter().peekable();
+        let first = messages.peek().copied();
         let message_type = first.map_or(&[][..], |m| &*m.message_type);
         let partition = first.and_then(|m| m.partition);
         let span =
             self.trace
-                .start_publish(&self.topic.name, messages.len(), message_type, partition);
+                .start_publish(&self.topic.name, messages.count(), message_type, partition);
         let done = publish();
         if let Some(span) = span {
             span.end(error(&done).as_ref().map(|e| e as _));

@@ -304,10 +304,10 @@ impl Transaction {
         let messages = parts.messages.len() + parts.scheduled();
         let _timer = (messages > 0).then(|| context.counts.time_call());
 
-        let commit = if parts.messages.is_empty() {
+        let commit = if messages == 0 {
             outbox.commit(&parts)
         } else {
-            context.with_span(&parts.messages, || outbox.commit(&parts), error_of)
+            context.with_span(parts.records(), || outbox.commit(&parts), error_of)
         };
         let commit = commit.map_err(|e| {
             let e = match e.key() {

@@ -83,6 +83,15 @@ impl TransactionParts {
         self.timers.iter().filter(is_new).count()
     }
 
+    /// Returns the messages to publish, and then those to schedule.
+    pub(super) fn records(&self) -> impl Iterator<Item = &Record<'_>> {
+        let scheduled = self.timers.iter().filter_map(|timer| match timer {
+            Timer::Schedule(_, record, _) => Some(&**record),
+            Timer::Cancel(_) | Timer::CancelNamed(_) => None,
+        });
+        self.messages.iter().chain(scheduled)
+    }
+
     /// Runs the checks that need no server.
     pub(super) fn check(&self, context: &PublishContext) -> Result<()> {
         if self.is_empty() {
