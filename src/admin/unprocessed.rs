@@ -12,7 +12,7 @@ use crate::{
     config::Trim,
     error::{Error, ErrorKind, Result},
     net::commands,
-    topic::retention::slowest,
+    topic::{Size, retention::slowest},
     wire::StreamId,
 };
 
@@ -57,7 +57,7 @@ pub(super) fn partitions(
     Ok(unprocessed)
 }
 
-/// Returns how many messages can be replayed to a partition before its backlog is full or, if
+/// Returns how much can be replayed to a partition before its backlog is full or, if
 /// publishers trim it, reaches half of `max_len`. Fails instead of returning 0. A topic with `keep_latest` has
 /// no such replays.
 pub(super) fn replay_allowance(
@@ -65,7 +65,11 @@ pub(super) fn replay_allowance(
     partition: u32,
     stream: &str,
     scan: &ScanCache,
-) -> Result<u64> {
+) -> Result<Size> {
+    let of_any_size = |messages| Size {
+        messages,
+        bytes: u64::MAX,
+    };
     let limits = client.retention()?.limits();
     if limits.rejects() {
         let streams = [stream.to_owned()];
@@ -84,24 +88,27 @@ pub(super) fn replay_allowance(
         if backlog.is_full() {
             return Err(backlog.to_error().with_operation("replay"));
         }
-        return Ok(limits.max_backlog - backlog.messages);
+        return Ok(Size {
+            messages: limits.max_backlog - backlog.messages,
+            bytes: limits.max_backlog_bytes.saturating_sub(backlog.bytes),
+        });
     }
 
     if limits.trim == Trim::None {
-        return Ok(u64::MAX);
+        return Ok(of_any_size(u64::MAX));
     }
 
     let max_len = limits.max_len;
     let max_backlog = limits.max_len.div_ceil(2);
     let length = client.length(stream)?;
     if length < max_backlog {
-        return Ok(max_backlog - length);
+        return Ok(of_any_size(max_backlog - length));
     }
 
     let scanned = scan.consumers(client)?;
     let readers = client.readers(partition, stream, &scanned)?;
     let Some((position, names)) = slowest(&readers) else {
-        return Ok(max_backlog);
+        return Ok(of_any_size(max_backlog));
     };
 
     let info = client.stream_info(stream)?;
@@ -114,7 +121,7 @@ pub(super) fn replay_allowance(
         client.deadline(),
     )?;
     if is_exact && backlog < max_backlog {
-        return Ok(max_backlog - backlog);
+        return Ok(of_any_size(max_backlog - backlog));
     }
 
     let least = if is_exact { "" } else { "at least " };

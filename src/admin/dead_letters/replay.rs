@@ -17,7 +17,7 @@ use crate::{
     net::{commands, scripts::scripts},
     publisher::{DurableWait, PUBLISH_DEDUPED, needs_wait, not_durable},
     services::LossRisk,
-    topic::{CommitMode, require_time_ids},
+    topic::{CommitMode, Size, require_time_ids},
     wire::{
         FIRST_ID, Headers, Keys, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE,
         StreamId, TOKEN, hash_tag, pack_one, packed, resp, slot_of, write_strings,
@@ -117,8 +117,8 @@ pub(super) enum ReplayResult {
 /// Checks that partitions can accept replays, and caches the results for one call.
 #[derive(Default)]
 pub(super) struct ReplayBudget {
-    /// The number of replays that each partition accepts before its backlog is checked again.
-    left: BTreeMap<u32, u64>,
+    /// The replays that each partition accepts before its backlog is checked again.
+    left: BTreeMap<u32, Size>,
     layout: Option<StoredLayout>,
 }
 
@@ -152,16 +152,20 @@ impl ReplayBudget {
     fn reserve(
         &mut self,
         client: &mut TopicClient<'_>,
-        partition: u32,
+        letter: &DeadLetter,
         stream: &str,
         scan: &unprocessed::ScanCache,
     ) -> Result<()> {
-        let left = self.left.entry(partition).or_default();
-        if *left == 0 {
-            *left = unprocessed::replay_allowance(client, partition, stream, scan)?
-                .min(MAX_UNCHECKED_REPLAYS);
+        let left = self.left.entry(letter.partition).or_default();
+        if left.messages == 0 || left.bytes == 0 {
+            *left = unprocessed::replay_allowance(client, letter.partition, stream, scan)?;
+            left.messages = left.messages.min(MAX_UNCHECKED_REPLAYS);
         }
-        *left -= 1;
+
+        let bytes = letter.fields.iter().map(|(_, value)| value.len()).sum();
+        let size = Size::of_messages(1, bytes);
+        left.messages -= size.messages;
+        left.bytes = left.bytes.saturating_sub(size.bytes);
         Ok(())
     }
 }
@@ -446,7 +450,7 @@ impl DeadLetters {
 
         // Publishers do not trim retry streams or existing streams.
         if to == ReplayTo::AllConsumers && letter.existing.is_none() && letter.replayed.is_none() {
-            budget.reserve(client, letter.partition, &stream, &self.scan)?;
+            budget.reserve(client, letter, &stream, &self.scan)?;
         }
 
         let mut new_id = if to == ReplayTo::ThisConsumer {
