@@ -12,7 +12,7 @@ use super::{
     Cell::{self, *},
     WritePath::{self, *},
     case::{Case, Setup, name_of},
-    check_all, rows,
+    check_all, check_on_threads, rows,
     writers::WriteResult,
 };
 use crate::support::{
@@ -22,6 +22,9 @@ use crate::support::{
 };
 
 const BEFORE_AND_AFTER: &[Moment] = &[Moment::Before, Moment::After];
+
+/// The paths that are cut at the same time. Most of their time is backoff, but more threads would starve other tests.
+const THREADS: usize = 6;
 
 /// A path that needs more runs repeats a command without end.
 const MAX_RUNS: usize = 1000;
@@ -222,7 +225,7 @@ impl<'a> Column<'a> {
 
     #[track_caller]
     fn check_all(&self, column: fn(WritePath) -> Cell) {
-        check_all(&rows(column), |path| self.check(*path));
+        check_on_threads(THREADS, &rows(column), |path| self.check(*path));
     }
 }
 
@@ -244,7 +247,8 @@ fn packed_topic() {
         ..Column::on(&server)
     };
     column.check_all(|path| match path {
-        Shared | Dedicated | Large | Batch | Buffered | Request | ReplayToTopic => Applies,
+        Shared | Dedicated | Large | Batch | Buffered | Request => Applies,
+        ReplayToTopic => Exempt("it sends the same commands as for a plain topic"),
         ClaimChecked | Deduplicated | Outbox | Update | EventStore | Forwarder | HandlerOutput
         | Timer | NamedTimer | OutboxTimer | OutboxNamedTimer | HandlerTimer
         | HandlerNamedTimer | DueTimer => Exempt("a packed topic refuses it"),
@@ -280,7 +284,12 @@ fn server_with_a_slow_replica() {
         replica: Some(&pair.replica),
         ..Column::on(&pair.primary)
     };
-    column.check_all(super::waits_for_replicas);
+    column.check_all(|path| {
+        if path == ReplayToConsumer {
+            return Exempt("it waits like a replay to the topic");
+        }
+        super::waits_for_replicas(path)
+    });
 }
 
 #[test]

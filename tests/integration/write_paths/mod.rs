@@ -12,7 +12,13 @@ mod path;
 mod promises;
 mod writers;
 
-use std::{fmt::Debug, thread};
+use std::{
+    collections::BTreeMap,
+    fmt::Debug,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Mutex,
+    thread,
+};
 
 use self::path::WritePath;
 
@@ -34,22 +40,42 @@ fn rows(column: impl Fn(WritePath) -> Cell) -> Vec<WritePath> {
     WritePath::ALL.iter().copied().filter(applies).collect()
 }
 
-/// Checks all rows at the same time, and returns the results. Panics with the names of all rows that have failed.
+/// Checks all rows at the same time.
 #[track_caller]
 fn check_all<R: Debug + Sync, T: Send>(rows: &[R], check: impl Fn(&R) -> T + Sync) -> Vec<T> {
-    let results: Vec<_> = thread::scope(|s| {
-        let start = |row| {
-            let (builder, check) = (thread::Builder::new().name(format!("{row:?}")), &check);
-            builder.spawn_scoped(s, move || check(row)).unwrap()
-        };
-        let threads: Vec<_> = rows.iter().map(start).collect();
-        threads.into_iter().map(|t| t.join().ok()).collect()
+    check_on_threads(rows.len(), rows, check)
+}
+
+/// Returns the result for each row. Panics with the names of all rows that have failed.
+#[track_caller]
+fn check_on_threads<R: Debug + Sync, T: Send>(
+    threads: usize,
+    rows: &[R],
+    check: impl Fn(&R) -> T + Sync,
+) -> Vec<T> {
+    // The slowest paths are the last ones, so they start first.
+    let waiting = Mutex::new(Vec::from_iter(rows.iter().enumerate()));
+    let results = Mutex::new(BTreeMap::new());
+    let work = || {
+        let next = || waiting.lock().unwrap().pop();
+        while let Some((index, row)) = next() {
+            match catch_unwind(AssertUnwindSafe(|| check(row))) {
+                Ok(result) => drop(results.lock().unwrap().insert(index, result)),
+                Err(_) => eprintln!("{row:?} has failed"),
+            }
+        }
+    };
+    thread::scope(|s| {
+        for _ in 0..threads {
+            s.spawn(work);
+        }
     });
 
-    let failed = rows.iter().zip(&results).filter(|(_, r)| r.is_none());
-    let failed: Vec<_> = failed.map(|(row, _)| row).collect();
+    let results = results.into_inner().unwrap();
+    let failed = (0..rows.len()).filter(|index| !results.contains_key(index));
+    let failed: Vec<_> = failed.map(|index| &rows[index]).collect();
     assert!(failed.is_empty(), "failed cells: {failed:?}");
-    results.into_iter().flatten().collect()
+    results.into_values().collect()
 }
 
 /// The column of both tables for a server with a replica.

@@ -132,7 +132,7 @@ fn direct(case: &Case<'_>, open: OpenSender) -> Result<Writer> {
     }))
 }
 
-/// Repeats a call once after an unknown outcome, as the forwarder's consumer would.
+/// Repeats a call once if its wait has failed, as the forwarder's consumer would.
 fn forwarder(case: &Case<'_>) -> Result<Writer> {
     let forwarder = case.streams.forwarder(&*case.topic)?;
     let calls = AtomicU64::new(1);
@@ -140,7 +140,7 @@ fn forwarder(case: &Case<'_>) -> Result<Writer> {
         let source = ("s", StreamId::new(calls.fetch_add(1, Relaxed), 0));
         let forward = || forward_at(&forwarder, source, records).map(drop);
         match forward() {
-            Err(e) if e.outcome() == Outcome::Unknown => forward(),
+            Err(e) if e.kind() == ErrorKind::NotDurable => forward(),
             result => result,
         }
     }))
