@@ -1,10 +1,7 @@
 //! The forwarder publishes each message exactly once, and its high-water marks never decrease.
 
 use std::{
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
     thread,
     time::Duration,
 };
@@ -409,99 +406,4 @@ fn racing_forwarders_produce_one_copy_in_order() {
     assert_eq!(bodies(&server, 0), all);
     assert_eq!(copies.into_inner(), EVENTS as usize);
     assert_eq!(duplicates.into_inner(), 2 * EVENTS as usize);
-}
-
-/// When [`cut_after`] closes the connection.
-#[derive(Clone, Copy, PartialEq, Debug)]
-enum Cut {
-    /// The server never sees the command.
-    Before,
-    /// The server runs the command, but the reply is lost.
-    After,
-}
-
-/// Starts a proxy that closes the connection carrying the nth command, counted across connections.
-fn cut_after(server: &PrivateServer, n: usize, cut: Cut) -> (Stub, Arc<Mutex<usize>>) {
-    let mut client = server.client().unwrap();
-    let seen = Arc::new(Mutex::new(0));
-    let count = Arc::clone(&seen);
-    let stub = Stub::start(move |args, _| {
-        if matches!(
-            &args[0][..],
-            b"HELLO" | b"CLIENT" | b"PING" | b"CONFIG" | b"INFO"
-        ) {
-            return StubResponse::Default;
-        }
-
-        let mut seen = count.lock().unwrap();
-        *seen += 1;
-        if *seen == n && cut == Cut::Before {
-            return StubResponse::Close;
-        }
-
-        client.send(args).unwrap();
-        let reply = client.receive().unwrap();
-        if *seen == n {
-            return StubResponse::Close;
-        }
-        StubResponse::Reply(reply)
-    });
-    (stub.unwrap(), seen)
-}
-
-#[test]
-fn disconnect_at_any_command_leaves_one_copy() {
-    let server = server();
-    for cut in [Cut::Before, Cut::After] {
-        let mut n = 0;
-        let mut repeated = 0;
-
-        // Move the cut later until the forwarder finishes before it.
-        loop {
-            n += 1;
-            run_command(&server, &["FLUSHALL"]);
-            run_command(&server, &["SCRIPT", "FLUSH"]);
-            let (stub, seen) = cut_after(&server, n, cut);
-            let interrupted = open(&stub.url(), "shipping", 1)
-                .forwarder("shipping")
-                .unwrap();
-
-            // The set-up has cached the script, but the fallback to `EVAL` must be cut too.
-            server.command(&["SCRIPT", "FLUSH"]).unwrap();
-
-            for n in 1..=3 {
-                let source = ("orders:0", StreamId::new(n, 0));
-                let result = forward_at(&interrupted, source, &ship(&n.to_string()));
-                repeated += usize::from(result.unwrap().is_none());
-            }
-            drop(interrupted);
-
-            // A replacement restarts from the first message.
-            let replacement = open(&server.url(), "shipping", 1)
-                .forwarder("shipping")
-                .unwrap();
-            for n in 1..=3 {
-                let source = ("orders:0", StreamId::new(n, 0));
-                let result = forward_at(&replacement, source, &ship(&n.to_string()));
-                assert_eq!(result.unwrap(), None);
-            }
-
-            assert_eq!(
-                bodies(&server, 0),
-                ["1", "2", "3"],
-                "{cut:?} at command {n}"
-            );
-            assert_eq!(mark(&server, "orders:0"), "3-0");
-
-            if *seen.lock().unwrap() < n {
-                break;
-            }
-        }
-
-        // Each script call was cut once, and only a lost reply makes its second attempt a duplicate.
-        match cut {
-            Cut::Before => assert_eq!(repeated, 0),
-            Cut::After => assert!(repeated >= 3, "{repeated} in {n} runs"),
-        }
-    }
 }

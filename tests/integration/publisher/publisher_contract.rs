@@ -1,4 +1,4 @@
-//! Behaviour common to all publish APIs: validation, statistics, trace propagation and rejections.
+//! Behaviour common to all publish APIs: routing, statistics and debug output. See also `write_paths`.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -23,48 +23,6 @@ use crate::support::*;
 fn counted(streams: &Streams) -> [u64; 3] {
     let s = publish_stats(streams);
     [s.stored.iter().sum(), s.refused, s.unknown]
-}
-
-#[test]
-fn all_apis_update_stats_add_traceparent_and_enforce_size_limit() {
-    let server = server();
-    let all = settings(&server.url(), "orders", 2).max_message_bytes(1000);
-    let topic = TopicSettings::default().partitions(2).state_metadata(true);
-    let streams = Streams::open(all.with_topic("orders", topic)).unwrap();
-    let trace = Traceparent::new([7; 16], [8; 8], 1);
-    streams.trace_with(move || Some(trace)).unwrap();
-
-    for (api, send) in publish_apis(&streams, "orders") {
-        let before = counted(&streams);
-        send(TestMessage {
-            key: "k",
-            body: api,
-            partition: Some(1),
-        })
-        .unwrap();
-
-        let last = entries(&server, "orders", 1).pop().unwrap().1;
-        let wanted = ["b", api, "t", "T", "k", "k", "p"].map(str::to_owned);
-        assert_eq!(last[..7], wanted, "{api}");
-        assert_eq!(last[7], trace.to_string(), "{api}");
-
-        let body = "x".repeat(1000);
-        let large = TestMessage {
-            key: "k",
-            body: &body,
-            partition: None,
-        };
-        let e = send(large).unwrap_err();
-        assert_eq!(
-            (e.kind(), e.outcome()),
-            (ErrorKind::TooLarge, Outcome::NotApplied),
-            "{api}: {e}"
-        );
-        let [stored, refused, unknown] = before;
-        let now = [stored + 1, refused + 1, unknown];
-        assert_eq!(counted(&streams), now, "{api}");
-    }
-    assert_eq!(stream_len(&server, "orders", 0), 0);
 }
 
 #[test]

@@ -1,81 +1,14 @@
-//! No write is acknowledged while a replica in sync lacks it.
+//! No write is acknowledged while a replica in sync lacks it. `write_paths` checks that for each way to write a message.
 
 use std::{
-    collections::BTreeMap,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
 };
 
-use streamlane::{
-    config::TopicSettings,
-    publisher::Unconfirmed,
-    testing::{PrivateServer, Reply},
-    *,
-};
+use streamlane::{config::TopicSettings, publisher::Unconfirmed, *};
 
 use super::{TOPIC, fixtures::*, writes::*};
 use crate::support::{replication::Replicated, *};
-
-/// Returns the number of messages, timers or views in each key that stores them.
-fn sizes(server: &PrivateServer) -> BTreeMap<String, i64> {
-    let size = |key: String| {
-        let command = match &*command_text(server, &["TYPE", &key]) {
-            "stream" => "XLEN",
-            "zset" => "ZCARD",
-            "hash" if key.contains(":view:") => "HLEN",
-            _ => return None,
-        };
-        let size = command_int(server, &[command, &key]);
-        Some((key, size))
-    };
-    let keys = run_command(server, &["KEYS", "*"]);
-    let keys = keys.items().iter().map(Reply::text);
-    keys.filter_map(size).collect()
-}
-
-#[test]
-fn every_write_and_its_retry_fail_until_the_link_resumes() {
-    let pair = Replicated::start();
-    let url = pair.primary.url();
-    let prepared = Prepared::store(&url);
-    let (streams, _publisher) =
-        open_in_sync(&pair.primary, limited_settings(&url, FAILING_TIMEOUT));
-    let count = all_writes(&streams, &prepared).len();
-
-    pair.stall();
-    thread::scope(|s| {
-        for index in 0..count {
-            let (streams, prepared) = (&streams, &prepared);
-            s.spawn(move || {
-                let (name, call) = all_writes(streams, prepared).swap_remove(index);
-                assert_not_durable(name, &call);
-                assert_not_durable(name, &call);
-            });
-        }
-    });
-
-    pair.catch_up();
-    for (name, call) in all_writes(&streams, &prepared) {
-        // The timeout is short for a busy machine.
-        wait_until(&format!("{name} to succeed"), || call().is_ok());
-    }
-    assert_eq!(sizes(&pair.replica), sizes(&pair.primary));
-    assert_eq!(in_sync(&streams), [1]);
-}
-
-#[test]
-fn every_write_is_on_a_slow_replica_when_it_returns() {
-    let pair = Replicated::start();
-    let url = pair.primary.url();
-    let prepared = Prepared::store(&url);
-    let (streams, _publisher) = open_in_sync(&pair.primary, limited_settings(&url, WAIT_TIMEOUT));
-
-    pair.slow_down(ms(50));
-    for (name, call) in all_writes(&streams, &prepared) {
-        call().unwrap_or_else(|e| panic!("{name}: {e}"));
-        assert_eq!(sizes(&pair.replica), sizes(&pair.primary), "{name}");
-    }
-}
 
 /// Each retry has its own client, so no earlier write of its connection can cause the wait.
 #[test]
@@ -105,28 +38,6 @@ fn retry_waits_for_the_attempt_of_another_client() {
         write(&streams, &prepared).unwrap_or_else(|e| panic!("{name}: {e}"));
     }
     assert_eq!(stream_len(&pair.replica, TOPIC, 0), stored);
-}
-
-#[test]
-fn first_call_of_a_new_client_waits() {
-    let pair = Replicated::start();
-    let url = pair.primary.url();
-    let prepared = Prepared::store(&url);
-    let count = all_writes(&open_without_waits(&url), &prepared).len();
-    wait_for_acknowledgement(&pair.primary);
-    let connect = |_| Streams::open(limited_settings(&url, FAILING_TIMEOUT)).unwrap();
-    let clients: Vec<_> = (0..count).map(connect).collect();
-
-    pair.replica.pause().unwrap();
-    thread::scope(|s| {
-        for (index, streams) in clients.iter().enumerate() {
-            let prepared = &prepared;
-            s.spawn(move || {
-                let (name, call) = all_writes(streams, prepared).swap_remove(index);
-                assert_not_durable(name, call);
-            });
-        }
-    });
 }
 
 #[test]

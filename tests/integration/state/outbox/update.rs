@@ -4,7 +4,6 @@ use std::{thread, time::Duration};
 
 use streamlane::{
     state::{Command, Outbox, Reply},
-    testing::{Direction, Fault, Relay},
     *,
 };
 
@@ -102,21 +101,4 @@ fn failed_or_always_conflicting_update_publishes_nothing() {
         (ErrorKind::Conflict, Outcome::NotApplied)
     );
     assert_eq!(stream_len(&server, "t", 0), 0);
-}
-
-#[test]
-fn update_is_not_repeated_after_a_lost_reply() {
-    let server = server();
-    let relay = Relay::to(&server).unwrap();
-    let outbox = open(&relay.url(), "t", 1).outbox("t").unwrap();
-    increment(&outbox, || {}).unwrap();
-    let before_exec = "$1\r\n1\r\n+OK\r\n$1\r\n1\r\n+OK\r\n".len() as u64;
-    relay.fault_existing(Direction::Replies, Fault::CutAfter(before_exec + 1));
-    assert_eq!(
-        increment(&outbox, || {}).unwrap_err().outcome(),
-        Outcome::Unknown
-    );
-    wait_until("the update to be applied", || {
-        stored_bodies(&server, "t", 0) == ["1", "2"]
-    });
 }

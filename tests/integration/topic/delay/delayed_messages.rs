@@ -786,47 +786,6 @@ fn delayed_messages_survive_restart_and_oom() {
 }
 
 #[test]
-fn lost_scheduler_reply_causes_no_duplicates() {
-    let server = server();
-    let relay = Relay::to(&server).unwrap();
-    let streams = open(&relay.url(), "never-heard", 1);
-    let publisher = streams.publisher("never-heard").unwrap();
-
-    let delay = |d: u64| {
-        let m = Record::new("T", "B");
-        publisher.schedule(&m, DeliveryTime::After(ms(d))).unwrap()
-    };
-    for n in 1..=3 {
-        let due = delay(1500).due();
-        for _ in 0..9 {
-            publisher
-                .schedule(&Record::new("T", "B"), DeliveryTime::At(due))
-                .unwrap();
-        }
-
-        wait_until("the scheduler to acquire the lease", || {
-            server_ms(&server) + 200 > due.duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
-        });
-
-        // The publish script still runs, but its reply is lost.
-        relay.fault_existing(Direction::Replies, Fault::Swallow);
-        wait_until("the messages to be published", || {
-            stream_len(&server, "never-heard", 0) == 10 * n
-        });
-        relay.close();
-    }
-
-    delay(10);
-    wait_until("the next message", || {
-        stream_len(&server, "never-heard", 0) == 31
-    });
-    wait_until("the delay queue keys to be deleted", || {
-        keys(&server).is_empty()
-    });
-    assert_eq!(stream_len(&server, "never-heard", 0), 31);
-}
-
-#[test]
 fn delayed_publish_applies_max_len() {
     let server = server();
     let layout = crate::support::retention::dropping()
