@@ -1,4 +1,7 @@
 //! Re-executes the test binary as a child process that tests can kill.
+//!
+//! The child runs one test, which begins with [`is_child`] and then calls the entry point. An entry point is no test of
+//! its own, because it would pass without checking anything.
 
 use std::{
     env,
@@ -8,19 +11,28 @@ use std::{
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
+/// Returns the name of the test that runs on this thread. The test harness names each thread after its test.
+pub fn current_test() -> String {
+    thread::current().name().unwrap().to_owned()
+}
+
+/// Returns `true` in a child process that was started with `variable`.
+pub fn is_child(variable: &str) -> bool {
+    env::var_os(variable).is_some()
+}
+
 /// Runs the body of the current test in a separate process, so that it can count threads, file
 /// descriptors or memory without interference from other tests.
 pub fn run_isolated(test: impl FnOnce()) {
     const MARKER: &str = "STREAMLANE_TEST_ISOLATED";
 
-    if env::var_os(MARKER).is_some() {
+    if is_child(MARKER) {
         test();
         return;
     }
 
-    // The test harness names each thread after its test.
     let output = Command::new(env::current_exe().unwrap())
-        .args(["--exact", thread::current().name().unwrap()])
+        .args(["--exact", &current_test()])
         .env(MARKER, "1")
         .output()
         .unwrap();
@@ -33,15 +45,15 @@ pub fn run_isolated(test: impl FnOnce()) {
 pub struct Process(pub Child);
 
 impl Process {
-    /// Runs only the test `entry`, with the environment variables `vars`. Stdout is discarded.
+    /// Runs only `test`, with the environment variables `vars`. Stdout is discarded.
     /// Stdin is a pipe that closes when the parent exits.
-    pub fn start(entry: &str, vars: &[(&str, &str)]) -> Self {
-        Self::start_with_stderr(entry, vars, Stdio::inherit())
+    pub fn start(test: &str, vars: &[(&str, &str)]) -> Self {
+        Self::start_with_stderr(test, vars, Stdio::inherit())
     }
 
-    pub fn start_with_stderr(entry: &str, vars: &[(&str, &str)], stderr: Stdio) -> Self {
+    pub fn start_with_stderr(test: &str, vars: &[(&str, &str)], stderr: Stdio) -> Self {
         let child = Command::new(env::current_exe().unwrap())
-            .args(["--exact", entry, "--nocapture"])
+            .args(["--exact", test, "--nocapture"])
             .envs(vars.iter().copied())
             .stdin(Stdio::piped())
             .stdout(Stdio::null())

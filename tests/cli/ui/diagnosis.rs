@@ -15,18 +15,21 @@ use streamlane::{
 };
 
 use super::{Dashboard, browser::Browser};
-use crate::{harness::PrivateCluster, process::Process, support::*};
+use crate::{
+    harness::PrivateCluster,
+    process::{Process, is_child},
+    support::*,
+};
 
 const URL_VARIABLE: &str = "STREAMLANE_TEST_SERVICE_URL";
+/// The test that calls the entry point in a child process.
+const HOST: &str = "ui::diagnosis::crash_is_a_problem_before_the_heartbeat_expires";
 /// The consumers of [`service`].
 const CONSUMERS: [&str; 5] = ["leased", "ordered", "polling", "queue", "transactional"];
 
-/// The child process of the other tests. Runs a consumer of each kind with the default settings until stdin closes.
-#[test]
+/// Entry point of the child process. Runs a consumer of each kind with the default settings until stdin closes.
 fn service() {
-    let Ok(url) = env::var(URL_VARIABLE) else {
-        return;
-    };
+    let url = env::var(URL_VARIABLE).unwrap();
 
     let streams = Streams::connect(url).unwrap();
     let builder = |name| streams.consumer("orders").name(name);
@@ -57,7 +60,7 @@ fn service() {
 fn start_service(server: &PrivateServer) -> Process {
     let reports = || CONSUMERS.map(|name| number(server, &format!("HLEN re:st:{{orders}}:{name}")));
     let expected = reports().map(|count| count + 1);
-    let process = Process::start("ui::diagnosis::service", &[(URL_VARIABLE, &server.url())]);
+    let process = Process::start(HOST, &[(URL_VARIABLE, &server.url())]);
     assert!(eventually(TIMEOUT, || reports() == expected));
     process
 }
@@ -207,6 +210,10 @@ fn browser_shows_a_pause_a_crash_and_a_lag_that_is_not_counted() {
 
 #[test]
 fn crash_is_a_problem_before_the_heartbeat_expires() {
+    if is_child(URL_VARIABLE) {
+        return service();
+    }
+
     let server = server();
     let publish = traffic(&server);
     let ui = Dashboard::start(&server);

@@ -10,12 +10,12 @@ use streamlane::{
 
 use super::{PARTITIONS, serial_guard};
 use crate::{
-    support::{event_logs::Logs, harness::Report, number_from_env, rng::Rng},
+    support::{event_logs::Logs, harness::Report, number_from_env, process::is_child, rng::Rng},
     workload::{
         CONSUMER, SLACK, TOPIC, WAIT_TIMEOUT,
         load::Load,
         open, positions_key, stalls,
-        worker::{CommitPolicy, Worker, WorkerConfig},
+        worker::{self, CommitPolicy, Worker, WorkerConfig},
     },
 };
 
@@ -23,6 +23,10 @@ const INTERVAL: Duration = Duration::from_millis(50);
 
 #[test]
 fn kill_redelivers_only_messages_since_last_commit() {
+    if is_child(worker::JOB) {
+        return worker::entry();
+    }
+
     let _serial = serial_guard();
     let report = run_kill_loop(&Scenario {
         name: "within an interval",

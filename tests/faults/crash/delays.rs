@@ -17,7 +17,11 @@ use streamlane::{
 
 use super::{PARTITIONS, serial_guard};
 use crate::{
-    support::{number_from_env, process::Process, rng::Rng},
+    support::{
+        number_from_env,
+        process::{Process, current_test, is_child},
+        rng::Rng,
+    },
     workload::{TOPIC, WAIT_TIMEOUT, open},
 };
 
@@ -30,6 +34,10 @@ const MAX_DELAY_MS: u64 = 4000;
 
 #[test]
 fn delayed_messages_are_published_once_despite_kills() {
+    if is_child(URL) {
+        return entry();
+    }
+
     let _serial = serial_guard();
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(8);
     let mut rng = Rng::new("delays");
@@ -37,7 +45,7 @@ fn delayed_messages_are_published_once_despite_kills() {
     let url = server.url();
     let log = server.dir().join("scheduled");
     let log = log.to_str().unwrap();
-    let start = || Process::start("crash::delays::entry", &[(URL, &url), (LOG, log)]);
+    let start = || Process::start(&current_test(), &[(URL, &url), (LOG, log)]);
     let mut workers = [start(), start()];
     for n in 0..kills {
         rng.wait_ms(200..1500);
@@ -113,10 +121,9 @@ fn delayed_messages_are_published_once_despite_kills() {
 }
 
 /// Entry point of the child process.
-#[test]
 fn entry() {
-    let Ok(url) = env::var(URL) else { return };
-    let Ok(log) = env::var(LOG) else { return };
+    let url = env::var(URL).unwrap();
+    let log = env::var(LOG).unwrap();
 
     // Exit when the parent closes stdin.
     thread::spawn(|| {

@@ -14,7 +14,13 @@ use streamlane::{
 
 use super::{PARTITIONS, serial_guard};
 use crate::{
-    support::{event_logs::Logs, number_from_env, process::Process, rng::Rng, stream_len},
+    support::{
+        event_logs::Logs,
+        number_from_env,
+        process::{Process, current_test, is_child},
+        rng::Rng,
+        stream_len,
+    },
     workload::{TOPIC, WAIT_TIMEOUT, load::Load, settings, untrimmed},
 };
 
@@ -32,6 +38,10 @@ const NAME: &str = "STREAMLANE_FORWARD_NAME";
 
 #[test]
 fn forwarders_produce_one_copy_despite_kills() {
+    if is_child(URL) {
+        return entry();
+    }
+
     let _serial = serial_guard();
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(6);
     let mut rng = Rng::new("forwarders");
@@ -49,7 +59,7 @@ fn forwarders_produce_one_copy_despite_kills() {
 
     let names = ["one", "other"];
     let url = server.url();
-    let start = |name| Process::start("crash::forwarder::entry", &[(URL, &*url), (NAME, name)]);
+    let start = |name| Process::start(&current_test(), &[(URL, &*url), (NAME, name)]);
     let mut workers = names.map(|name| Some(start(name)));
 
     // Both processes race to advance these high-water marks.
@@ -122,10 +132,9 @@ fn open(url: &str) -> Streams {
 }
 
 /// Entry point of the child process.
-#[test]
 fn entry() {
-    let Ok(url) = env::var(URL) else { return };
-    let Ok(name) = env::var(NAME) else { return };
+    let url = env::var(URL).unwrap();
+    let name = env::var(NAME).unwrap();
 
     let streams = open(&url);
     // The two consumers share their marks.

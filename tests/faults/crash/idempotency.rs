@@ -24,7 +24,7 @@ use crate::{
         event_logs::{Logs, numbered, numbered_entries},
         harness::{Kind, Line, Recorder, Rules},
         number_from_env,
-        process::Process,
+        process::{Process, current_test, is_child},
         rng::Rng,
     },
     workload::{WAIT_TIMEOUT, untrimmed},
@@ -45,6 +45,10 @@ const TOPICS: [&str; 2] = ["once-or-never", "until-done"];
 
 #[test]
 fn idempotency_guarantees_hold_when_workers_are_killed() {
+    if is_child(URL) {
+        return entry();
+    }
+
     let _serial = serial_guard();
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(20);
     let mut rng = Rng::new("claims");
@@ -52,7 +56,7 @@ fn idempotency_guarantees_hold_when_workers_are_killed() {
     let url = server.url();
 
     let dir = server.dir().to_str().unwrap();
-    let start = || Process::start("crash::idempotency::entry", &[(URL, &url), (DIR, dir)]);
+    let start = || Process::start(&current_test(), &[(URL, &url), (DIR, dir)]);
     let mut workers = [start(), start()];
     for n in 0..kills as usize {
         let length = || {
@@ -78,10 +82,9 @@ fn idempotency_guarantees_hold_when_workers_are_killed() {
 }
 
 /// Entry point of the child process.
-#[test]
 fn entry() {
-    let Ok(url) = env::var(URL) else { return };
-    let Ok(dir) = env::var(DIR) else { return };
+    let url = env::var(URL).unwrap();
+    let dir = env::var(DIR).unwrap();
 
     let begun = highest_started(dir.as_ref());
     let worker = Worker::new(&url, dir.as_ref());

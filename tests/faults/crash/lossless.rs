@@ -20,7 +20,10 @@ use streamlane::{
 use super::serial_guard;
 use crate::{
     support::{
-        mark_each, numbers, process::Process, rng::Rng, run_command, stream_len, wait_up_to,
+        mark_each, numbers,
+        process::{Process, current_test, is_child},
+        rng::Rng,
+        run_command, stream_len, wait_up_to,
     },
     workload::WAIT_TIMEOUT,
 };
@@ -47,6 +50,10 @@ fn number(body: &[u8]) -> u32 {
 
 #[test]
 fn pipeline_processes_or_dead_letters_every_message() {
+    if is_child(URL) {
+        return stage();
+    }
+
     let _serial = serial_guard();
     let mut rng = Rng::new("lossless pipeline");
     let server = PrivateServer::start().unwrap();
@@ -63,7 +70,7 @@ fn pipeline_processes_or_dead_letters_every_message() {
         let stage = stage.to_string();
         let output = output.to_str().unwrap();
         Process::start(
-            "crash::lossless::stage",
+            &current_test(),
             &[(URL, &url), (STAGE, &stage), (OUTPUT, output)],
         )
     };
@@ -193,11 +200,10 @@ fn processed(output: &Path) -> Vec<u32> {
 }
 
 /// Entry point of a stage's process.
-#[test]
 fn stage() {
-    let Ok(url) = env::var(URL) else { return };
-    let Ok(stage) = env::var(STAGE) else { return };
-    let Ok(output) = env::var(OUTPUT) else { return };
+    let url = env::var(URL).unwrap();
+    let stage = env::var(STAGE).unwrap();
+    let output = env::var(OUTPUT).unwrap();
 
     let stage: usize = stage.parse().unwrap();
     let streams = Streams::connect(url).unwrap();
@@ -251,6 +257,10 @@ fn stage() {
 fn eight_publishers_exceed_the_limit_by_their_credit_at_most() {
     const LIMIT: i64 = 20_000;
 
+    if is_child(URL) {
+        return publisher();
+    }
+
     let _serial = serial_guard();
     let server = PrivateServer::start().unwrap();
     let limited = TopicSettings::default()
@@ -259,7 +269,7 @@ fn eight_publishers_exceed_the_limit_by_their_credit_at_most() {
     let admin = Streams::connect(server.url()).unwrap().admin();
     admin.create(TOPICS[0], limited).unwrap();
 
-    let start = |()| Process::start("crash::lossless::publisher", &[(URL, &server.url())]);
+    let start = |()| Process::start(&current_test(), &[(URL, &server.url())]);
     for mut process in [(); 8].map(start) {
         wait_up_to(WAIT_TIMEOUT, "a rejection", || {
             process.exit_status().is_some()
@@ -278,9 +288,8 @@ fn eight_publishers_exceed_the_limit_by_their_credit_at_most() {
 }
 
 /// Entry point of a process that publishes until the topic is full.
-#[test]
 fn publisher() {
-    let Ok(url) = env::var(URL) else { return };
+    let url = env::var(URL).unwrap();
     let publisher = Streams::connect(url).unwrap().publisher(TOPICS[0]).unwrap();
     let batch = vec![Record::new("N", "0"); 10];
     loop {

@@ -35,7 +35,7 @@ use crate::{
         event_logs::{Logs, by_id, numbered, numbered_entries},
         harness::{Kind, Line, Recorder, Rules},
         number_from_env,
-        process::Process,
+        process::{Process, current_test, is_child},
         rng::Rng,
     },
     workload::{WAIT_TIMEOUT, untrimmed},
@@ -50,6 +50,10 @@ const PAUSE: Duration = Duration::from_millis(2);
 
 #[test]
 fn killed_publisher_leaves_acknowledged_messages_stored_once() {
+    if is_child(URL) {
+        return entry();
+    }
+
     let _serial = serial_guard();
     let mut kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(6);
     let mut rng = Rng::new("publishers");
@@ -61,7 +65,7 @@ fn killed_publisher_leaves_acknowledged_messages_stored_once() {
         // Each process reads all earlier logs, so limit their size.
         for n in 0..kills.min(20) {
             let before = lengths(&server);
-            let publishers = Process::start("crash::publishers::entry", &[(URL, &url), (DIR, dir)]);
+            let publishers = Process::start(&current_test(), &[(URL, &url), (DIR, dir)]);
             // Some processes are killed before their first publish.
             if n % 4 != 3 {
                 await_growth(&server, &before, if n == 0 { 11 } else { 1 });
@@ -76,10 +80,9 @@ fn killed_publisher_leaves_acknowledged_messages_stored_once() {
 }
 
 /// Entry point of the child process, which publishes through every API until it is killed.
-#[test]
 fn entry() {
-    let Ok(url) = env::var(URL) else { return };
-    let Ok(dir) = env::var(DIR) else { return };
+    let url = env::var(URL).unwrap();
+    let dir = env::var(DIR).unwrap();
 
     let publish_logs = PublishLogs::of(dir.as_ref());
     let resume_points = publish_logs.resume_points();

@@ -9,7 +9,10 @@ use streamlane::{
     *,
 };
 
-use crate::support::{process::Process, *};
+use crate::support::{
+    process::{Process, current_test, is_child},
+    *,
+};
 
 const MILLION: u64 = 1_000_000;
 const DEAD_LETTERS: u64 = 100_000;
@@ -168,9 +171,8 @@ fn peak() -> u64 {
 }
 
 /// Entry point of the child process.
-#[test]
 fn entry() {
-    let Ok(url) = env::var(SERVER) else { return };
+    let url = env::var(SERVER).unwrap();
     let admin = Streams::connect(url).unwrap().admin();
     admin.describe("million").unwrap();
     let before = peak();
@@ -184,6 +186,10 @@ fn entry() {
 
 #[test]
 fn million_entry_topic_is_inspected_without_slow_commands() {
+    if is_child(SERVER) {
+        return entry();
+    }
+
     let server = server();
     fill(&server);
     let slow = ["CONFIG", "SET", "slowlog-log-slower-than", SLOWLOG_MICROS];
@@ -197,7 +203,7 @@ fn million_entry_topic_is_inspected_without_slow_commands() {
         let copy = ["COPY", STREAM, "re:s:{short-lived}:0", "REPLACE"];
         server.command(&copy).unwrap();
         server.command(&["SLOWLOG", "RESET"]).unwrap();
-        let mut child = Process::start("admin::large_topic::entry", &[(SERVER, &server.url())]);
+        let mut child = Process::start(&current_test(), &[(SERVER, &server.url())]);
         wait_up_to(Duration::from_mins(10), "the inspection", || {
             child.exit_status().is_some()
         });

@@ -11,7 +11,10 @@ use std::{
 
 use streamlane::*;
 
-use crate::support::*;
+use crate::support::{
+    process::{current_test, is_child},
+    *,
+};
 
 const PARTITIONS: u32 = 4;
 const MESSAGES_PER_PARTITION: usize = 2;
@@ -28,6 +31,10 @@ const URL: &str = "STREAMLANE_BUDGET_URL";
 
 #[test]
 fn lane_buffers_one_large_message_at_a_time() {
+    if is_child(URL) {
+        return entry();
+    }
+
     let server = server();
     let settings = settings(&server.url(), "large", PARTITIONS).publish_timeout(TOO_LONG);
     let publisher = Streams::open(settings).unwrap().publisher("large").unwrap();
@@ -39,7 +46,7 @@ fn lane_buffers_one_large_message_at_a_time() {
 
     // Measure in a child process to exclude other tests.
     let output = Command::new(env::current_exe().unwrap())
-        .args(["--exact", "consumer::memory::entry", "--nocapture"])
+        .args(["--exact", &current_test(), "--nocapture"])
         .env(URL, server.url())
         .stdout(Stdio::null())
         .output()
@@ -59,9 +66,8 @@ fn lane_buffers_one_large_message_at_a_time() {
 
 /// Entry point of the child process. Prints the peak memory growth while every lane holds a
 /// message.
-#[test]
 fn entry() {
-    let Ok(url) = env::var(URL) else { return };
+    let url = env::var(URL).unwrap();
     let before = resident_bytes();
     let lanes: &Barrier = Box::leak(Box::new(Barrier::new(PARTITIONS as usize)));
     let peak: &AtomicUsize = Box::leak(Box::default());

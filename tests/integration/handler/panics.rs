@@ -23,7 +23,10 @@ use streamlane::{
     *,
 };
 
-use crate::support::{process::Process, *};
+use crate::support::{
+    process::{Process, current_test, is_child},
+    *,
+};
 
 /// The points at which consumer threads call user code. Codecs count as part of the handler.
 const CALL_SITES: [&str; 13] = [
@@ -345,11 +348,11 @@ fn fail_policy_stops_consumer_even_if_hook_or_error_panics() {
 /// Environment variable with the server URL.
 const SERVER: &str = "STREAMLANE_FOREIGN_SERVER";
 
-/// Runs the test `entry` in a child process and returns its exit status.
-fn run_child(entry: &str, server: &PrivateServer) -> ExitStatus {
+/// Runs the current test in a child process and returns its exit status.
+fn run_child(server: &PrivateServer) -> ExitStatus {
     let path = server.dir().join("stderr");
     let stderr = fs::File::create(&path).unwrap().into();
-    let mut child = Process::start_with_stderr(entry, &[(SERVER, &server.url())], stderr);
+    let mut child = Process::start_with_stderr(&current_test(), &[(SERVER, &server.url())], stderr);
     let mut ended = None;
     let in_time = testing::eventually(3 * WAIT_TIMEOUT, || {
         ended = child.exit_status();
@@ -367,13 +370,21 @@ fn run_child(entry: &str, server: &PrivateServer) -> ExitStatus {
 /// Runs in a child process because the logger is global.
 #[test]
 fn consumer_survives_panicking_logger() {
-    assert!(run_child("handler::panics::panicking_logger_entry", &server()).success());
+    if is_child(SERVER) {
+        return panicking_logger_entry();
+    }
+
+    assert!(run_child(&server()).success());
 }
 
 /// A stack overflow is unrecoverable, so the process must not keep running without the lane.
 #[test]
 fn stack_overflow_in_handler_aborts_process() {
-    let ended = run_child("handler::panics::stack_overflow_entry", &server());
+    if is_child(SERVER) {
+        return stack_overflow_entry();
+    }
+
+    let ended = run_child(&server());
     assert_eq!(ended.code(), None, "the child should be killed by a signal");
 }
 
@@ -392,9 +403,8 @@ impl log::Log for PanickingLogger {
 }
 
 /// Entry point of the child process.
-#[test]
 fn panicking_logger_entry() {
-    let Ok(url) = env::var(SERVER) else { return };
+    let url = env::var(SERVER).unwrap();
     log::set_logger(&PanickingLogger).unwrap();
     log::set_max_level(log::LevelFilter::Trace);
 
@@ -409,9 +419,8 @@ fn panicking_logger_entry() {
 }
 
 /// Entry point of the child process.
-#[test]
 fn stack_overflow_entry() {
-    let Ok(url) = env::var(SERVER) else { return };
+    let url = env::var(SERVER).unwrap();
     let streams = open(&url, "f0", 1);
     publish_to(&streams, "f0", 0, &["deep"]);
     let consumer = streams.consumer("f0").name("c");

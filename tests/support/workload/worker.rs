@@ -28,7 +28,9 @@ use crate::support::{
 };
 
 /// Environment variable that holds the [`WorkerConfig`] as JSON.
-const JOB: &str = "STREAMLANE_WORKER_JOB";
+pub const JOB: &str = "STREAMLANE_WORKER_JOB";
+/// The test that calls the entry point in a child process.
+const HOST: &str = "crash::consumer_kills::kill_redelivers_only_messages_since_last_commit";
 
 /// Configuration of a worker.
 #[derive(Clone, Serialize, Deserialize)]
@@ -341,14 +343,13 @@ impl log::Log for FileLogger {
     fn flush(&self) {}
 }
 
-/// Entry point of the child process. Does nothing in a normal test run.
-#[test]
+/// Entry point of the child process.
 #[allow(
     clippy::disallowed_macros,
     reason = "tests cannot use the library's log macros"
 )]
-fn entry() {
-    let Ok(job) = env::var(JOB) else { return };
+pub fn entry() {
+    let job = env::var(JOB).unwrap();
     let job: WorkerConfig = serde_json::from_str(&job).unwrap();
     let log_output = File::options()
         .create(true)
@@ -390,7 +391,7 @@ pub struct Worker {
 impl Worker {
     pub fn start(job: WorkerConfig) -> Self {
         let text = serde_json::to_string(&job).unwrap();
-        let process = Process::start("workload::worker::entry", &[(JOB, &text)]);
+        let process = Process::start(HOST, &[(JOB, &text)]);
         Self { job, process }
     }
 

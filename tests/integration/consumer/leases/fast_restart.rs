@@ -9,10 +9,16 @@ use streamlane::{
     *,
 };
 
-use crate::support::{leases::save_leases, process::Process, *};
+use crate::support::{
+    leases::save_leases,
+    process::{Process, is_child},
+    *,
+};
 
 /// The URL, topic and delivery mode of the child process.
 const JOB: &str = "STREAMLANE_RESTART_JOB";
+/// The test that calls the entry point in a child process.
+const HOST: &str = "consumer::leases::fast_restart::live_process_with_the_same_name_stops_before_its_next_renewal::ordered";
 
 fn builder(streams: &Streams, topic: &str, mode: Delivery) -> ConsumerBuilder {
     let builder = streams.consumer(topic).name("c").delivery(mode);
@@ -22,9 +28,8 @@ fn builder(streams: &Streams, topic: &str, mode: Delivery) -> ConsumerBuilder {
 }
 
 /// Entry point of the child process. Its handler hangs.
-#[test]
 fn child() {
-    let Ok(job) = env::var(JOB) else { return };
+    let job = env::var(JOB).unwrap();
     let (url, topic, mode): (String, String, usize) = serde_json::from_str(&job).unwrap();
     let streams = open(&url, &topic, 2);
     let mut signal = redis::Client::open(url).unwrap();
@@ -47,7 +52,7 @@ fn start_child(server: &PrivateServer, topic: &str, mode: Delivery, pod: &str) -
     let mode = ALL_MODES.iter().position(|m| *m == mode);
     let job = serde_json::to_string(&(server.tcp_url(), topic, mode)).unwrap();
     let vars = [(JOB, &*job), ("POD_NAME", pod)];
-    let child = Process::start("consumer::leases::fast_restart::child", &vars);
+    let child = Process::start(HOST, &vars);
     wait_until("a handler call", || {
         command_int(server, &["DEL", "calls"]) == 1
     });
@@ -127,6 +132,10 @@ fn restart_with_the_same_name_takes_over_from_a_frozen_process(Mode { delivery, 
 in_modes!(restart_with_the_same_name_takes_over_from_a_frozen_process: ordered, leased_queue);
 
 fn live_process_with_the_same_name_stops_before_its_next_renewal(Mode { delivery, .. }: Mode) {
+    if is_child(JOB) {
+        return child();
+    }
+
     let topic = &*unique_topic();
     let server = server();
 

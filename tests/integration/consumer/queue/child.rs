@@ -19,7 +19,10 @@ use streamlane::{
 use crate::support::{harness::now_ns, process::Process, *};
 
 /// Environment variable that holds the [`ChildConfig`] as JSON.
-const JOB: &str = "STREAMLANE_MEMBER_JOB";
+pub(crate) const JOB: &str = "STREAMLANE_MEMBER_JOB";
+/// The test that calls the entry point in a child process.
+const HOST: &str =
+    "consumer::queue::dead_members::entry_of_frozen_member_is_claimed_after_idle_time";
 
 /// Configuration of a child member.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -62,7 +65,7 @@ impl ChildConfig {
 
     pub(crate) fn start(&self) -> Process {
         let job = serde_json::to_string(self).unwrap();
-        Process::start("consumer::queue::child::entry", &[(JOB, &job)])
+        Process::start(HOST, &[(JOB, &job)])
     }
 
     /// Returns the body and attempt number of each call that any member started.
@@ -115,9 +118,8 @@ fn append(path: &Path) -> File {
 }
 
 /// Entry point of the child process.
-#[test]
-fn entry() {
-    let Ok(job) = env::var(JOB) else { return };
+pub(crate) fn entry() {
+    let job = env::var(JOB).unwrap();
     let job: ChildConfig = serde_json::from_str(&job).unwrap();
     let lines = append(&job.log.with_extension("lines"));
     capture_logs();

@@ -16,11 +16,16 @@ use streamlane::{
     *,
 };
 
-use super::child::ChildConfig;
+use super::child::{self, ChildConfig};
+use crate::support::process::is_child;
 use crate::support::{case::Case, queue::*, *};
 
 #[test]
 fn entry_of_frozen_member_is_claimed_after_idle_time() {
+    if is_child(child::JOB) {
+        return child::entry();
+    }
+
     let server = server();
     let topic = "killed-idle";
     let idle = ms(1000);

@@ -8,8 +8,9 @@ use streamlane::Streams;
 use super::{book, consumer, settings};
 use crate::support::{ms, process::Process};
 
-const ENTRY: &str = "topology::random_faults::bank::crashes::entry";
-const URL: &str = "STREAMLANE_BANK_URL";
+/// The test that calls the entry point in a child process.
+const HOST: &str = "topology::random_faults::bank::transfers_take_effect_once_on_one_primary";
+pub(super) const URL: &str = "STREAMLANE_BANK_URL";
 const TAG: &str = "STREAMLANE_BANK_TAG";
 
 /// An instance that crashes soon after each start.
@@ -33,7 +34,7 @@ impl CrashingInstance {
     /// Starts the instance unless it is running. In a loop, this would starve its partitions on a busy machine.
     pub(super) fn start(&mut self) {
         self.count_crashes();
-        let start = || Process::start(ENTRY, &[(URL, &self.url), (TAG, &self.tag)]);
+        let start = || Process::start(HOST, &[(URL, &self.url), (TAG, &self.tag)]);
         self.child.get_or_insert_with(start);
     }
 
@@ -48,10 +49,9 @@ impl CrashingInstance {
 }
 
 /// Entry point of the child process. It kills itself soon after a handler call, so during a call or a commit.
-#[test]
-fn entry() {
-    let Ok(url) = env::var(URL) else { return };
-    let Ok(tag) = env::var(TAG) else { return };
+pub(super) fn entry() {
+    let url = env::var(URL).unwrap();
+    let tag = env::var(TAG).unwrap();
 
     // Exit when the parent closes stdin.
     thread::spawn(|| {

@@ -38,6 +38,7 @@ use super::{
     faults::Schedule,
     workload::{last_logged, retry, wait_for_none},
 };
+use crate::support::process::is_child;
 use crate::support::{rng::Rng, *};
 
 const DEFAULT_FAULTS: u64 = 2;
@@ -509,6 +510,10 @@ fn run(topology: Topology, tags: &[&str]) {
 
 #[test]
 fn transfers_take_effect_once_on_one_primary() {
+    if is_child(crashes::URL) {
+        return crashes::entry();
+    }
+
     let _serial = serial_guard();
     run(Topology::Standalone, &["s"]);
 }
