@@ -70,6 +70,10 @@ pub fn open(case: &Case<'_>) -> Result<Writer> {
         EventStore => direct(case, senders::event_store),
         Forwarder => forwarder(case),
         Update => update(case),
+        #[expect(
+            clippy::redundant_closure_for_method_calls,
+            reason = "it needs every lifetime"
+        )]
         HandlerOutput => handler(case, |tx, topic, record| tx.send(topic, record)),
         HandlerTimer => handler(case, move |tx, topic, r| tx.schedule(topic, r, due)),
         HandlerNamedTimer => handler(case, move |tx, topic, record| {
