@@ -116,6 +116,8 @@ struct PlannedCommand {
 struct SendMode {
     is_atomic: bool,
     has_scripts: bool,
+    /// Whether the server may have restarted, so that the first call of each script should have its source.
+    follows_outage: bool,
 }
 
 fn script_of(command: &Command) -> Option<*const Script> {
@@ -257,7 +259,8 @@ impl Pipeline {
         let wait_until = starts_wait.then(|| timeouts.start_wait());
         let mode = SendMode {
             is_atomic: self.has_transactions != Some(false),
-            has_scripts: !connection
+            has_scripts: true,
+            follows_outage: connection
                 .connection_mut()
                 .is_ok_and(Connection::take_follows_outage),
         };
@@ -482,7 +485,8 @@ impl Pipeline {
             let has_one_script =
                 script.is_some() && transaction.iter().all(|p| script_at(p) == script);
             let is_indivisible = is_single || self.has_transactions == Some(true);
-            let may_fail = mode.is_atomic && is_indivisible && has_one_script;
+            let may_fail =
+                mode.is_atomic && !mode.follows_outage && is_indivisible && has_one_script;
 
             let mut loaded: Option<&Script> = None;
             for command in transaction

@@ -7,7 +7,7 @@
 //! 2. Search the entries after the bound for the token.
 //! 3. If writes wait for replicas or disk, wait again for the messages that were found.
 //!
-//! If the connection was closed, one round trip first checks whether the server has neither it nor the messages.
+//! After a restart, one round trip first checks whether the server has neither the connection nor the messages.
 //!
 //! A miss proves nothing if an entry after the bound was deleted, because it may have been the message. If step 1 is not
 //! permitted, the message is resent after a miss, and counts as a possible duplicate.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::encoder::Encoder;
 use crate::{
     base::Deadline,
-    error::{Error, ErrorKind, Result},
+    error::{Error, Result},
     net::{
         ClientId, Connection, Interrupt,
         commands::{self, Pipeline, Request, if_available},
@@ -65,9 +65,10 @@ impl Search<'_> {
     /// after a restart. `lost` is the failure of their connection. Otherwise [`close`](Self::close) and
     /// [`find`](Self::find) must decide.
     pub(super) fn proves_miss(&mut self, lost: &Error, wanted: &[Wanted]) -> Result<bool> {
-        // After a timeout, the server probably still has the connection.
+        // A server that may still have the connection must close it first, because the search can fail or block.
         let client = lost.details::<ClientId>();
-        let Some(client) = client.filter(|_| lost.kind() == ErrorKind::Io) else {
+        let Some(client) = client.filter(|client| self.connection.has_restarted_since(client))
+        else {
             return Ok(false);
         };
 

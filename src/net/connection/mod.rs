@@ -45,6 +45,7 @@ pub(crate) use self::{
     pacer::Pacer,
 };
 use super::{
+    handshake::ClientId,
     replicas::{ReplicaSet, WaitCommand, WaitReply, WaitStart, WaitStep},
     transport::Interrupt,
 };
@@ -58,6 +59,9 @@ use crate::{
 /// A connection idle for longer is checked before writing, because writing to a closed socket gives
 /// an unknown outcome.
 pub(crate) const IDLE_CHECK_MS: u64 = 5;
+
+/// The write of a larger transaction can fail half way. Without a `MULTI` behind it, that proves that it has not run.
+const MAX_BYTES_BEFORE_MULTI: usize = 64 * 1024;
 
 /// The initial size of the send buffer. It fits a commit of the flusher.
 const SEND_BUFFER_BYTES: usize = 4096;
@@ -303,6 +307,12 @@ impl Connection {
     /// Returns the history ID if it has been queried on this connection.
     pub(crate) fn history_id(&self) -> Option<HistoryId> {
         self.history_id
+    }
+
+    /// Returns `true` if the server cannot be the process that had the earlier connection `client`, because IDs ascend.
+    pub(crate) fn has_restarted_since(&self, client: &ClientId) -> bool {
+        let own = self.channel.node.server.client.as_ref();
+        self.channel.router.is_none() && own.is_some_and(|own| own.id <= client.id)
     }
 
     /// Returns the process of the home node, if the handshake has read `INFO`.
@@ -664,7 +674,9 @@ impl Connection {
     /// `used_ms` is the coarse time of the previous call. Call [`Self::read_next_multi`] after the other replies.
     pub(crate) fn append_next_multi(&self, out: &mut Vec<u8>, used_ms: u64) -> bool {
         // In a cluster, a wait must end its pipeline.
-        let is_useful = self.channel.router.is_none() && is_recent(used_ms);
+        let is_useful = self.channel.router.is_none()
+            && is_recent(used_ms)
+            && out.len() <= MAX_BYTES_BEFORE_MULTI;
         if is_useful {
             out.extend_from_slice(MULTI);
         }

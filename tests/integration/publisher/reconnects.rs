@@ -24,6 +24,10 @@ fn open_through(trips: &RoundTrips) -> (Relay, Streams) {
 fn publish_after(fault: fn(&testing::PrivateServer, &Relay), check: fn(&str, usize, &[String])) {
     for path in ["send", "batch", "buffered"] {
         let server = server();
+        // As on a server that has run for a while, the client IDs are higher than those after a restart.
+        for _ in 0..100 {
+            server.client().unwrap().command(&["PING"]).unwrap();
+        }
         let trips = RoundTrips::to(&server);
         let (relay, streams) = open_through(&trips);
 
@@ -56,11 +60,12 @@ fn is_search(trip: &str) -> bool {
 
 #[test]
 fn message_sent_to_a_restarted_server_is_resent_after_one_request_on_one_connection() {
-    let restart = |server: &_, relay: &Relay| {
+    let restart = |server: &testing::PrivateServer, relay: &Relay| {
         relay.fault_existing(Direction::Replies, Fault::BlackHole);
         relay.fault_existing(Direction::Requests, Fault::CutAfter(0));
-        run_command(server, &["CLIENT", "KILL", "TYPE", "normal"]);
-        run_command(server, &["SCRIPT", "FLUSH"]);
+        run_command(server, &["SAVE"]);
+        server.kill();
+        server.restart().unwrap();
     };
     publish_after(restart, |path, connections, trips| {
         assert_eq!((connections, trips.len()), (1, 2), "{path}");
@@ -75,6 +80,8 @@ fn message_whose_reply_was_lost_is_not_resent() {
     };
     publish_after(lose_reply, |path, _, trips| {
         assert!(!trips.iter().any(|trip| trip.contains("XADD")), "{path}");
+        // The search can fail or block, so the old connection must be closed before it.
+        assert!(trips[0].contains("LIST") && !is_search(&trips[0]), "{path}");
     });
 }
 
@@ -87,12 +94,15 @@ fn first_script_after_an_outage_is_sent_with_its_source() {
         let forwarder = streams.forwarder("t").unwrap();
         let publisher = streams.publisher("t").unwrap();
         let publish = |id: &str| {
-            let records = [Record::new("T", "body")];
             if is_forwarder {
+                let records = [(); 3].map(|()| Record::new("T", "body"));
                 forward_at(&forwarder, (id, StreamId::new(1, 0)), &records).unwrap();
             } else {
-                let records = records.map(|record| record.dedupe(id, HOUR));
-                publisher.send_batch(&records).remove(0).unwrap();
+                let records =
+                    [1, 2, 3].map(|n| Record::new("T", "body").dedupe(format!("{id}{n}"), HOUR));
+                publisher
+                    .send_batch_into(&records, &mut Vec::new())
+                    .unwrap();
             }
         };
         publish("before");
@@ -114,9 +124,11 @@ fn first_script_after_an_outage_is_sent_with_its_source() {
             let sends = new
                 .iter()
                 .filter(|trip| trip.contains(id) && trip.contains("body"));
-            sends.map(|trip| trip.contains("EVALSHA")).collect()
+            sends
+                .map(|trip| trip.matches("\r\nEVAL\r\n").count())
+                .collect()
         };
-        assert_eq!([sends("during"), sends("after")], [[false], [true]]);
-        assert_eq!(stream_len(&server, "t", 0), 3);
+        assert_eq!([sends("during"), sends("after")], [[1], [0]]);
+        assert_eq!(stream_len(&server, "t", 0), 9);
     }
 }
