@@ -140,7 +140,7 @@ impl Outbox {
     /// after a short backoff. It should therefore have no side effects. See the
     /// [guide](crate::guide::state#outbox) for an example.
     ///
-    /// An attempt blocks for one round trip per read and two for the commit. Retries end after
+    /// An attempt blocks for one round trip per read, and then like [`Transaction::commit`]. Retries end after
     /// `publish_timeout` (default 5 s), which also limits each read and commit.
     ///
     /// # Errors
@@ -292,7 +292,8 @@ impl Transaction {
     ///   the server is full.
     /// - [`Outcome::NotApplied`](crate::Outcome::NotApplied): the transaction was not sent,
     ///   or Redis rejected it. A rejection has the code and key of the first rejected command.
-    /// - [`Outcome::Unknown`](crate::Outcome::Unknown): the reply was lost. Read the state to find
+    /// - [`Outcome::Unknown`](crate::Outcome::Unknown): the connection failed or timed out after the
+    ///   commands had begun to be sent. Read the state to find
     ///   out whether the transaction ran.
     /// - [`ErrorKind::NotDurable`]: the wait for replicas or disk failed.
     /// - [`Outcome::Applied`](crate::Outcome::Applied): a command failed during `EXEC`, for example

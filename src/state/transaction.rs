@@ -317,7 +317,11 @@ impl<'a> Attempt<'a> {
         c.check_idle()
             .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
         let queued = parts.commands.len() + parts.messages.len() + self.updates.len();
-        let opens_next = !has_reads && c.append_next_multi(&mut writer.out, used_ms);
+        // Another step of the wait, or the barrier of a commit without messages, would discard the next `MULTI`.
+        let is_last_request =
+            first_wait.is_none_or(|wait| wait.is_last_step && !writer.messages.is_empty());
+        let opens_next =
+            !has_reads && is_last_request && c.append_next_multi(&mut writer.out, used_ms);
         let replies = exchange_write(
             &mut c,
             &writer.out,

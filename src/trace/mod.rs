@@ -50,8 +50,9 @@ pub enum SpanKind {
     /// reply.
     ///
     /// A [`BufferedPublisher`](crate::publisher::BufferedPublisher) creates a span on its sender thread for
-    /// each batch and each retry. Under a backlog, several batches share a wait for the replicas. Only the span of the last
-    /// includes that wait and its error.
+    /// each round trip that sends or resends messages, and none while it cannot connect. Under a backlog, up to eight round
+    /// trips share a wait for replicas or disks. Only the last span includes that wait and its error, so a span without an
+    /// error does not prove that its messages are durable.
     Publish,
     /// A handler call, with one message or a batch.
     Process,

@@ -193,3 +193,35 @@ fn wait_for_a_stalled_replica_is_repeated_outside_the_next_transaction() {
     let stored = stream_len(&pair.replica, "orders", 0);
     assert_eq!(stored, commits(&pair.primary));
 }
+
+#[test]
+fn commit_that_needs_a_barrier_opens_no_next_transaction() {
+    let pair = Replicated::start();
+    let topic = TopicSettings::default().partitions(1).wait_for_replicas(1);
+    let streams = open_with_topic(&pair.primary.url(), "orders", topic);
+    let outbox = streams.outbox("orders").unwrap();
+    for _ in 0..10 {
+        let increment = Command::new("INCR").key(COUNT);
+        let commit = outbox.transaction().command(increment).commit();
+        assert!(commit.unwrap().committed().is_some());
+    }
+    assert_eq!(call_count(&pair.primary, "discard"), 0);
+}
+
+#[test]
+fn large_commit_that_is_cut_off_is_repeated() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let outbox = open_with_timeout(&relay.url(), "orders", WAIT_TIMEOUT)
+        .outbox("orders")
+        .unwrap();
+    let large = outbox
+        .transaction()
+        .send(&Record::new("T", vec![0; 30 << 20]));
+    let large = large.command(Command::new("INCR").key(COUNT));
+    open_multi(&server, &outbox);
+
+    relay.fault_existing(Direction::Requests, Fault::CutAfter(100_000));
+    assert!(large.commit().unwrap().committed().is_some());
+    commits(&server);
+}
