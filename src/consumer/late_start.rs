@@ -1,6 +1,6 @@
-//! Refuses the first start of a consumer that would silently miss the oldest messages of its topic.
+//! Refuses the first start of a consumer whose name is too long, or that would silently miss the oldest messages of its topic.
 //!
-//! The check precedes the registration, because a refused consumer must not hold back retention. A trim between the two
+//! The checks precede the registration, because a refused consumer must not hold back retention. A trim in between
 //! is only logged, as `trimmed_before_start`.
 
 use super::ordered::KNOWN_PARTITIONS_FIELD;
@@ -12,12 +12,31 @@ use crate::{
     },
     services::ConsumerEnv,
     topic::{CommitMode, Registry, stream_users},
+    wire::check_new_consumer,
 };
 
 /// Returns the request for whether a start of the consumer has stored its progress.
 pub(super) fn has_started(env: &ConsumerEnv) -> Request<bool> {
     let known = commands::hget::<Vec<u8>>(&env.keys.meta, KNOWN_PARTITIONS_FIELD);
     known.map(|count| count.is_some())
+}
+
+/// Fails if the name is too long for a new consumer, unless `is_stored` finds the consumer.
+pub(super) fn check_name(
+    env: &ConsumerEnv,
+    is_stored: impl FnOnce() -> Result<bool>,
+) -> Result<()> {
+    match check_new_consumer(&env.name) {
+        Err(e) if !env.is_live() && !is_stored()? => Err(e.with_kind(ErrorKind::Config)),
+        _ => Ok(()),
+    }
+}
+
+/// Returns whether the consumer is registered or has progress.
+pub(super) fn is_stored(env: &ConsumerEnv, c: &mut Connection) -> Result<bool> {
+    let registry = Registry::read(c, &env.key_names, &env.topic, env.timeout)?;
+    let first = env.stream_key(0).into_bytes().into();
+    Ok(registry.modes.contains_key(&*env.name) || has_progress(env, c, &[first])?)
 }
 
 /// Fails if the consumer has neither progress nor a `start_from`, and messages were removed from `streams`.

@@ -88,6 +88,7 @@ pub(super) fn offline_resources(
         entry,
         &LeaseHolder::new(context.instance, &context.pod),
     );
+    late_start::check_name(&env, || Ok(false))?;
     start_checks::check_start_time(&env, clock::unix_ms(clock::wall()))?;
     if let Some(replier) = &hooks.replier {
         replier.fill(&env, &context.trace, replies);
@@ -289,6 +290,7 @@ fn join_topic(env: &ConsumerEnv, c: &mut Connection, partitions: &Topic) -> Resu
     let settings = &env.settings;
     let name = &env.topic;
 
+    late_start::check_name(env, || late_start::is_stored(env, c))?;
     let joined = load_topic(env, c, partitions)?;
     let streams = &joined.streams;
     if settings.delivery.is_queue() {
@@ -312,10 +314,10 @@ fn join_topic(env: &ConsumerEnv, c: &mut Connection, partitions: &Topic) -> Resu
         late_start::check(env, c, streams)?;
     }
 
-    let keeps_history = matches!(commit_mode, CommitMode::Positions | CommitMode::Group);
-    if keeps_history && partitions.limits.current().rejects() {
+    let can_catch_up = matches!(commit_mode, CommitMode::Positions | CommitMode::Group);
+    if can_catch_up && partitions.limits.current().rejects() {
         let keeps_latest = partitions.limits.keeps_latest();
-        retention::record_new_history(
+        retention::record_new_catch_up(
             c,
             keys,
             name,

@@ -49,7 +49,7 @@ impl ServerMemory {
 /// The backlog of one partition of a topic that [rejects](crate::config::WhenFull::Reject) messages when it is full.
 ///
 /// The backlog starts at the oldest message that a consumer has not processed, except for the
-/// [history](crate::guide::retention#the-backlog) that a new or reset consumer reads. Without a consumer, it is every
+/// [catch-up range](crate::guide::retention#the-backlog) of a new or reset consumer. Without a consumer, it is every
 /// message, or none with `keep_latest`. Displays as one line with remedies.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
@@ -77,7 +77,7 @@ pub struct Backlog {
     /// Whether the partition is full and has rejected a publish by this process.
     pub has_rejected: bool,
     /// Whether a consumer has yet to process messages from before the backlog, so that they cannot be deleted.
-    pub(crate) has_unread_history: bool,
+    pub(crate) is_catching_up: bool,
 }
 
 impl Backlog {
@@ -100,7 +100,7 @@ impl Backlog {
     #[doc(hidden)]
     pub fn is_negligible(&self) -> bool {
         let is_small = |memory: ServerMemory| self.bytes < memory.used / 100;
-        self.server_memory.is_some_and(is_small) && !self.has_unread_history
+        self.server_memory.is_some_and(is_small) && !self.is_catching_up
     }
 
     /// Returns `true` if health checks warn: from 80% of the backlog limit, or if the server

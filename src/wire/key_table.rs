@@ -77,7 +77,7 @@ key_table! {
         "Committed positions and reset markers, by partition. Written by partition \
          owners.";
     PositionsMeta: "p:{T*}:C:meta", "hash", Persistent, Consumer,
-        "Position metadata: commit time, writer, ordinal, end of the history, processed ranges, in-flight message and \
+        "Position metadata: commit time, writer, ordinal, end of the catch-up range, processed ranges, in-flight message and \
          checkpoints. Written with positions, and by queues.";
     Checkpoints: "g:{TAG}:{T}:C", "hash", Persistent, Consumer,
         "Checkpoints for existing streams (`stream_keys`) whose hash tag, `TAG`, \

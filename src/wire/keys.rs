@@ -481,14 +481,23 @@ pub(crate) fn check_topic(topic: &str) -> Result<(), Error> {
 
 /// Rejects a name that is too long for a new topic. Earlier releases had no limit, so a stored topic can exceed it.
 pub(crate) fn check_new_topic(topic: &str) -> Result<(), Error> {
-    const MAX_TOPIC_BYTES: usize = 1024;
+    check_length("topic", topic)
+}
 
-    if topic.len() <= MAX_TOPIC_BYTES {
+/// Like [`check_new_topic`], for a consumer.
+pub(crate) fn check_new_consumer(consumer: &str) -> Result<(), Error> {
+    check_length("consumer", consumer)
+}
+
+fn check_length(label: &str, name: &str) -> Result<(), Error> {
+    const MAX_NAME_BYTES: usize = 1024;
+
+    if name.len() <= MAX_NAME_BYTES {
         return Ok(());
     }
     Err(invalid_name(format!(
-        "the topic name has {} bytes, but the limit is {MAX_TOPIC_BYTES}; choose a shorter name",
-        topic.len()
+        "the {label} name has {} bytes, but the limit is {MAX_NAME_BYTES}; choose a shorter name",
+        name.len()
     )))
 }
 

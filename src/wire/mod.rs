@@ -63,7 +63,8 @@ pub(crate) use self::{
     key_table::{KeyKind, KeyName, KeyOwner, KeyRow},
     keys::{
         ConsumerKeys, DEFAULT_PREFIX, Keys, NAME_CHECK, PartitionStream, check_consumer,
-        check_new_topic, check_scope, check_topic, escape_glob, hash_tag, position_owner, slot_of,
+        check_new_consumer, check_new_topic, check_scope, check_topic, escape_glob, hash_tag,
+        position_owner, slot_of,
     },
     latest::{DELETION, LatestEntry, entry_arg, write_strings},
     lease::{LeaseHolder, PRESENCE, PROCESS, STAMP, SUMMARY},

@@ -4,12 +4,13 @@ use std::{
     fs,
     io::Write,
     process::{Command, Stdio},
+    sync::mpsc,
 };
 
 use streamlane::{
     ErrorKind, Settings, Streams,
-    config::TopicSettings,
-    testing::{Aof, PrivateServer},
+    config::{Delivery, TopicSettings},
+    testing::{Aof, PrivateServer, TestConsumer},
 };
 
 use crate::{certificates::Pki, input::utf16, support::*};
@@ -167,6 +168,82 @@ fn long_topic_name_is_refused_before_any_write() {
     assert_eq!(number(&server, "DBSIZE"), 1);
 
     run(&server, &["topics", "create", &"x".repeat(1024)]).stdout(0);
+}
+
+#[test]
+fn long_name_is_refused_for_a_new_consumer() {
+    let server = server();
+    let streams = Streams::connect(server.url()).unwrap();
+    let consumer = |topic, name: &str| streams.consumer(topic).name(name).handler(|_| Ok(()));
+    let longest = "x".repeat(1024);
+    let publisher = streams.publisher("t").unwrap();
+    publisher.publish("k", "T", "body").unwrap();
+    let first = consumer("t", &longest).start().unwrap();
+    first.drain(TIMEOUT).unwrap();
+
+    // The limit counts bytes.
+    for name in ["x".repeat(1025), "ü".repeat(513), "x".repeat(100_000)] {
+        for args in [
+            &["consumers", "copy", "t", &longest, &name][..],
+            &["reset", "t", &name, "--to", "start", "--create", "--yes"],
+        ] {
+            assert!(run(&server, args).stderr(64).contains("the limit is 1024"));
+        }
+        for e in [
+            consumer("t", &name).start().unwrap_err(),
+            consumer("new", &name).start().unwrap_err(),
+            TestConsumer::new("t", |c| c.name(&name).handler(|_| Ok(()))).unwrap_err(),
+        ] {
+            assert_eq!(e.kind(), ErrorKind::Config);
+            assert!(e.to_string().contains("the limit is 1024"));
+        }
+    }
+    assert_eq!(number(&server, "HLEN re:c:{t}"), 1);
+    assert_eq!(number(&server, "EXISTS re:m:{new}"), 0);
+}
+
+#[test]
+fn stored_consumer_with_a_long_name_keeps_working() {
+    let name = "x".repeat(2000);
+    let positions = format!("HSET re:p:{{t}}:{name} 0 0-0");
+    let group = format!("XGROUP CREATE re:s:{{t}}:0 {name} 0");
+    let registered = format!("HSET re:c:{{t}} {name} positions");
+    for (stored, delivery) in [
+        (positions, Delivery::Ordered),
+        (group, Delivery::WorkQueue),
+        (registered, Delivery::Ordered),
+    ] {
+        let server = server();
+        run(&server, &["topics", "create", "t", "--partitions", "1"]).stdout(0);
+        run(&server, &["publish", "t", "--type", "T", "body"]).stdout(0);
+        query(&server, &stored);
+
+        let streams = Streams::connect(server.url()).unwrap();
+        let (sender, received) = mpsc::channel();
+        let consumer = streams.consumer("t").name(&name).delivery(delivery);
+        let consumer = consumer.handler(move |_| Ok(sender.send(())?));
+        consumer.start().unwrap().drain(TIMEOUT).unwrap();
+        assert_eq!(received.try_iter().count(), 1);
+
+        let reset = ["reset", "t", &name, "--to", "end", "--create", "--yes"];
+        run(&server, &reset).stdout(0);
+    }
+}
+
+#[test]
+fn preview_shows_the_release_threshold_only_where_it_applies() {
+    let server = server();
+    run(&server, &["topics", "create", "t"]).stdout(0);
+    for (options, is_shown) in [
+        ("--retention 1h --max-len 50", false),
+        ("--retention 1h --trim none", false),
+        ("--retention 1h --max-len 50 --when-full drop_oldest", true),
+        ("--when-full drop_oldest", false),
+    ] {
+        let line = format!("topics alter t --dry-run {options}");
+        let preview = run(&server, &Vec::from_iter(line.split(' '))).stdout(0);
+        assert_eq!(preview.contains("clamp_release"), is_shown, "{preview}");
+    }
 }
 
 #[test]

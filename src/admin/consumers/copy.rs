@@ -17,7 +17,7 @@ use crate::{
         scripts::{write_despite_oom, write_each_despite_oom},
     },
     topic::{CommitMode, register_consumer},
-    wire::{Keys, StreamId, check_consumer},
+    wire::{Keys, StreamId, check_consumer, check_new_consumer},
 };
 
 const OPERATION: &str = "copy consumer";
@@ -152,6 +152,7 @@ impl CopyConsumer {
         let from = operation.consumer();
         let to = &self.to;
         check_consumer(to)?;
+        check_new_consumer(to)?;
 
         let source = ConsumerLoader::new(client, 0, streams)?.load(client, from)?;
         if source.partitions.iter().all(|p| p.position.is_none()) {

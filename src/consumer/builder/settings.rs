@@ -34,7 +34,8 @@ impl ConsumerBuilder {
     ///
     /// Default: the name of the topic's only entry, then `consumer_name`. Without any of these, the consumer fails to start.
     ///
-    /// All processes that use a name share its messages, so give each program its own.
+    /// All processes that use a name share its messages, so give each program its own. The name of a new consumer
+    /// has at most 1,024 bytes.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self

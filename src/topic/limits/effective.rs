@@ -79,15 +79,17 @@ impl fmt::Display for RetentionLimits {
         write!(f, "max_len={} trim={}", self.max_len, self.trim)?;
         match self.retention {
             None => f.write_str(" retention=none")?,
-            Some(age) => write!(
-                f,
-                " retention={} clamp_release_threshold={}",
-                FormattedDuration(age),
-                self.clamp_release_threshold
-            )?,
+            Some(age) => write!(f, " retention={}", FormattedDuration(age))?,
         }
 
         if !self.rejects() {
+            if self.retention.is_some() {
+                write!(
+                    f,
+                    " clamp_release_threshold={}",
+                    self.clamp_release_threshold
+                )?;
+            }
             return f.write_str(" when_full=drop_oldest");
         }
 

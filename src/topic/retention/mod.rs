@@ -3,7 +3,7 @@
 //! # How a `reject` topic stays within its limits
 //!
 //! 1. A process measures the *backlog* of a partition: the messages after the *low watermark*, which is the ID up to
-//!    which all consumers have processed the partition. The *history* that a new or rewound consumer reads does not count.
+//!    which all consumers have processed the partition. The *catch-up range* of a new or rewound consumer does not count.
 //! 2. The measurement grants *credit*: the messages and bytes that this process may append before it must measure
 //!    again. Credit is a small part of the room that the backlog limits and the server's memory leave.
 //! 3. Each append uses credit. When half of it is used, a background task repeats steps 1 and 2.
@@ -32,7 +32,7 @@
 //! - `low_watermark`: finds the readers of a partition and their progress, which bounds every deletion.
 //!   `indexed` has the further bound of `keep_latest`.
 //! - `usage`: measures partitions and their server, with `sizes`. `memory` has the thresholds of a nearly full server.
-//! - `history`: stores where the backlog of a new or rewound consumer starts.
+//! - `catch_up`: stores where the backlog of a new or rewound consumer starts.
 //! - `baseline`: counts a backlog whose slowest reader has no ordinal.
 //! - `admission`: admits or rejects an append without credit. `renewal` renews credit in the background.
 //! - `janitor`: schedules trims and scans. `discovery` scans for the consumers that do not register.
@@ -42,10 +42,10 @@
 
 mod admission;
 mod baseline;
+mod catch_up;
 mod discovery;
 mod expiry;
 mod forced;
-mod history;
 mod indexed;
 mod janitor;
 mod low_watermark;
@@ -62,15 +62,15 @@ mod usage;
 
 pub(crate) use self::{
     admission::{FULL_POLL_INTERVAL, admit, admit_delayed, is_at_limit},
+    catch_up::record_new_catch_up,
     expiry::start_deleting_on_ack,
-    history::record_new_history,
     janitor::{Check, Janitor, OwnedPartitions},
     renewal::grant_first_credit,
 };
 #[cfg(feature = "admin")]
 pub(crate) use self::{
+    catch_up::record_rewound_catch_up,
     forced::deletable_by_age,
-    history::record_rewound_history,
     low_watermark::{PartitionReader, read_partitions, readers, slowest},
     payloads::PayloadSweeper,
     plan::expiry_cutoff,

@@ -326,7 +326,7 @@ impl Partition {
     fn is_full_of_processed(&self) -> bool {
         let memory = self.usage.memory;
         let fits = memory.is_some_and(|m| self.backlog.bytes < m.reserve());
-        self.lacks_memory() && fits && !self.backlog.has_unread_history
+        self.lacks_memory() && fits && !self.backlog.is_catching_up
     }
 
     /// Applies one cut, and returns the number of deleted messages.

@@ -5,7 +5,7 @@
 
 use super::{
     baseline::Baseline,
-    history::skip_histories,
+    catch_up::skip_catch_ups,
     low_watermark::{PartitionReader, ReadPartition, ReaderProgress, slowest},
     memory::Memory,
     sizes::{measure_range, measure_stream},
@@ -174,7 +174,7 @@ impl Usage {
                 .is_some_and(|m| self.stored.bytes >= m.reserve()),
             keeps_processed: limits.trim == Trim::None,
             has_rejected: false,
-            has_unread_history: false,
+            is_catching_up: false,
         }
     }
 }
@@ -233,7 +233,7 @@ impl<'a> UnprocessedPart<'a> {
         }
     }
 
-    /// Returns the messages that a trim by length would delete if they were processed. They count even as history, or
+    /// Returns the messages that a trim by length would delete if they were processed. They count even in a catch-up range, or
     /// each new start of a deleted consumer would let the partition grow by another backlog.
     fn beyond_max_len(&self, limits: &RetentionLimits) -> Size {
         if limits.trim == Trim::None {
@@ -396,7 +396,7 @@ pub(super) fn measure_backlogs(
 ) -> Result<Vec<Backlog>> {
     let is_measured = |i: usize| purpose == Purpose::Report || !usages[i].is_small(limits);
     let is_limited = |i| limits.rejects() && is_measured(i);
-    let counted = skip_histories(c, keys, partitions, is_limited, by)?;
+    let counted = skip_catch_ups(c, keys, partitions, is_limited, by)?;
 
     let mut backlogs = Vec::new();
     for ((p, usage), readers) in partitions.iter().zip(usages).zip(&counted) {
@@ -426,11 +426,11 @@ pub(super) fn measure_backlogs(
             (None, _) => part.measure(c, by, count_from_baseline)?,
         };
 
-        let with_history = UnprocessedPart::new(p, usage, &p.readers);
-        let has_unread_history = with_history.low < part.low;
+        let with_catch_up = UnprocessedPart::new(p, usage, &p.readers);
+        let is_catching_up = with_catch_up.low < part.low;
         let mut slowest = readers;
-        if has_unread_history {
-            let surplus = with_history.beyond_max_len(limits);
+        if is_catching_up {
+            let surplus = with_catch_up.beyond_max_len(limits);
             if surplus.messages > size.messages {
                 slowest = &p.readers;
                 size.messages = surplus.messages;
@@ -439,7 +439,7 @@ pub(super) fn measure_backlogs(
         }
 
         backlogs.push(Backlog {
-            has_unread_history,
+            is_catching_up,
             ..usage.describe(p.location.topic, size, slowest, limits)
         });
     }

@@ -1,4 +1,4 @@
-//! The history that a new or rewound consumer reads is kept for it, but is not backlog.
+//! The catch-up range of a new or rewound consumer is kept for it, but is not backlog.
 
 use std::time::UNIX_EPOCH;
 
@@ -12,7 +12,7 @@ use streamlane::{
 use crate::support::{harness::PrivateCluster, *};
 
 const LIMIT: u64 = 400;
-const HISTORY: u64 = 1000;
+const PROCESSED: u64 = 1000;
 const BATCH: u64 = 50;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -47,13 +47,13 @@ impl Fixture {
         }
     }
 
-    /// The consumer `old` has processed the history, and the backlog is limited.
-    fn with_history(url: &str, of_topic: TopicSettings, kind: Kind) -> Self {
+    /// The consumer `old` has processed every message, and the backlog is limited.
+    fn with_processed(url: &str, of_topic: TopicSettings, kind: Kind) -> Self {
         let fixture = Self::new(url, of_topic);
-        for _ in 0..HISTORY / BATCH {
+        for _ in 0..PROCESSED / BATCH {
             fixture.send().unwrap();
         }
-        assert_eq!(fixture.catch_up("old", kind), HISTORY);
+        assert_eq!(fixture.catch_up("old", kind), PROCESSED);
         let alter = fixture.streams.admin().alter("t");
         alter.max_backlog(LIMIT).apply().unwrap();
         fixture
@@ -71,7 +71,7 @@ impl Fixture {
 
     /// Returns how many messages the partition accepts.
     fn fill(&self) -> u64 {
-        for batches in 0..=HISTORY / BATCH {
+        for batches in 0..=PROCESSED / BATCH {
             match self.send() {
                 Err(e) if e.kind() == ErrorKind::TopicFull => return batches * BATCH,
                 sent => sent.unwrap(),
@@ -133,7 +133,7 @@ impl Fixture {
 }
 
 #[test]
-fn new_consumer_gets_the_history_and_only_later_messages_fill_the_backlog() {
+fn new_consumer_catches_up_and_only_later_messages_fill_the_backlog() {
     let long = |max_len| TopicSettings::default().partitions(1).max_len(max_len);
     let packed = untrimmed().format(EntryFormat::Packed);
     let rows = [
@@ -142,12 +142,12 @@ fn new_consumer_gets_the_history_and_only_later_messages_fill_the_backlog() {
         (untrimmed(), Queue, Timestamp),
         (untrimmed(), Transactional, Transactional),
         (long(100_000), Queue, Queue),
-        (long(HISTORY).trim(Trim::Exact), Ordered, Ordered),
+        (long(PROCESSED).trim(Trim::Exact), Ordered, Ordered),
         (packed, Ordered, Ordered),
     ];
     for (row, (of_topic, old, new)) in rows.into_iter().enumerate() {
         let server = server();
-        let fixture = Fixture::with_history(&server.url(), of_topic, old);
+        let fixture = Fixture::with_processed(&server.url(), of_topic, old);
         fixture.try_out("new", new);
         assert_eq!(fixture.backlog().messages, 0, "row {row}");
         assert_eq!(fixture.fill(), LIMIT, "row {row}");
@@ -160,15 +160,15 @@ fn new_consumer_gets_the_history_and_only_later_messages_fill_the_backlog() {
         assert_eq!(backlog.slowest, ["new"], "row {row}");
         assert_eq!(fixture.fill(), 0, "row {row}");
 
-        assert_eq!(fixture.catch_up("new", new), HISTORY + LIMIT, "row {row}");
+        assert_eq!(fixture.catch_up("new", new), PROCESSED + LIMIT, "row {row}");
         fixture.send().unwrap();
     }
 }
 
 #[test]
-fn history_does_not_count_towards_the_size_limit() {
+fn catch_up_range_does_not_count_towards_the_size_limit() {
     let server = server();
-    let fixture = Fixture::with_history(&server.url(), untrimmed(), Ordered);
+    let fixture = Fixture::with_processed(&server.url(), untrimmed(), Ordered);
     let alter = fixture.streams.admin().alter("t").max_backlog(1_000_000);
     alter.max_backlog_bytes(LIMIT * 1000).apply().unwrap();
 
@@ -180,7 +180,7 @@ fn history_does_not_count_towards_the_size_limit() {
 #[test]
 fn jobs_that_are_processed_after_a_stuck_one_do_not_count() {
     let server = server();
-    let fixture = Fixture::with_history(&server.url(), untrimmed(), Ordered);
+    let fixture = Fixture::with_processed(&server.url(), untrimmed(), Ordered);
     fixture.try_out("queue", Queue);
     fixture.delete("old");
     assert_eq!(fixture.fill(), LIMIT);
@@ -196,10 +196,10 @@ fn jobs_that_are_processed_after_a_stuck_one_do_not_count() {
 }
 
 #[test]
-fn history_of_a_spread_topic_does_not_count() {
+fn catch_up_range_of_a_spread_topic_does_not_count() {
     let cluster = PrivateCluster::start(3, 0).unwrap();
     let of_topic = untrimmed().partitions(3).co_locate_partitions(false);
-    let fixture = Fixture::with_history(&cluster.url(), of_topic, Queue);
+    let fixture = Fixture::with_processed(&cluster.url(), of_topic, Queue);
     fixture.try_out("ordered", Ordered);
     fixture.try_out("queue", Queue);
     assert_eq!(fixture.fill(), LIMIT);
@@ -226,7 +226,7 @@ fn event_store_accepts_appends_while_a_new_projection_is_behind() {
 fn reset_leaves_the_backlog_as_it_is() {
     for (kind, name) in [(Ordered, "old"), (Queue, "old"), (Ordered, "created")] {
         let server = server();
-        let fixture = Fixture::with_history(&server.url(), untrimmed(), kind);
+        let fixture = Fixture::with_processed(&server.url(), untrimmed(), kind);
         fixture.send().unwrap();
         fixture.rewind(name);
         assert_eq!(fixture.backlog().messages, BATCH, "{kind:?} {name}");
@@ -235,12 +235,12 @@ fn reset_leaves_the_backlog_as_it_is() {
         fixture.catch_up("other", Ordered);
         fixture.rewind(name);
         assert_eq!(fixture.fill(), 0, "{kind:?} {name}");
-        assert_eq!(fixture.catch_up(name, kind), HISTORY + LIMIT);
+        assert_eq!(fixture.catch_up(name, kind), PROCESSED + LIMIT);
     }
 }
 
 #[test]
-fn messages_that_no_consumer_has_processed_are_never_history() {
+fn messages_that_no_consumer_has_processed_are_always_backlog() {
     let server = server();
     let fixture = Fixture::new(&server.url(), untrimmed().max_backlog(LIMIT));
     assert_eq!(fixture.fill(), LIMIT);
@@ -256,8 +256,8 @@ fn messages_that_no_consumer_has_processed_are_never_history() {
 #[test]
 fn deleting_and_starting_a_consumer_does_not_grow_a_trimmed_topic() {
     let server = server();
-    let of_topic = TopicSettings::default().partitions(1).max_len(HISTORY);
-    let fixture = Fixture::with_history(&server.url(), of_topic, Ordered);
+    let of_topic = TopicSettings::default().partitions(1).max_len(PROCESSED);
+    let fixture = Fixture::with_processed(&server.url(), of_topic, Ordered);
     fixture.try_out("a", Ordered);
     assert_eq!(fixture.fill(), LIMIT);
 
@@ -270,9 +270,9 @@ fn deleting_and_starting_a_consumer_does_not_grow_a_trimmed_topic() {
 }
 
 #[test]
-fn history_is_copied_inherited_and_deleted_with_its_consumer() {
+fn catch_up_range_is_copied_inherited_and_deleted_with_its_consumer() {
     let server = server();
-    let fixture = Fixture::with_history(&server.url(), untrimmed(), Ordered);
+    let fixture = Fixture::with_processed(&server.url(), untrimmed(), Ordered);
     fixture.try_out("new", Ordered);
     fixture.send().unwrap();
     fixture.catch_up("old", Ordered);
@@ -293,15 +293,15 @@ fn history_is_copied_inherited_and_deleted_with_its_consumer() {
 }
 
 #[test]
-fn everything_counts_without_a_valid_end_of_the_history() {
+fn everything_counts_without_a_valid_end_of_the_catch_up_range() {
     let server = server();
-    let fixture = Fixture::with_history(&server.url(), untrimmed(), Ordered);
+    let fixture = Fixture::with_processed(&server.url(), untrimmed(), Ordered);
     fixture.try_out("new", Ordered);
 
     let meta = "re:p:{t}:new:meta";
     for value in ["?", "99999999999999-0 1", "1-0 5000"] {
         run_command(&server, &["HSET", meta, "0:historyEnd", value]);
-        assert_eq!(fixture.backlog().messages, HISTORY, "{value}");
+        assert_eq!(fixture.backlog().messages, PROCESSED, "{value}");
     }
 
     // An earlier release has stored none, and a restart must not hide that consumer's backlog.

@@ -1,8 +1,8 @@
-//! Keeps the history that a new or rewound consumer reads out of the backlog.
+//! Keeps the messages that a new or rewound consumer catches up on out of the backlog.
 //!
-//! A consumer's *history* ends at the last message that any reader had processed when the consumer was created. A reset
-//! extends it to the consumer's previous position. The consumer's backlog starts after its history, so it does not stop
-//! the publishers of a long topic. Trimming ignores the history's end, and waits for the actual position.
+//! A consumer's *catch-up range* ends at the last message that any reader had processed when the consumer was created. A
+//! reset extends it to the consumer's previous position. The consumer's backlog starts after that range, so it does not
+//! stop the publishers of a long topic. Trimming ignores the range, and waits for the actual position.
 //!
 //! The end of the stream would be no safe bound: replacing a consumer could then hide messages that no reader has
 //! processed, any number of times. It is only used for the first consumer of a topic with `keep_latest`, where no message
@@ -25,14 +25,14 @@ use crate::{
     wire::{Keys, Ordinal, PartitionStream, StreamId},
 };
 
-/// The last message of a history. Stored as `<id> <ordinal>`, or as `<id>` if the ordinal is unknown.
+/// The last message of a catch-up range. Stored as `<id> <ordinal>`, or as `<id>` if the ordinal is unknown.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct HistoryEnd {
+struct CatchUpEnd {
     id: StreamId,
     ordinal: Option<u64>,
 }
 
-impl HistoryEnd {
+impl CatchUpEnd {
     fn field(partition: u32) -> String {
         format!("{partition}:historyEnd")
     }
@@ -58,9 +58,9 @@ impl HistoryEnd {
     }
 }
 
-/// Returns the readers of each partition as the backlog counts them: a reader within its history is at the end of it.
+/// Returns the readers of each partition as the backlog counts them: a reader within its catch-up range is at its end.
 /// Takes one round trip, unless `is_needed` rejects the index of every partition.
-pub(super) fn skip_histories(
+pub(super) fn skip_catch_ups(
     c: &mut Connection,
     keys: &Keys,
     partitions: &[ReadPartition<'_>],
@@ -83,17 +83,17 @@ pub(super) fn skip_histories(
 
     let requests = behind.iter().map(|(p, reader)| {
         let meta = keys.positions_meta(p.location.topic, &reader.name);
-        commands::hget::<Vec<u8>>(meta, HistoryEnd::field(p.location.partition))
+        commands::hget::<Vec<u8>>(meta, CatchUpEnd::field(p.location.partition))
     });
     let values = run_each(c, requests, by)?;
 
     for ((p, reader), value) in behind.into_iter().zip(values) {
         let value = if_available(value)?.flatten();
-        if let Some(end) = value.as_deref().and_then(HistoryEnd::parse)
+        if let Some(end) = value.as_deref().and_then(CatchUpEnd::parse)
             && end.is_within(&p.info)
             && reader.progress.position() < Some(end.id)
         {
-            // A queue can have processed later jobs while one job of its history is stuck.
+            // A queue can have processed later jobs while one job of its range is stuck.
             let processed = match reader.progress {
                 ReaderProgress::At(_, Some(ordinal)) => ordinal,
                 _ => 0,
@@ -104,9 +104,9 @@ pub(super) fn skip_histories(
     Ok(all)
 }
 
-/// Stores the history of a consumer, unless it has started before. Call it before the consumer registers, which makes
+/// Stores the catch-up range of a consumer, unless it has started before. Call it before the consumer registers, which makes
 /// it count. Takes one round trip, unless the consumer is new and the topic has others or `keep_latest`.
-pub(crate) fn record_new_history(
+pub(crate) fn record_new_catch_up(
     c: &mut Connection,
     keys: &Keys,
     topic: &str,
@@ -150,9 +150,9 @@ pub(crate) fn record_new_history(
     record(c, keys, consumer, &locations, &registry, start, timeout)
 }
 
-/// Extends the history of a consumer to its current progress. Call it before a reset rewinds the consumer.
+/// Extends the catch-up range of a consumer to its current progress. Call it before a reset rewinds the consumer.
 #[cfg_attr(not(feature = "admin"), allow(dead_code))]
-pub(crate) fn record_rewound_history(
+pub(crate) fn record_rewound_catch_up(
     c: &mut Connection,
     keys: &Keys,
     consumer: &str,
@@ -176,7 +176,7 @@ pub(crate) fn record_rewound_history(
     )
 }
 
-/// Decides where a history ends.
+/// Decides where a catch-up range ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Start {
     /// At the furthest progress of all readers.
@@ -185,8 +185,8 @@ enum Start {
     Rewound,
 }
 
-/// Stores the end of the history of `consumer`. If Redis rejects a command permanently, or a cluster node is down, the
-/// history counts as backlog.
+/// Stores the end of the catch-up range of `consumer`. If Redis rejects a command permanently, or a cluster node is down, the
+/// range counts as backlog.
 fn record(
     c: &mut Connection,
     keys: &Keys,
@@ -201,12 +201,12 @@ fn record(
     for chunk in locations.chunks(Work::SCRIPT.per_round_trip()) {
         let partitions = read_partitions(c, keys, chunk, registry, keeps_latest, timeout);
         let partitions = if_reachable(partitions)?.unwrap_or_default();
-        let readers = skip_histories(c, keys, &partitions, |_| true, timeout)?;
+        let readers = skip_catch_ups(c, keys, &partitions, |_| true, timeout)?;
 
         let mut fields = Vec::new();
         for (p, readers) in partitions.iter().zip(&readers) {
             if let Some(end) = furthest(p, readers, is_selected) {
-                fields.push((HistoryEnd::field(p.location.partition), end.encode()));
+                fields.push((CatchUpEnd::field(p.location.partition), end.encode()));
             }
         }
 
@@ -233,7 +233,7 @@ fn furthest(
     partition: &ReadPartition<'_>,
     readers: &[PartitionReader],
     is_selected: impl Fn(&str) -> bool,
-) -> Option<HistoryEnd> {
+) -> Option<CatchUpEnd> {
     let selected = readers.iter().filter(|r| is_selected(&r.name));
     let committed = selected.filter_map(|reader| match reader.progress {
         ReaderProgress::At(id, ordinal) => Some((id, ordinal)),
@@ -252,7 +252,7 @@ fn furthest(
         (id, _) if id >= stream.last => (stream.last, Some(stream.added)),
         within => within,
     };
-    (id > StreamId::MIN).then_some(HistoryEnd { id, ordinal })
+    (id > StreamId::MIN).then_some(CatchUpEnd { id, ordinal })
 }
 
 #[cfg(test)]
@@ -261,7 +261,7 @@ mod tests {
     use crate::net::commands::GroupInfo;
 
     #[test]
-    fn history_ends_at_the_furthest_position_or_delivery() {
+    fn range_ends_at_the_furthest_position_or_delivery() {
         let id = |ms| StreamId::new(ms, 0);
         // The stream was trimmed, and ends at 10-0. Columns: a position with its ordinal, a group's last delivered ID
         // with its `entries-read`, the end.
@@ -304,7 +304,7 @@ mod tests {
             };
             let end = furthest(&partition, &partition.readers, |_| true);
             assert_eq!(
-                end.map(HistoryEnd::encode).as_deref(),
+                end.map(CatchUpEnd::encode).as_deref(),
                 expected,
                 "row {row}"
             );
