@@ -50,7 +50,7 @@ use crate::{
 /// A publisher that queues messages in memory and sends them in batches from a background thread.
 ///
 /// Use it for the highest throughput, or when callers must not wait for Redis. A batch takes one
-/// round trip per 128 KiB or 512 messages, and fewer in a packed topic.
+/// round trip per 128 KiB or 512 messages (256 with `keep_latest`), and fewer in a packed topic.
 ///
 /// Created by [`Streams::buffered`](crate::Streams::buffered) and configured by the topic's entry
 /// in `buffered_publishers`. All handles for a topic share one queue, thread and connection.
