@@ -1,6 +1,6 @@
 //! Draws line charts as inline SVG.
 
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 use plotters::prelude::*;
 
 /// The same colors as the legend in the style sheet.
@@ -17,14 +17,14 @@ const MIN_SECONDS: f64 = 60.0;
 /// A label, and values with their age in seconds. `None` interrupts the line.
 pub(super) type Series = (&'static str, Vec<Option<(f64, f64)>>);
 
-pub(super) fn chart(title: &str, series: &[Series]) -> Markup {
+pub(super) fn chart(title: &str, series: &[Series]) -> Html {
     let mut svg = String::new();
     let is_drawn = draw(&mut svg, series).is_ok();
     html! {
         section.card {
             h2 { span { (title) } @for (label, _) in series { small { (label) } } }
             // The SVG contains only numbers, never stored data.
-            @if is_drawn { div role="img" aria-label=(title) { (PreEscaped(svg)) } }
+            @if is_drawn { div role="img" aria-label=(title) { (Html::from_already_escaped(svg)) } }
         }
     }
 }

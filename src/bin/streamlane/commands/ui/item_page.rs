@@ -1,6 +1,6 @@
 //! Renders the page of one message, dead letter or scheduled message.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{
     body::Format,
@@ -23,7 +23,7 @@ pub(super) fn title(item: &Item) -> &'static str {
     }
 }
 
-pub(super) fn render(scope: &Scope, item: &Item, details: &Details) -> Markup {
+pub(super) fn render(scope: &Scope, item: &Item, details: &Details) -> Html {
     let (topic, _) = scope.names();
     let original = details.original.map(|(partition, id)| {
         let url = Scope::Topic(topic.into()).item_url(&Item::Message(partition, id));
@@ -66,7 +66,7 @@ pub(super) fn render(scope: &Scope, item: &Item, details: &Details) -> Markup {
 }
 
 /// Explains why an item may no longer exist.
-pub(super) fn missing(scope: &Scope, item: &Item) -> Markup {
+pub(super) fn missing(scope: &Scope, item: &Item) -> Html {
     let reason = match item {
         Item::Message(..) | Item::DeadLetter(_) => "It may have been trimmed or deleted.",
         Item::Latest(_) => "The key is unknown or was deleted.",
@@ -90,7 +90,7 @@ pub(super) fn file_name(item: &Item, bytes: &[u8]) -> String {
 }
 
 /// Subtracts the length of the formatted bytes from `left`.
-fn part(name: &[u8], bytes: &[u8], download_url: &str, left: &mut usize) -> Markup {
+fn part(name: &[u8], bytes: &[u8], download_url: &str, left: &mut usize) -> Html {
     let format = Format::of(bytes);
     let (text, shown) = format.apply(bytes, *left);
     *left = left.saturating_sub(text.len());
@@ -112,7 +112,7 @@ fn part(name: &[u8], bytes: &[u8], download_url: &str, left: &mut usize) -> Mark
     }
 }
 
-fn stored_value(bytes: &[u8]) -> Markup {
+fn stored_value(bytes: &[u8]) -> Html {
     html! {
         @if bytes.is_empty() { small { "none" } }
         @else if str::from_utf8(bytes).is_ok() { code { (escape(bytes)) } }

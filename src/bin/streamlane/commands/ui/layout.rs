@@ -1,6 +1,6 @@
 //! Renders the frame of every page: the header and the banners.
 
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::{monitor::Snapshot, widgets};
 use crate::output::format::{escape, format_duration, format_time};
@@ -14,7 +14,7 @@ pub(super) struct Frame<'a> {
 }
 
 impl Frame<'_> {
-    pub(super) fn render(&self, snapshot: &Snapshot, content: &Markup) -> Markup {
+    pub(super) fn render(&self, snapshot: &Snapshot, content: &Html) -> Html {
         let page = html! {
             div #page data-update=[&self.update_url] {
                 header { div {
@@ -48,7 +48,7 @@ impl Frame<'_> {
         document(&self.title, &assets, &page)
     }
 
-    fn badge(&self, snapshot: &Snapshot) -> Markup {
+    fn badge(&self, snapshot: &Snapshot) -> Html {
         html! {
             @if self.outage.is_some() { span.badge.critical.if-online { "disconnected" } }
             @else if !snapshot.is_connected() { span.badge.if-online { "connecting" } }
@@ -60,20 +60,20 @@ impl Frame<'_> {
 }
 
 /// Renders the reason that a request is not served. A browser without access cannot load the styles either.
-pub(super) fn rejection(title: &str, reason: &str, has_access: bool) -> Markup {
+pub(super) fn rejection(title: &str, reason: &str, has_access: bool) -> Html {
     let content = widgets::error(title, reason, "?", "Back to the overview");
     let assets = html! { @if has_access { (styles()) } };
     document(title, &assets, &html! { main { (content) } })
 }
 
-fn styles() -> Markup {
+fn styles() -> Html {
     html! {
         link rel="icon" href="?icon.svg";
         link rel="stylesheet" href="?style.css";
     }
 }
 
-fn document(title: &str, assets: &Markup, body: &Markup) -> Markup {
+fn document(title: &str, assets: &Html, body: &Html) -> Html {
     html! {
         (DOCTYPE)
         html lang="en" {

@@ -1,6 +1,6 @@
 //! Renders lists and searches.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{
     latest::Current,
@@ -31,7 +31,7 @@ pub(super) struct ListPage<'a> {
 }
 
 impl ListPage<'_> {
-    pub(super) fn render(&self, page: &Page) -> Markup {
+    pub(super) fn render(&self, page: &Page) -> Html {
         html! {
             (self.search_form())
             @if let Some(current) = &page.current { (self.current(current)) }
@@ -40,7 +40,7 @@ impl ListPage<'_> {
         }
     }
 
-    fn search_form(&self) -> Markup {
+    fn search_form(&self) -> Html {
         let (list, label) = match self.list {
             List::Messages(..) => (List::MESSAGES, "Key or ID"),
             List::Latest(_) => (self.list.first_page(), "Key"),
@@ -59,7 +59,7 @@ impl ListPage<'_> {
     }
 
     /// Renders the state of the key that was searched for.
-    fn current(&self, current: &Current) -> Markup {
+    fn current(&self, current: &Current) -> Html {
         html! {
             section.card #current {
                 h2 { "Current value" }
@@ -79,7 +79,7 @@ impl ListPage<'_> {
     }
 
     /// Links to the other partitions, or to the other order.
-    fn selector(&self) -> Markup {
+    fn selector(&self) -> Html {
         let link = |list, text: &str| {
             let current = (list == self.list.first_page()).then_some("page");
             html! { a href=(self.scope.url(Some(list))) aria-current=[current] { (text) } }
@@ -103,7 +103,7 @@ impl ListPage<'_> {
         }
     }
 
-    fn listing(&self, page: &Page) -> Markup {
+    fn listing(&self, page: &Page) -> Html {
         let (title, if_empty) = match self.list {
             List::Messages(None, _) => ("Newest first", "No messages"),
             List::Messages(..) => ("Newest first", "No messages in this partition"),
@@ -139,7 +139,7 @@ impl ListPage<'_> {
     }
 
     /// Renders one step. The script follows the link to the next step, and appends its results.
-    fn search(&self, page: &Page) -> Markup {
+    fn search(&self, page: &Page) -> Html {
         let progress = Progress {
             searched: self.earlier.searched.saturating_add(page.searched),
             found: self.earlier.found.saturating_add(page.items.len() as u64),
@@ -177,7 +177,7 @@ impl ListPage<'_> {
         }
     }
 
-    fn row(&self, row: &Row) -> Markup {
+    fn row(&self, row: &Row) -> Html {
         html! {
             article.row {
                 div {

@@ -2,7 +2,7 @@
 
 use std::{mem::discriminant, time::SystemTime};
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use oxhttp::model::StatusCode;
 use streamlane::health::Cause;
 use streamlane::{
@@ -39,7 +39,7 @@ pub(super) fn render(
     snapshot: &Snapshot,
     address: &PageAddress,
     loaded: Option<&Loaded>,
-) -> (StatusCode, Markup) {
+) -> (StatusCode, Html) {
     let PageAddress { scope, view, .. } = address;
     let overview = snapshot.latest.as_ref().map(|(overview, _)| overview);
     let content = overview.map(|overview| content(snapshot, overview, address, loaded));
@@ -73,7 +73,7 @@ pub(super) fn render(
     (status, frame.render(snapshot, &content))
 }
 
-fn no_data() -> Markup {
+fn no_data() -> Html {
     let text = "This page updates when Redis has replied. To check the server, run:";
     empty("No data yet", text, Some("doctor"))
 }
@@ -84,7 +84,7 @@ fn content(
     overview: &Overview,
     address: &PageAddress,
     loaded: Option<&Loaded>,
-) -> Option<Markup> {
+) -> Option<Html> {
     let (scope, list) = (&address.scope, address.view.list());
     let (name, consumer) = match scope {
         Scope::All => return Some(overview_page(snapshot, overview)),
@@ -178,7 +178,7 @@ fn view(
     loaded: Option<&Loaded>,
     topic: Option<&TopicDescription>,
     consumer: Option<&ConsumerProgress>,
-) -> Markup {
+) -> Html {
     let scope = &address.scope;
     match (&address.view, loaded) {
         (View::List(list, find), Some(Loaded::Page(page))) => {
@@ -208,7 +208,7 @@ fn view(
     }
 }
 
-fn overview_page(snapshot: &Snapshot, overview: &Overview) -> Markup {
+fn overview_page(snapshot: &Snapshot, overview: &Overview) -> Html {
     if overview.topics.is_empty() {
         let text = "Topics appear here when a service publishes or consumes. To find the topics \
                     of other clients, run:";
@@ -247,7 +247,7 @@ fn overview_page(snapshot: &Snapshot, overview: &Overview) -> Markup {
     }
 }
 
-fn topic_page(snapshot: &Snapshot, scope: &Scope, topic: &TopicStatus) -> Markup {
+fn topic_page(snapshot: &Snapshot, scope: &Scope, topic: &TopicStatus) -> Html {
     let partitions = topic
         .description
         .as_ref()
@@ -271,7 +271,7 @@ fn topic_page(snapshot: &Snapshot, scope: &Scope, topic: &TopicStatus) -> Markup
     }
 }
 
-fn consumer_page(snapshot: &Snapshot, scope: &Scope, consumer: &ConsumerProgress) -> Markup {
+fn consumer_page(snapshot: &Snapshot, scope: &Scope, consumer: &ConsumerProgress) -> Html {
     let owner = |p: &PartitionProgress| {
         p.owner
             .as_ref()
@@ -318,7 +318,7 @@ fn consumer_page(snapshot: &Snapshot, scope: &Scope, consumer: &ConsumerProgress
     }
 }
 
-fn lane_report(name: &str, lane: &LaneReport, now: SystemTime) -> Markup {
+fn lane_report(name: &str, lane: &LaneReport, now: SystemTime) -> Html {
     let age = |at| format_duration(now.duration_since(at).unwrap_or_default());
     let counts = [
         (lane.skipped, "skipped"),
@@ -345,7 +345,7 @@ fn lane_report(name: &str, lane: &LaneReport, now: SystemTime) -> Markup {
 }
 
 /// Renders the current figures, one more figure, and the charts.
-fn activity(snapshot: &Snapshot, scope: &Scope, extra_name: &str, extra_value: String) -> Markup {
+fn activity(snapshot: &Snapshot, scope: &Scope, extra_name: &str, extra_value: String) -> Html {
     let sample = snapshot.sample(scope);
     html! {
         (figures(&[
@@ -359,7 +359,7 @@ fn activity(snapshot: &Snapshot, scope: &Scope, extra_name: &str, extra_value: S
     }
 }
 
-fn consumers(snapshot: &Snapshot, mut all: Vec<&ConsumerProgress>) -> Markup {
+fn consumers(snapshot: &Snapshot, mut all: Vec<&ConsumerProgress>) -> Html {
     // A warning, such as one about dead letters, can concern no partition.
     let state = |c: &ConsumerProgress| {
         let mut problems = snapshot.latest.iter().flat_map(|(all, _)| &all.problems);

@@ -1,7 +1,7 @@
 //! The parts that pages share. `html!` escapes markup in every value, and `escape` makes control
 //! characters visible.
 
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 use streamlane::health::Cause;
 
 use super::{
@@ -29,7 +29,7 @@ pub(super) struct Table<'a, T> {
 struct Column {
     title: &'static str,
     class: &'static str,
-    cells: Vec<Markup>,
+    cells: Vec<Html>,
 }
 
 impl<'a, T> Table<'a, T> {
@@ -41,13 +41,13 @@ impl<'a, T> Table<'a, T> {
         }
     }
 
-    pub(super) fn column<R: Render>(
+    pub(super) fn column<R: ToHtml>(
         mut self,
         title: &'static str,
         class: &'static str,
         cell: impl Fn(&T) -> R,
     ) -> Self {
-        let cells = self.rows.iter().map(|row| cell(row).render()).collect();
+        let cells = self.rows.iter().map(|row| cell(row).to_html()).collect();
         self.columns.push(Column {
             title,
             class,
@@ -62,7 +62,7 @@ impl<'a, T> Table<'a, T> {
         self
     }
 
-    pub(super) fn titled(&self, title: &str) -> Markup {
+    pub(super) fn titled(&self, title: &str) -> Html {
         html! {
             section.card id=(title.to_lowercase()) {
                 h2 { (title) " " small { (self.rows.len()) } }
@@ -80,11 +80,11 @@ impl<'a, T> Table<'a, T> {
     }
 }
 
-pub(super) fn link(scope: &Scope, text: &str) -> Markup {
+pub(super) fn link(scope: &Scope, text: &str) -> Html {
     html! { a href=(scope.url(None)) { (escape(text)) } }
 }
 
-pub(super) fn state_badge(cause: Cause) -> Markup {
+pub(super) fn state_badge(cause: Cause) -> Html {
     let tone = match cause {
         Cause::Healthy => "ok",
         Cause::Paused | Cause::Lagging | Cause::DeadLetters => "warning",
@@ -94,7 +94,7 @@ pub(super) fn state_badge(cause: Cause) -> Markup {
 }
 
 /// Wraps between words, where browsers would also wrap after the hyphens of an option.
-pub(super) fn command(line: &str) -> Markup {
+pub(super) fn command(line: &str) -> Html {
     html! {
         div.copyable {
             code.command { @for (n, word) in escape(line).split(' ').enumerate() { @if n > 0 { " " } span { (word) } } }
@@ -105,7 +105,7 @@ pub(super) fn command(line: &str) -> Markup {
 }
 
 /// Renders an error with a link back.
-pub(super) fn error(title: &str, text: &str, url: &str, link_text: &str) -> Markup {
+pub(super) fn error(title: &str, text: &str, url: &str, link_text: &str) -> Html {
     html! {
         section.card.empty #error {
             h2 { (title) }
@@ -116,7 +116,7 @@ pub(super) fn error(title: &str, text: &str, url: &str, link_text: &str) -> Mark
 }
 
 /// `command` is a subcommand without names.
-pub(super) fn empty(title: &str, text: &str, command: Option<&str>) -> Markup {
+pub(super) fn empty(title: &str, text: &str, command: Option<&str>) -> Html {
     html! {
         section.card.empty {
             h2 { (title) }
@@ -126,13 +126,13 @@ pub(super) fn empty(title: &str, text: &str, command: Option<&str>) -> Markup {
     }
 }
 
-pub(super) fn figures(figures: &[(&str, String)]) -> Markup {
+pub(super) fn figures(figures: &[(&str, String)]) -> Html {
     html! {
         dl.figures { @for (name, value) in figures { div.card { dt { (name) } dd { (value) } } } }
     }
 }
 
-pub(super) fn problems(snapshot: &Snapshot, problems: &[&Problem]) -> Markup {
+pub(super) fn problems(snapshot: &Snapshot, problems: &[&Problem]) -> Html {
     let (first, rest) = problems.split_at(problems.len().min(MAX_OPEN_PROBLEMS));
     html! {
         @if problems.is_empty() {
@@ -149,7 +149,7 @@ pub(super) fn problems(snapshot: &Snapshot, problems: &[&Problem]) -> Markup {
     }
 }
 
-fn problem(problem: &Problem) -> Markup {
+fn problem(problem: &Problem) -> Html {
     let scope = match &problem.consumer {
         Some(consumer) => Scope::consumer(&problem.topic, consumer),
         None if problem.topic.is_empty() => Scope::All,
@@ -178,7 +178,7 @@ fn problem(problem: &Problem) -> Markup {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "the values are only displayed")]
-pub(super) fn charts(snapshot: &Snapshot, scope: &Scope) -> Markup {
+pub(super) fn charts(snapshot: &Snapshot, scope: &Scope) -> Html {
     let now_ns = clock::now_ns();
     let series = |label, value: fn(&Sample) -> Option<f64>| {
         let samples = snapshot.history.get(scope).into_iter().flatten();
