@@ -16,6 +16,11 @@ pub(crate) fn now_ns() -> u64 {
     now.tv_sec.unsigned_abs() * 1_000_000_000 + now.tv_nsec.unsigned_abs()
 }
 
+/// Returns the time since a result of [`now_ns`].
+pub(crate) fn elapsed(since_ns: u64) -> Duration {
+    Duration::from_nanos(now_ns() - since_ns)
+}
+
 pub(crate) fn sleep(time: Duration) {
     let (_open, never) = bounded::<()>(0);
     let _ = never.recv_timeout(time);

@@ -94,6 +94,11 @@ pub(crate) fn read_all(input: impl Read, max_message_bytes: u32, remedy: &str) -
     Ok(bytes)
 }
 
+/// Returns whether a line has only ASCII whitespace. A spreadsheet saves an empty row as tabs.
+pub(crate) fn is_blank(line: &[u8]) -> bool {
+    line.trim_ascii().is_empty()
+}
+
 /// The reason why a line was not read.
 #[derive(Debug)]
 pub(crate) enum LineError {

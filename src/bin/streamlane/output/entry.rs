@@ -88,22 +88,16 @@ pub(crate) enum OnRequest {
     KeepDeadline,
 }
 
-/// Parses a line in the format of [`to_json`]. The error completes the sentence "line N".
-pub(crate) fn from_json(line: &[u8], on_request: OnRequest) -> Result<Record<'static>, String> {
-    let object: Value = serde_json::from_slice(line)
-        .map_err(|e| format!("is not JSON {}", json::locate_error(line, &e)))?;
-    if !object.is_object() {
-        return Err(format!("is not an object; {}", json::ONE_OBJECT_PER_LINE));
-    }
-
-    let get = |name| json::get(&object, name);
+/// Converts an object in the format of [`to_json`]. The error completes the sentence "line N".
+pub(crate) fn from_json(object: &Value, on_request: OnRequest) -> Result<Record<'static>, String> {
+    let get = |name| json::get(object, name);
     let require = |object, name| json::get(object, name)?.ok_or_else(|| format!("has no {name:?}"));
     // An export has null for an empty type.
     let message_type = match get("type")? {
         None if object.get("type").is_some() => Vec::new(),
-        _ => require(&object, "type")?,
+        _ => require(object, "type")?,
     };
-    let mut record = Record::new(message_type, require(&object, "body")?)
+    let mut record = Record::new(message_type, require(object, "body")?)
         .option(get("key")?, Record::key)
         .option(get("correlation_id")?, Record::correlation_id)
         .option(get("traceparent")?, Record::traceparent);

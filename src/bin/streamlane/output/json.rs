@@ -33,6 +33,16 @@ pub(crate) fn get(object: &Value, name: &str) -> Result<Option<Vec<u8>>, String>
     }
 }
 
+/// Parses a line that has one object. The error completes the sentence "line N".
+pub(crate) fn parse_object(line: &[u8]) -> Result<Value, String> {
+    let object: Value = serde_json::from_slice(line)
+        .map_err(|e| format!("is not JSON {}", locate_error(line, &e)))?;
+    if !object.is_object() {
+        return Err(format!("is not an object; {ONE_OBJECT_PER_LINE}"));
+    }
+    Ok(object)
+}
+
 /// Describes where a line is invalid. The position in serde's own text would always be in line 1.
 pub(crate) fn locate_error(line: &[u8], e: &serde_json::Error) -> String {
     let column = e.column();

@@ -1,6 +1,10 @@
 //! Progress display and cancellation of long operations.
 
-use std::{io, time::Duration};
+use std::{
+    io::{self, IsTerminal},
+    sync::LazyLock,
+    time::Duration,
+};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use streamlane::admin::Admin;
@@ -47,6 +51,16 @@ pub(crate) fn counter(action: &str) -> ProgressBar {
 pub(crate) fn with_spinner<T>(action: &str, work: impl FnOnce() -> T) -> T {
     let _spinner = show(ProgressBar::hidden(), &format!("{{spinner}} {action}"));
     work()
+}
+
+/// Runs `print`, which writes to stdout. If that is a terminal, hides the bars meanwhile, so that they do not mix with the text.
+pub(crate) fn while_printing<T>(print: impl FnOnce() -> T) -> T {
+    static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
+    if *IS_TERMINAL {
+        BARS.suspend(print)
+    } else {
+        print()
+    }
 }
 
 /// A cancellable operation. Before the first change, Ctrl-C exits immediately. Afterwards, the

@@ -7,7 +7,7 @@ use serde_json::json;
 use streamlane::{Error, ErrorKind, Outcome, Publisher, Record, publisher::PublishAck};
 
 use crate::{
-    clock::{now_ns, sleep},
+    clock::{elapsed, now_ns, sleep},
     exit::{CliError, Result},
     interrupt,
     output::{
@@ -47,6 +47,10 @@ impl<'a> BatchSender<'a> {
         }
     }
 
+    pub(super) fn progress(&self) -> &ProgressBar {
+        &self.progress
+    }
+
     /// Describes the effect so far, if no batch has failed.
     pub(super) fn summary(&self) -> String {
         match self.last_line {
@@ -70,6 +74,7 @@ impl<'a> BatchSender<'a> {
         let mut printed = 0;
         let mut last_progress_ns = now_ns();
         let mut has_timed_out = false;
+        let has_waited = reason_to_wait(&results).is_some();
 
         while let Some(reason) = reason_to_wait(&results) {
             let attempted = waiting.len();
@@ -97,7 +102,9 @@ impl<'a> BatchSender<'a> {
             }
         }
 
-        self.progress.set_message("");
+        if has_waited {
+            self.progress.set_message("");
+        }
         print_ids(&results[printed..], out)?;
         self.finish(numbers, &results, has_timed_out)
     }
@@ -166,10 +173,6 @@ impl<'a> BatchSender<'a> {
     }
 }
 
-fn elapsed(since_ns: u64) -> Duration {
-    Duration::from_nanos(now_ns() - since_ns)
-}
-
 /// Returns whether a full topic has rejected the message, and no earlier attempt may have stored it.
 fn is_full(e: &Error) -> bool {
     e.kind() == ErrorKind::TopicFull && e.outcome() == Outcome::NotApplied
@@ -182,14 +185,16 @@ fn reason_to_wait(results: &[SendResult]) -> Option<&Error> {
 }
 
 fn print_ids(results: &[SendResult], out: &mut Output) -> Result<()> {
-    for ack in results.iter().flatten() {
-        if out.is_json() {
-            out.object(&json!({ "id": ack.id.to_string() }))?;
-        } else {
-            out.line(ack.id)?;
+    progress::while_printing(|| {
+        for ack in results.iter().flatten() {
+            if out.is_json() {
+                out.object(&json!({ "id": ack.id.to_string() }))?;
+            } else {
+                out.line(ack.id)?;
+            }
         }
-    }
-    out.flush()
+        out.flush()
+    })
 }
 
 /// Lists the lines with a matching error, as in `3, 7-9`. A range can include blank lines.

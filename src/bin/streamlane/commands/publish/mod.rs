@@ -1,13 +1,17 @@
 //! `streamlane publish`: publishes messages from arguments or stdin.
 
 mod batch;
+mod replay;
 
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use streamlane::{Publisher, Record, publisher::DeliveryTime};
 
-use self::batch::BatchSender;
+use self::{
+    batch::BatchSender,
+    replay::{Replay, parse_speed},
+};
 use crate::{
     args::{
         BuilderExt, GlobalArgs,
@@ -21,6 +25,7 @@ use crate::{
         Output,
         entry::{self, OnRequest},
         format::{escape, format_time, truncate},
+        json,
         stderr::print_err,
     },
 };
@@ -42,6 +47,7 @@ const BATCH_LINES: usize = 2048;
 ///   streamlane publish prices --key sku-7 --delete
 ///   streamlane tail a --from start --json | streamlane publish b --from-json
 ///   streamlane latest prices | streamlane publish copy --from-json
+///   streamlane publish test --from-json --speed 10 < hour.jsonl > /dev/null
 ///
 /// Lines end in LF or CR LF, and blank lines are skipped. A byte order mark is
 /// removed, and UTF-16 that has one is converted to UTF-8. A single body is
@@ -59,6 +65,14 @@ const BATCH_LINES: usize = 2048;
 /// --from-json stops at a request, because reply handlers skip it after its
 /// deadline. If the input can have requests, pass --without-deadline or
 /// --keep-deadline on the first run.
+///
+/// --speed keeps the gaps between the "at" times of the lines, divided by FACTOR.
+/// Each line is due relative to the first, so after a delay, the overdue lines are
+/// published at full speed. Standard error shows the progress and a summary, and
+/// reports messages that are over 100 ms late. They do not change the exit status.
+/// Lines always keep their order. If "at" is missing or goes back by over 1 s, as
+/// in the output of `latest`, the line is invalid. An invalid line stops the
+/// replay when it is read, which can be before earlier lines are due.
 ///
 /// JSON output: one line per message with "id", or with "delayed" and "due" if
 /// --delay is set.
@@ -92,6 +106,10 @@ pub(crate) struct Publish {
     /// Read one message per line, as `tail --json` and `latest` print them; they get new IDs and are routed by key
     #[arg(long, group = "by_line", conflicts_with_all = ["body", "message_type", "key", "headers", "correlation_id", "delay"])]
     from_json: bool,
+
+    /// Keep the original gaps between messages, at this multiple of their speed: 1 is the original, 10 is faster, 0.5 is slower
+    #[arg(long, value_name = "FACTOR", value_parser = parse_speed, requires = "from_json", conflicts_with_all = ["message_type", "delete", "body", "delay"])]
+    speed: Option<f64>,
 
     /// Copy requests as ordinary messages, which reply handlers execute at any time
     #[arg(long, requires = "from_json", conflicts_with_all = ["message_type", "delete", "keep_deadline"])]
@@ -163,6 +181,27 @@ impl Publish {
         interrupt::install_handler()?;
         interrupt::defer();
         let mut sender = BatchSender::new(publisher, self.max_wait);
+        match self.speed {
+            Some(speed) => {
+                Replay::new(&mut sender, speed, max_bytes, self.json_converter())?.run(out)?
+            }
+            None => self.publish_at_once(&mut sender, max_bytes, out)?,
+        }
+
+        if !interrupt::is_received() {
+            return Ok(Exit::Success);
+        }
+        print_err(format_args!("interrupted: {}", sender.summary()));
+        Ok(Exit::Interrupted)
+    }
+
+    /// Publishes standard input at full speed, until its end or Ctrl-C.
+    fn publish_at_once(
+        &self,
+        sender: &mut BatchSender<'_>,
+        max_bytes: u32,
+        out: &mut Output,
+    ) -> Result<()> {
         let mut input = if self.from_json {
             LineReader::json(Stdin::open()?, max_bytes)
         } else {
@@ -178,7 +217,7 @@ impl Publish {
 
             let (numbers, lines) = batch.map_err(|e| e.with_effect(sender.summary()))?;
             if lines.is_empty() {
-                return Ok(Exit::Success);
+                break;
             }
 
             let records = numbers.iter().zip(&lines).map(|(n, line)| {
@@ -188,9 +227,7 @@ impl Publish {
             let records = records.collect::<Result<_>>()?;
             sender.send(&numbers, records, out)?;
         }
-
-        print_err(format_args!("interrupted: {}", sender.summary()));
-        Ok(Exit::Interrupted)
+        Ok(())
     }
 
     /// Returns the numbers and the text of the next lines that are not blank. They are empty at the end of the input.
@@ -225,16 +262,23 @@ impl Publish {
         }
     }
 
+    /// Returns the function that converts the object of a line to a message.
+    fn json_converter(
+        &self,
+    ) -> impl Fn(&Value) -> std::result::Result<Record<'static>, String> + use<> {
+        let partition = self.message.partition;
+        let on_request = match (self.without_deadline, self.keep_deadline) {
+            (true, _) => OnRequest::RemoveDeadline,
+            (_, true) => OnRequest::KeepDeadline,
+            _ => OnRequest::Refuse,
+        };
+        move |object| Ok(entry::from_json(object, on_request)?.option(partition, Record::partition))
+    }
+
     /// The error completes the sentence "line N".
     fn parse_line<'a>(&'a self, line: &'a [u8]) -> std::result::Result<Record<'a>, String> {
         if self.from_json {
-            let on_request = match (self.without_deadline, self.keep_deadline) {
-                (true, _) => OnRequest::RemoveDeadline,
-                (_, true) => OnRequest::KeepDeadline,
-                _ => OnRequest::Refuse,
-            };
-            let record = entry::from_json(line, on_request)?;
-            return Ok(record.option(self.message.partition, Record::partition));
+            return self.json_converter()(&json::parse_object(line)?);
         }
         if !self.keyed {
             return Ok(self.record(line, self.message.key()));
