@@ -14,6 +14,7 @@ use crate::support::*;
 const LINES: &str = "publish t --type T --lines";
 const KEYED: &str = "publish t --type T --keyed";
 const FROM_JSON: &str = "publish t --from-json";
+const REPLAY: &str = "publish t --from-json --speed 1";
 const IMPORT: &str = "state import s -y";
 
 fn cli(server: &PrivateServer, line: &str, input: impl AsRef<[u8]>) -> CliOutput {
@@ -47,14 +48,26 @@ pub(crate) fn utf16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
 fn encodings_line_endings_and_blank_lines_do_not_change_the_result() {
     let server = server();
     for (command, text, expected) in [
-        (LINES, "ü🚀\n \n", json!([[null, "ü🚀"], [null, " "]])),
-        (KEYED, "ü\t1\n\t\nb\t\n", json!([["ü", "1"], ["b", ""]])),
+        (
+            LINES,
+            "ü🚀\n \n\t\n \t \n a \n",
+            json!([[null, "ü🚀"], [null, " a "]]),
+        ),
+        (
+            KEYED,
+            "ü\t1\n\t\n \n \t \nb\t\nc\t \n",
+            json!([["ü", "1"], ["b", ""], ["c", " "]]),
+        ),
         (
             FROM_JSON,
             "{\"type\":\"T\",\"body\":\"ü\"}\n \t\n",
             json!([[null, "ü"]]),
         ),
-        (IMPORT, "{\"key\":\"ü\",\"value\":1}\n", json!([["ü", 1]])),
+        (
+            IMPORT,
+            "{\"key\":\"ü\",\"value\":1}\n \t\n",
+            json!([["ü", 1]]),
+        ),
         ("state set s k -y", "[\n\"ü\"]\n", json!([["k", ["ü"]]])),
     ] {
         let windows = text.replace('\n', "\r\n");
@@ -174,8 +187,10 @@ fn endless_input_is_refused_soon_after_the_limit() {
         ("publish t --type T", "", 0),
         ("request t --type T", "", 0),
         ("state set s k -y", "", 0),
-        (IMPORT, "", 0),
-        (FROM_JSON, "", 0),
+        (IMPORT, r#"{"key":"k","value":"#, 0),
+        (FROM_JSON, r#"{"body":""#, 0),
+        (FROM_JSON, r#"{"fields":[{"value":""#, 0),
+        (REPLAY, r#"{"body_hex":""#, 0),
         (LINES, "", 0),
         (KEYED, "a\t1\n\nb\t", 1),
     ] {
@@ -215,6 +230,56 @@ fn endless_input_is_refused_soon_after_the_limit() {
             "{command}"
         );
     }
+}
+
+#[test]
+fn long_json_line_is_refused_by_its_shape_or_its_decoded_size() {
+    const LIMIT: usize = 200_000;
+
+    let server = server();
+    clear(&server);
+    let settings = server.dir().join("settings.toml");
+    fs::write(&settings, format!("max_message_bytes = {LIMIT}")).unwrap();
+    let limited = |command| format!("{command} --settings {}", settings.display());
+
+    // Each input is shorter than a valid line of escapes.
+    let (too_large, not_one) = ("exceeds max_message_bytes", "is not one JSON object");
+    for (start, unit, cause) in [
+        (r#"{"body":""#, "a", too_large),
+        (r#"{"body":""#, r"\n", too_large),
+        (r#"{"body_hex":""#, "f", too_large),
+        ("[", "{},", not_one),
+        ("", "{}", not_one),
+        ("", "\0", not_one),
+        ("", "{}\r", "has carriage returns"),
+    ] {
+        for command in [FROM_JSON, IMPORT] {
+            let input = start.to_owned() + &unit.repeat(3 * LIMIT / unit.len());
+            let error = cli(&server, &limited(command), input).stderr(64);
+            assert!(error.contains(cause), "{command}: {start}{unit}: {error}");
+        }
+    }
+
+    // An export of existing streams has each body twice.
+    for byte in [b'a', b'"', 1, 0x7f, 0xff] {
+        let body = vec![byte; LIMIT];
+        let add: [&[u8]; 5] = [b"XADD", b"raw", b"*", b"data", &body];
+        server.command(&add).unwrap();
+    }
+    cli(
+        &server,
+        "topics create e --stream-keys raw --body-field data",
+        "",
+    )
+    .stdout(0);
+    let export = cli(&server, "tail e --from start --json", "").stdout(0);
+    cli(&server, &limited(FROM_JSON), export).stdout(0);
+    let [original, copy] = ["e", "t"].map(|topic| {
+        let line = format!("tail {topic} --from start --raw");
+        let mut tail = program_for(&server, &line.split(' ').collect::<Vec<_>>());
+        tail.output().unwrap().stdout
+    });
+    assert!(copy.len() > 5 * LIMIT && copy == original);
 }
 
 #[test]

@@ -19,7 +19,7 @@ use crate::{
         time::parse_duration,
     },
     exit::{CliError, Exit, Result},
-    input::{LineError, LineReader, Stdin},
+    input::{LineError, LineReader, Stdin, is_blank},
     interrupt,
     output::{
         Output,
@@ -49,7 +49,8 @@ const BATCH_LINES: usize = 2048;
 ///   streamlane latest prices | streamlane publish copy --from-json
 ///   streamlane publish test --from-json --speed 10 < hour.jsonl > /dev/null
 ///
-/// Lines end in LF or CR LF, and blank lines are skipped. A byte order mark is
+/// Lines end in LF or CR LF. Blank lines are skipped, even if they have spaces or
+/// tabs. With --keyed, a key and a tab publish an empty body. A byte order mark is
 /// removed, and UTF-16 that has one is converted to UTF-8. A single body is
 /// published unchanged. No message can exceed max_message_bytes.
 ///
@@ -209,7 +210,7 @@ impl Publish {
         };
 
         while !interrupt::is_received() {
-            let batch = self.read_batch(&mut input);
+            let batch = Self::read_batch(&mut input);
             // Ctrl-C also ends the writer of a pipe, possibly within a line.
             if interrupt::is_received() {
                 break;
@@ -234,7 +235,6 @@ impl Publish {
     ///
     /// A batch ends when no complete line is buffered, so that a slow pipe is not held back.
     fn read_batch(
-        &self,
         input: &mut LineReader,
     ) -> std::result::Result<(Vec<u64>, Vec<Vec<u8>>), LineError> {
         let (mut numbers, mut lines) = (Vec::new(), Vec::new());
@@ -242,24 +242,12 @@ impl Publish {
             let Some(line) = input.read_line()? else {
                 break;
             };
-            if !self.is_blank(&line) {
+            if !is_blank(&line) {
                 numbers.push(input.number());
                 lines.push(line);
             }
         }
         Ok((numbers, lines))
-    }
-
-    /// Spaces can be a body. A spreadsheet saves an empty row as tabs.
-    fn is_blank(&self, line: &[u8]) -> bool {
-        let has_only = |byte| line.iter().all(|b| *b == byte);
-        if self.from_json {
-            line.trim_ascii().is_empty()
-        } else if self.keyed {
-            has_only(b'\t') || has_only(b' ')
-        } else {
-            line.is_empty()
-        }
     }
 
     /// Returns the function that converts the object of a line to a message.

@@ -14,7 +14,7 @@ use streamlane::{__private::escape_json, admin::state::StateEntry};
 
 use crate::{
     exit::Result,
-    input::{LineError, LineReader},
+    input::{LineError, LineReader, is_blank},
     output::{format::format_time, json},
 };
 
@@ -61,7 +61,7 @@ pub(super) fn read(mut input: LineReader) -> Result<Vec<StateEntry>> {
     let mut entries = Vec::new();
     let mut line_of_key = HashMap::new();
     while let Some(line) = input.read_line().map_err(refuse)? {
-        if line.trim_ascii().is_empty() {
+        if is_blank(&line) {
             continue;
         }
 

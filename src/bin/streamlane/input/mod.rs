@@ -1,5 +1,7 @@
 //! Reads files and standard input, up to a size limit.
 
+mod json_size;
+
 use std::{
     fmt,
     fs::File,
@@ -13,9 +15,11 @@ use rustix::{
     io::Errno,
 };
 
+use self::json_size::{JsonSize, Refusal};
 use crate::{
     exit::{CliError, Result},
     interrupt,
+    output::json::ONE_OBJECT_PER_LINE,
 };
 
 pub(crate) const RAISE_LIMIT: &str = "raise that limit in the --settings file";
@@ -27,10 +31,8 @@ const INTERRUPT_POLL_INTERVAL: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 100_000_000,
 };
-/// JSON needs up to six bytes for one, as in `\u0001`.
-const MAX_JSON_GROWTH: u64 = 6;
-/// Room for the fields of a JSON line that are not part of its message, such as the topic.
-const MAX_JSON_OVERHEAD: u64 = 64 << 10;
+/// The size of a long line is checked after each part of this length.
+const CHECK_INTERVAL_BYTES: u64 = json_size::MAX_OVERHEAD;
 
 /// Standard input, whose reads fail after a deferred Ctrl-C.
 pub(crate) struct Stdin(File);
@@ -121,7 +123,7 @@ impl LineError {
 pub(crate) struct LineReader {
     input: BufReader<Box<dyn Read>>,
     max_message_bytes: u32,
-    max_line_bytes: u64,
+    is_json: bool,
     number: u64,
 }
 
@@ -131,7 +133,7 @@ impl LineReader {
         Self {
             input: BufReader::with_capacity(BUFFER_BYTES, decode(input)),
             max_message_bytes,
-            max_line_bytes: u64::from(max_message_bytes) + 1,
+            is_json: false,
             number: 0,
         }
     }
@@ -139,7 +141,7 @@ impl LineReader {
     /// Reads lines that each have a JSON object.
     pub(crate) fn json(input: impl Read + 'static, max_message_bytes: u32) -> Self {
         Self {
-            max_line_bytes: u64::from(max_message_bytes) * MAX_JSON_GROWTH + MAX_JSON_OVERHEAD,
+            is_json: true,
             ..Self::plain(input, max_message_bytes)
         }
     }
@@ -157,24 +159,61 @@ impl LineReader {
     /// Returns the next line without its ending, or `None` at the end of the input.
     pub(crate) fn read_line(&mut self) -> std::result::Result<Option<Vec<u8>>, LineError> {
         let mut line = Vec::new();
-        let mut input = (&mut self.input).take(self.max_line_bytes + b"\r\n".len() as u64);
-        if input.read_until(b'\n', &mut line).map_err(LineError::Io)? == 0 {
+        let mut json_size = JsonSize::default();
+        let (has_line_feed, checked) = loop {
+            let mut input = (&mut self.input).take(CHECK_INTERVAL_BYTES);
+            let len = input.read_until(b'\n', &mut line).map_err(LineError::Io)?;
+            let has_line_feed = line.last() == Some(&b'\n');
+            let checked = self.check_size(&line, &mut json_size);
+            if has_line_feed || checked.is_err() || (len as u64) < CHECK_INTERVAL_BYTES {
+                break (has_line_feed, checked);
+            }
+        };
+        if line.is_empty() {
             return Ok(None);
         }
 
         self.number += 1;
-        let has_line_feed = line.pop_if(|last| *last == b'\n').is_some();
-        line.pop_if(|last| *last == b'\r');
+        line.truncate(without_ending(&line).len());
 
         // In input that has line feeds, a CR is data. For example, it separates the segments of an HL7 message.
-        let reason = if self.number == 1 && !has_line_feed && line.contains(&b'\r') {
-            r"has carriage returns (CR) but no line feed; if they end lines, convert them with `tr '\r' '\n'`".into()
-        } else if line.len() as u64 > self.max_line_bytes {
-            let limit = self.max_message_bytes;
-            format!("exceeds max_message_bytes ({limit}); check the line endings of the input")
-        } else {
-            return Ok(Some(line));
+        let reason = match checked {
+            _ if self.number == 1 && !has_line_feed && line.contains(&b'\r') => {
+                r"has carriage returns (CR) but no line feed; if they end lines, convert them with `tr '\r' '\n'`".into()
+            }
+            Err(Refusal::TooLarge) => {
+                let limit = self.max_message_bytes;
+                format!("exceeds max_message_bytes ({limit}); check the line endings of the input")
+            }
+            Err(Refusal::NotOneObject) => format!("is not one JSON object; {ONE_OBJECT_PER_LINE}"),
+            Ok(()) => return Ok(Some(line)),
         };
         Err(LineError::Invalid(self.number, reason))
     }
+
+    /// Fails if no valid line starts with `line`.
+    fn check_size(
+        &self,
+        line: &[u8],
+        json_size: &mut JsonSize,
+    ) -> std::result::Result<(), Refusal> {
+        if self.is_json {
+            // A short line is within every limit, and the parser describes its errors better.
+            if (line.len() as u64) < CHECK_INTERVAL_BYTES {
+                return Ok(());
+            }
+            return json_size.check(line, self.max_message_bytes);
+        }
+
+        // The tab after a key is not part of the message.
+        if without_ending(line).len() as u64 > u64::from(self.max_message_bytes) + 1 {
+            return Err(Refusal::TooLarge);
+        }
+        Ok(())
+    }
+}
+
+fn without_ending(line: &[u8]) -> &[u8] {
+    let line = line.strip_suffix(b"\n").unwrap_or(line);
+    line.strip_suffix(b"\r").unwrap_or(line)
 }
