@@ -185,6 +185,30 @@ fn frozen_replay_reports_its_lateness_and_catches_up() {
 }
 
 #[test]
+fn blocked_publish_is_reported_while_it_lasts() {
+    let server = with_topic();
+    let mut child = replay(&server, "--speed 1").spawn().unwrap();
+    let mut stdin = child.stdin.take().unwrap();
+    let input = lines(&[0, 1, 1]);
+    let (first, rest) = input.split_at(lines(&[0]).len());
+    stdin.write_all(first.as_bytes()).unwrap();
+    wait_for_messages(&server, 1);
+
+    query(&server, "CLIENT PAUSE 60000 WRITE");
+    stdin.write_all(rest.as_bytes()).unwrap();
+    drop(stdin);
+    let mut notice = String::new();
+    let mut stderr = BufReader::new(child.stderr.as_mut().unwrap());
+    stderr.read_line(&mut notice).unwrap();
+    assert!(notice.starts_with("cannot keep up: line 2 "), "{notice}");
+
+    query(&server, "CLIENT UNPAUSE");
+    let report = finish(child).stderr(0);
+    assert!(report.contains("2 messages were more than"), "{report}");
+    assert_published(&server, 3);
+}
+
+#[test]
 fn long_gap_is_shown_and_ctrl_c_ends_it() {
     for (speed, is_terminal) in [("1", true), ("1", false), ("1e-300", false)] {
         let server = with_topic();

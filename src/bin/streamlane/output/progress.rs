@@ -40,11 +40,11 @@ pub(crate) fn bar(action: &str, messages: u64) -> ProgressBar {
     show_bar(ProgressBar::hidden(), action, messages, "messages")
 }
 
-/// Shows a count that has no known total.
+/// Shows a count that has no known total, followed by the prefix and the message of the bar.
 pub(crate) fn counter(action: &str) -> ProgressBar {
     show(
         ProgressBar::hidden(),
-        &format!("{action} {{human_pos}} {{msg}}"),
+        &format!("{action} {{human_pos}}{{prefix}} {{msg}}"),
     )
 }
 

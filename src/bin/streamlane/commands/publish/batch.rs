@@ -74,7 +74,6 @@ impl<'a> BatchSender<'a> {
         let mut printed = 0;
         let mut last_progress_ns = now_ns();
         let mut has_timed_out = false;
-        let has_waited = reason_to_wait(&results).is_some();
 
         while let Some(reason) = reason_to_wait(&results) {
             let attempted = waiting.len();
@@ -102,9 +101,7 @@ impl<'a> BatchSender<'a> {
             }
         }
 
-        if has_waited {
-            self.progress.set_message("");
-        }
+        self.progress.set_message("");
         print_ids(&results[printed..], out)?;
         self.finish(numbers, &results, has_timed_out)
     }

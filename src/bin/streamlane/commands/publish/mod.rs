@@ -8,10 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use streamlane::{Publisher, Record, publisher::DeliveryTime};
 
-use self::{
-    batch::BatchSender,
-    replay::{Replay, parse_speed},
-};
+use self::{batch::BatchSender, replay::parse_speed};
 use crate::{
     args::{
         BuilderExt, GlobalArgs,
@@ -183,9 +180,7 @@ impl Publish {
         interrupt::defer();
         let mut sender = BatchSender::new(publisher, self.max_wait);
         match self.speed {
-            Some(speed) => {
-                Replay::new(&mut sender, speed, max_bytes, self.json_converter())?.run(out)?
-            }
+            Some(speed) => replay::run(&mut sender, speed, max_bytes, self.json_converter(), out)?,
             None => self.publish_at_once(&mut sender, max_bytes, out)?,
         }
 

@@ -6,7 +6,10 @@ mod read_ahead;
 mod report;
 mod schedule;
 
-use std::time::Duration;
+use std::{sync::OnceLock, thread, time::Duration};
+
+use crossbeam_channel::{RecvTimeoutError, bounded};
+use parking_lot::Mutex;
 
 pub(super) use self::schedule::parse_speed;
 use self::{
@@ -21,46 +24,70 @@ use crate::{
     output::Output,
 };
 
-/// A wait checks for Ctrl-C and updates the progress at this interval.
+/// The interval of the checks for Ctrl-C, and of the progress updates.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the reader can run ahead before the first line is published.
 const HEAD_START: Duration = Duration::from_millis(200);
 
-pub(super) struct Replay<'a, 'p> {
-    sender: &'a mut BatchSender<'p>,
-    input: ReadAhead,
-    report: Report,
-    /// When the first batch was confirmed. A slow first publish therefore does not shorten the first gaps.
-    start_ns: Option<u64>,
+/// Publishes standard input, until its end or Ctrl-C, and prints the summary.
+pub(super) fn run(
+    sender: &mut BatchSender<'_>,
+    speed: f64,
+    max_bytes: u32,
+    to_record: impl ToRecord,
+    out: &mut Output,
+) -> Result<()> {
+    let clock = &Clock::default();
+    let report = &Mutex::new(Report::new(sender.progress().clone()));
+    let mut replay = Replay {
+        input: ReadAhead::start(speed, max_bytes, to_record)?,
+        sender,
+        clock,
+        report,
+    };
+
+    let result = thread::scope(|scope| {
+        // This thread also reports while a publish is blocked. It ends when `_running` is dropped.
+        let (_running, ended) = bounded::<()>(0);
+        let reporter = thread::Builder::new().name("reporter".into());
+        reporter.spawn_scoped(scope, move || {
+            while ended.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                report.lock().show(clock.now());
+            }
+        })?;
+
+        replay.fill()?;
+        replay.publish_all(out)
+    });
+    report.lock().finish(clock.now());
+    result
 }
 
-impl<'a, 'p> Replay<'a, 'p> {
-    pub(super) fn new(
-        sender: &'a mut BatchSender<'p>,
-        speed: f64,
-        max_bytes: u32,
-        to_record: impl ToRecord,
-    ) -> Result<Self> {
-        Ok(Self {
-            input: ReadAhead::start(speed, max_bytes, to_record)?,
-            report: Report::new(sender.progress().clone()),
-            sender,
-            start_ns: None,
-        })
+/// The time since the first batch was confirmed. A slow first publish therefore does not shorten the first gaps.
+#[derive(Default)]
+struct Clock {
+    start_ns: OnceLock<u64>,
+}
+
+impl Clock {
+    /// Does nothing after the first call.
+    fn start(&self) {
+        self.start_ns.get_or_init(now_ns);
     }
 
-    /// Publishes standard input, until its end or Ctrl-C, and prints the summary.
-    pub(super) fn run(mut self, out: &mut Output) -> Result<()> {
-        let result = self.fill().and_then(|()| self.publish_all(out));
-        self.report.finish(self.now());
-        result
-    }
-
-    /// Returns the time since the start.
     fn now(&self) -> Duration {
-        self.start_ns.map_or_default(elapsed)
+        self.start_ns.get().copied().map_or_default(elapsed)
     }
+}
 
+struct Replay<'a, 'p> {
+    sender: &'a mut BatchSender<'p>,
+    input: ReadAhead,
+    clock: &'a Clock,
+    report: &'a Mutex<Report>,
+}
+
+impl Replay<'_, '_> {
     /// Waits for the first line, and then for the head start.
     fn fill(&mut self) -> Result<()> {
         let mut first_line_ns = None;
@@ -80,29 +107,30 @@ impl<'a, 'p> Replay<'a, 'p> {
             self.receive(Duration::ZERO)?;
             let is_starved = self.input.peek().is_none();
             if is_starved {
+                self.report.lock().set_next(None);
                 self.receive(POLL_INTERVAL)?;
             }
             if interrupt::is_received() {
                 return Ok(());
             }
 
-            let now = self.now();
-            let Some(due) = self.input.peek().map(|line| line.offset) else {
-                if self.input.has_ended() {
-                    return Ok(());
+            let now = self.clock.now();
+            let next = self.input.peek().map(|line| Next {
+                line: line.number,
+                due: line.offset,
+                was_read_late: is_starved && now.saturating_sub(line.offset) > MAX_LATENESS / 2,
+            });
+            self.report.lock().set_next(next);
+            match next {
+                None if self.input.has_ended() => return Ok(()),
+                None => {}
+                Some(Next { due, .. }) if due > now => {
+                    sleep(due.saturating_sub(self.clock.now()).min(POLL_INTERVAL));
                 }
-                self.report.show_progress(now, Next::Input);
-                continue;
-            };
-
-            let wait = due.saturating_sub(now);
-            self.report.show_progress(now, Next::Line(wait));
-            if wait.is_zero() {
-                let was_read_late = is_starved && now.saturating_sub(due) > MAX_LATENESS / 2;
-                let lines = self.input.take_due(now, BATCH_LINES);
-                self.publish(lines, was_read_late, out)?;
-            } else {
-                sleep(due.saturating_sub(self.now()).min(POLL_INTERVAL));
+                Some(_) => {
+                    let lines = self.input.take_due(now, BATCH_LINES);
+                    self.publish(lines, out)?;
+                }
             }
         }
     }
@@ -116,17 +144,17 @@ impl<'a, 'p> Replay<'a, 'p> {
     }
 
     /// Publishes `lines`, which must not be empty.
-    fn publish(&mut self, lines: Vec<Line>, was_read_late: bool, out: &mut Output) -> Result<()> {
+    fn publish(&mut self, lines: Vec<Line>, out: &mut Output) -> Result<()> {
         let position = lines[lines.len() - 1].at;
         let split = |line: Line| (line.number, line.offset, line.record);
         let (numbers, offsets, records): (Vec<_>, Vec<_>, _) =
             lines.into_iter().map(split).collect();
         self.sender.send(&numbers, records, out)?;
 
-        self.start_ns.get_or_insert_with(now_ns);
-        let now = self.now();
-        self.report.record(now, &offsets, position);
-        self.report.warn_if_late(now, numbers[0], was_read_late);
+        self.clock.start();
+        self.report
+            .lock()
+            .record(self.clock.now(), &offsets, position);
         Ok(())
     }
 }
