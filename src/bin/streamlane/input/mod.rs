@@ -19,9 +19,10 @@ use self::json_size::{JsonSize, Refusal};
 use crate::{
     exit::{CliError, Result},
     interrupt,
-    output::json::ONE_OBJECT_PER_LINE,
 };
 
+pub(crate) const ONE_OBJECT_PER_LINE: &str =
+    "each line needs one whole object, as `jq -c` prints it";
 pub(crate) const RAISE_LIMIT: &str = "raise that limit in the --settings file";
 
 const BUFFER_BYTES: usize = 1 << 20;

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-pub(crate) const ONE_OBJECT_PER_LINE: &str =
-    "each line needs one whole object, as `jq -c` prints it";
+use crate::input::ONE_OBJECT_PER_LINE;
 
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)

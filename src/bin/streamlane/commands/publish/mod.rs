@@ -68,7 +68,7 @@ const BATCH_LINES: usize = 2048;
 /// Each line is due relative to the first, so after a delay, the overdue lines are
 /// published at full speed. Standard error shows the progress and a summary, and
 /// reports messages that are over 100 ms late. They do not change the exit status.
-/// Lines always keep their order. If "at" is missing or goes back by over 1 s, as
+/// Lines are sent in input order. If "at" is missing or goes back by over 1 s, as
 /// in the output of `latest`, the line is invalid. An invalid line stops the
 /// replay when it is read, which can be before earlier lines are due.
 ///
