@@ -43,6 +43,7 @@ mod pauses;
 mod persistence;
 mod publish;
 mod renewals;
+mod replay;
 mod replicas;
 mod report;
 mod requests;
@@ -109,6 +110,7 @@ const GROUPS: &[fn(&Bench) -> BenchResult<()>] = &[
     holds::measure,
     latest::measure,
     markers::measure,
+    replay::measure,
     persistence::measure,
     durable::measure,
     replicas::measure,

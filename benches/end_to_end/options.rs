@@ -37,6 +37,7 @@ Groups for --only:
                    'high rate:'
   state            transactions: wallet timers: positions: latest: markers:
   operations       pauses: holds: persistence: 'round trips:' scale: fleet: idle: renewals: cluster:
+                   replay: (needs --features cli)
 
 Set STREAMLANE_TEST_SERVER to use a server other than `redis-server`.";
 

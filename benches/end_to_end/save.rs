@@ -53,7 +53,12 @@ fn measure(args: &[String]) -> BenchResult<String> {
 
 /// Returns the command that repeats this run.
 fn command_line(args: &[String]) -> String {
-    let mut words = vec!["cargo bench -- --save".to_owned()];
+    let features = if cfg!(feature = "cli") {
+        " --features cli"
+    } else {
+        ""
+    };
+    let mut words = vec![format!("cargo bench{features} -- --save")];
 
     // Cargo appends `--bench` itself.
     for arg in args.iter().filter(|arg| *arg != "--bench") {
