@@ -58,6 +58,8 @@ pub(super) struct GapCounter {
     partition: u32,
     /// Every message up to here is read, reported or before the start.
     cursor: Mark,
+    /// The last ID of the tail. Later messages do not count.
+    limit: StreamId,
     /// If false, the cursor's ordinal is a lower bound.
     is_exact: bool,
     /// Whether a deletion has passed a cursor that is not exact.
@@ -66,12 +68,14 @@ pub(super) struct GapCounter {
     end: Mark,
     /// The highest ID that `XDEL` had deleted at the last check.
     deleted: Option<StreamId>,
+    /// The number of removed messages at the last check.
+    removed: u64,
     gaps: Vec<TailGap>,
 }
 
 impl GapCounter {
     /// Starts after the ID `start`, with a gap if later messages are already missing.
-    pub(super) fn new(partition: u32, start: StreamId, info: &StreamInfo) -> Self {
+    pub(super) fn new(partition: u32, start: StreamId, limit: StreamId, info: &StreamInfo) -> Self {
         let front = Mark::front(info);
         let (ordinal, is_exact) = if start >= info.last {
             (info.added, start == info.last)
@@ -81,23 +85,37 @@ impl GapCounter {
         let mut counter = Self {
             partition,
             cursor: Mark { id: start, ordinal },
+            limit,
             is_exact,
             is_overtaken: false,
             end: Mark::end(info),
             deleted: info.deleted,
+            removed: info.removed,
             gaps: Vec::new(),
         };
 
         // The sequence number of a packed message is its ordinal.
         let is_last_trimmed = info.is_packed && start.seq() == info.removed;
-        if start == StreamId::MIN {
-            counter.report(info, info.removed, info.removed);
+        let min_lost = if start == StreamId::MIN {
+            info.removed
         } else if info.deleted > Some(start) || info.first.is_none() && start < info.last {
-            counter.report(info, 1, info.removed);
+            1
         } else if start < front.id && !is_last_trimmed {
-            counter.report(info, 0, info.removed);
-        }
+            0
+        } else {
+            return counter;
+        };
+
+        // Redis records only the highest deleted ID, so any other deletion can be on either side of the limit.
+        let is_deleted_later = info.deleted > Some(limit);
+        let is_certain = front.id <= limit && !is_deleted_later;
+        let max_lost = info.removed.saturating_sub(is_deleted_later.into());
+        counter.report(info, if is_certain { min_lost } else { 0 }, max_lost);
         counter
+    }
+
+    pub(super) fn limit(&self) -> StreamId {
+        self.limit
     }
 
     /// Returns whether the stream has had messages after the cursor, so that an empty read needs a check too.
@@ -109,13 +127,27 @@ impl GapCounter {
     pub(super) fn record_read(&mut self, mut ids: &[StreamId], is_at_end: bool, info: &StreamInfo) {
         let front = Mark::front(info);
         let has_new_deletion = mem::replace(&mut self.deleted, info.deleted) != info.deleted;
-        self.is_overtaken |=
-            front.id > self.cursor.id || has_new_deletion && info.deleted > Some(self.cursor.id);
+        let removed = info
+            .removed
+            .saturating_sub(mem::replace(&mut self.removed, info.removed));
+        // The topic was deleted, or a failover has lost its newest messages.
+        let has_shrunk = info.added < self.end.ordinal;
+        let is_overtaken = has_shrunk
+            || front.id > self.cursor.id
+            || has_new_deletion && info.deleted > Some(self.cursor.id);
+        self.is_overtaken |= is_overtaken;
 
         // Every message up to `reached` was either read or removed.
         let reached = ids.last().map_or(front.id, |last| front.id.max(*last));
         // `removed` also counts deletions after the oldest message, which this read may have returned.
         let has_holes = info.first.is_some() && info.deleted > info.first;
+
+        // A limit in the middle of the stream has no ordinal, so a hole before it cannot be counted later.
+        if is_overtaken && has_holes && self.limit < info.last && self.limit != self.end.id {
+            let is_deleted_later = has_new_deletion && info.deleted > Some(self.limit);
+            self.report(info, 0, removed.saturating_sub(is_deleted_later.into()));
+        }
+
         let mut marks = [
             (is_at_end || self.end.id <= reached).then_some(self.end),
             (!has_holes).then_some(front),
@@ -124,7 +156,8 @@ impl GapCounter {
         marks.sort_unstable();
 
         for mark in marks.into_iter().flatten() {
-            if mark.id <= self.cursor.id {
+            let is_past_limit = mark.id > self.limit;
+            if mark.id <= self.cursor.id || is_past_limit && mark.id > front.id && !has_shrunk {
                 continue;
             }
 
@@ -134,7 +167,7 @@ impl GapCounter {
                 .ordinal
                 .saturating_sub(self.cursor.ordinal + read as u64);
             if self.is_exact {
-                self.report(info, lost, lost);
+                self.report(info, if is_past_limit { 0 } else { lost }, lost);
             } else if self.is_overtaken {
                 self.report(info, 0, lost);
             }
@@ -161,7 +194,7 @@ impl GapCounter {
     }
 
     fn report(&mut self, info: &StreamInfo, min_lost: u64, max_lost: u64) {
-        if max_lost == 0 {
+        if max_lost == 0 || self.cursor.id >= self.limit {
             return;
         }
 
@@ -217,7 +250,7 @@ mod tests {
             (5, 8..=9, 8..=10, vec![(5, 0, 7)]),
             (10, 13..=20, 13..=20, vec![(10, 2, 2)]),
         ] {
-            let mut counter = GapCounter::new(0, id(start), &info(1..=10));
+            let mut counter = GapCounter::new(0, id(start), StreamId::MAX, &info(1..=10));
             let ids: Vec<_> = read.clone().map(id).collect();
             counter.record_read(&ids, false, &info(stored.clone()));
 
@@ -229,7 +262,7 @@ mod tests {
 
     #[test]
     fn gaps_that_are_never_taken_are_merged() {
-        let mut counter = GapCounter::new(0, id(1), &info(1..=1));
+        let mut counter = GapCounter::new(0, id(1), StreamId::MAX, &info(1..=1));
         for n in (3..=201).step_by(2) {
             counter.record_read(&[id(n)], true, &info(n..=n));
         }

@@ -4,11 +4,13 @@
 //! [`Admin::tail`] to follow new entries. Each message of a [packed topic](crate::guide::publishing#packed-topics) appears as an
 //! entry of its own. For a topic with `keep_latest`, [`Admin::latest`] reads one key, and [`Admin::latest_entries`] all keys.
 
-// `stored` has the entry type, `tail` follows new entries, and `gaps` counts those that it misses. `payloads` selects
-// the external payloads that fit in a page, and `payload_fetch` reads them in chunks. `latest` reads the latest messages.
+// `stored` has the entry type, `tail` follows new entries, `merge` orders them, and `gaps` counts those that it misses.
+// `payloads` selects the external payloads that fit in a page, and `payload_fetch` reads them in chunks. `latest` reads the
+// latest messages.
 
 mod gaps;
 mod latest;
+mod merge;
 mod payload_fetch;
 mod payloads;
 mod stored;

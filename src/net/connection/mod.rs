@@ -489,6 +489,19 @@ impl Connection {
         result.map(|()| dropped)
     }
 
+    /// Runs `call`. A reply of more than `max_bytes`, a power of two, fails with a protocol error and closes the connection.
+    #[cfg(feature = "admin")]
+    pub(crate) fn with_reply_limit<T>(
+        &mut self,
+        max_bytes: usize,
+        call: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        let previous = self.reader.replace_limit(max_bytes);
+        let result = call(self);
+        self.reader.replace_limit(previous);
+        result
+    }
+
     /// The first half of [`Self::exchange`].
     pub(crate) fn send_commands(
         &mut self,

@@ -85,6 +85,12 @@ impl ReplyReader {
         }
     }
 
+    /// Replaces the limit, and returns the previous one.
+    #[cfg(feature = "admin")]
+    pub(crate) fn replace_limit(&mut self, max_bytes: usize) -> usize {
+        std::mem::replace(&mut self.max_bytes, max_bytes)
+    }
+
     /// Moves to the next reply, calling `recv` until it is complete. `recv` fills part of a buffer
     /// and returns the number of bytes.
     #[inline(always)]
