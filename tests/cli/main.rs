@@ -37,6 +37,7 @@ mod state;
 mod status;
 mod status_cost;
 mod tail;
+mod tail_range;
 mod tls;
 mod topics;
 mod ui;

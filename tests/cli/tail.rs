@@ -275,7 +275,11 @@ fn external_payloads_are_shown_or_reported_missing() {
     let large = body(1, 70_000);
     let huge = body(2, 2_000_000);
     assert!(bodies == [Some(&*small), Some(&*large), Some(&*huge), None]);
-    let text = run(&server, &["tail", "apart", "--from", "start"]).stdout(0);
+    let text = run(
+        &server,
+        &["tail", "apart", "--from", "start", "--allow-trimmed"],
+    )
+    .stdout(0);
     let lines: Vec<_> = text.lines().collect();
     assert!(lines[1].ends_with(&format!(" T k {large}")), "{}", lines[1]);
     assert!(lines[2].ends_with(&huge));
@@ -284,8 +288,9 @@ fn external_payloads_are_shown_or_reported_missing() {
     let raw = run(&server, &["tail", "apart", "--from", "start", "--raw"]);
     assert_eq!(
         (raw.status, raw.out),
-        (0, format!("{small}\n{large}\n{huge}\n\n"))
+        (2, format!("{small}\n{large}\n{huge}\n\n"))
     );
+    assert!(raw.err.contains("the payloads of 1 of its messages"));
     let line = raw.err.lines().find(|l| l.contains(&ids[3].to_string()));
     assert!(line.unwrap().contains("missing"), "{}", raw.err);
 
@@ -358,10 +363,14 @@ fn existing_stream_is_shown_and_survives_topic_deletion() {
 }
 
 /// A time in the year 2286, in milliseconds.
-const FUTURE: u64 = 9_999_999_999_999;
+pub(crate) const FUTURE: u64 = 9_999_999_999_999;
 
 /// Adds `count` entries to topic `t`, `step` milliseconds apart. Each body is the time, padded to `bytes`.
-fn add_entries(server: &PrivateServer, partition: usize, [first, step, count, bytes]: [u64; 4]) {
+pub(crate) fn add_entries(
+    server: &PrivateServer,
+    partition: usize,
+    [first, step, count, bytes]: [u64; 4],
+) {
     let script = format!(
         "for n = 0, {count} - 1 do
            local ms = string.format('%d', {first} + n * {step})
@@ -482,7 +491,7 @@ fn tail_prints_future_ids_although_newer_messages_sort_before_them() {
 
 /// Runs `tail t` with `options`, and calls `action` while the tool is blocked on its output. Returns the exit status, the
 /// number of lines and stderr.
-fn tail_with_pause(
+pub(crate) fn tail_with_pause(
     server: &PrivateServer,
     options: &str,
     action: impl FnOnce(),
@@ -619,7 +628,7 @@ fn export_succeeds_after_earlier_deletions_and_with_a_filter() {
 }
 
 /// Recreates topic `t` with two partitions, and publishes `batches` times `count` messages of 1 kB to each.
-fn fill(server: &PrivateServer, options: &str, batches: usize, count: usize) {
+pub(crate) fn fill(server: &PrivateServer, options: &str, batches: usize, count: usize) {
     query(server, "FLUSHALL");
     let create = format!("topics create t {options}");
     run(server, &create.split(' ').collect::<Vec<_>>()).stdout(0);
@@ -652,7 +661,7 @@ fn trim_to(server: &PrivateServer, percent: i64) {
     query(server, &format!("XTRIM {key} MAXLEN {entries}"));
 }
 
-const LAYOUTS: [&str; 3] = [
+pub(crate) const LAYOUTS: [&str; 3] = [
     "--format plain",
     "--format packed",
     "--co-locate-partitions false",

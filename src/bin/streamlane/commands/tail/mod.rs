@@ -1,17 +1,22 @@
 //! `streamlane tail`: prints the messages of a topic.
 
-use std::{collections::BTreeSet, time::Duration};
+mod losses;
+
+use std::time::Duration;
 
 use streamlane::{
     StreamId,
     admin::{
         Admin,
-        entries::{PayloadState, StoredEntry, Tail as TailReader, TailGap},
+        entries::{PayloadState, StoredEntry, Tail as TailReader},
         reset::ResetTo,
     },
     message::Text,
 };
 
+use self::losses::{
+    count_deleted, describe_loss, describe_range, describe_trimmed_start, lost_range,
+};
 use crate::{
     args::{
         GlobalArgs,
@@ -21,11 +26,7 @@ use crate::{
     },
     clock::sleep,
     exit::{CliError, Exit, Result},
-    output::{
-        Output, entry,
-        format::{format_time, with_commas},
-        stderr::print_err,
-    },
+    output::{Output, entry, format::with_commas, stderr::print_err},
     suggestion::command_line,
 };
 
@@ -39,6 +40,7 @@ const MAX_RECENT: usize = 1000;
 ///   streamlane tail orders
 ///   streamlane tail orders --follow --type OrderPlaced
 ///   streamlane tail orders --from 2h --key customer-7 --json
+///   streamlane tail orders --from 2h --until 1h --correlation-id order-7
 ///   streamlane tail orders --from start --allow-trimmed --raw > bodies
 ///   streamlane tail orders --partition 3 --id 1726000000000-0
 ///
@@ -46,6 +48,11 @@ const MAX_RECENT: usize = 1000;
 /// position to the current end, or indefinitely with --follow. It does not affect
 /// consumers. Messages of a partition are in order, and partitions are merged by
 /// timestamp.
+///
+/// --until ends where --from would start: before a time, or after an ID. Adjacent
+/// ranges therefore have each message once. An end in the future needs --follow,
+/// which exits once the server's clock has passed it. Without --from, it prints
+/// the newest messages before the end.
 ///
 /// If messages after --from were trimmed or deleted, it prints the others, reports
 /// that on stderr and exits with status 2. Redis does not record which IDs it has
@@ -58,7 +65,8 @@ const MAX_RECENT: usize = 1000;
 /// can fail, because the oldest messages are deleted first. Pause the publishers
 /// during such an export. With --follow, it reports each gap and continues.
 ///
-/// External payloads are fetched. Expired payloads are shown as missing.
+/// External payloads are fetched. Expired payloads are shown as missing. With
+/// --from, they also cause status 2, unless --allow-trimmed is set.
 ///
 /// --id shows one message in detail, and exits with status 1 if it or its payload
 /// is missing.
@@ -83,7 +91,11 @@ pub(crate) struct Tail {
     #[arg(long, value_name = "POSITION", value_parser = parse_position)]
     from: Option<ResetTo>,
 
-    /// Exit with status 0 even if messages after --from were already trimmed
+    /// End position: end, an ID (inclusive), a timestamp or an age (exclusive)
+    #[arg(long, value_name = "POSITION", value_parser = parse_position)]
+    until: Option<ResetTo>,
+
+    /// Exit with status 0 even if messages after --from were already trimmed, or their payloads have expired
     #[arg(long, requires = "from")]
     allow_trimmed: bool,
 
@@ -96,7 +108,7 @@ pub(crate) struct Tail {
     partition: Option<u32>,
 
     /// Show only the message with this ID
-    #[arg(long, value_parser = parse_id, requires = "partition", conflicts_with_all = ["follow", "from", "lines", "key", "message_type", "headers"])]
+    #[arg(long, value_parser = parse_id, requires = "partition", conflicts_with_all = ["follow", "from", "until", "lines", "key", "message_type", "correlation_id", "headers"])]
     id: Option<StreamId>,
 
     /// Filter by message key
@@ -106,6 +118,10 @@ pub(crate) struct Tail {
     /// Filter by message type
     #[arg(long = "type", value_name = "TYPE")]
     message_type: Option<String>,
+
+    /// Filter by correlation ID
+    #[arg(long, value_name = "ID")]
+    correlation_id: Option<String>,
 
     /// Filter by header (repeatable)
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]
@@ -121,6 +137,10 @@ struct Printed {
     /// How many more messages may be printed.
     left: usize,
     last: Option<StreamId>,
+    /// Whether the limit has excluded a matching message.
+    is_cut_off: bool,
+    /// The number of printed messages whose payload is missing.
+    without_payload: u64,
 }
 
 impl Printed {
@@ -128,12 +148,18 @@ impl Printed {
         Self {
             left: lines.unwrap_or(usize::MAX),
             last: None,
+            is_cut_off: false,
+            without_payload: 0,
         }
+    }
+
+    fn wants_more(&self, out: &Output) -> bool {
+        self.left > 0 && !out.is_closed()
     }
 
     /// Returns whether the output lacks messages after `id`, as opposed to ending before them.
     fn covers(&self, id: StreamId, out: &Output) -> bool {
-        self.left > 0 && !out.is_closed() || Some(id) < self.last
+        self.wants_more(out) || Some(id) < self.last
     }
 }
 
@@ -147,17 +173,8 @@ impl Tail {
             out.disable_buffering();
         }
 
-        let from = self.from.unwrap_or(ResetTo::End);
-        check_position(&admin, &self.topic, from)?;
-        let mut reader = admin.tail(&self.topic, from)?;
-        if let Some(partition) = self.partition
-            && reader.position(partition).is_none()
-        {
-            let message = format!("topic {:?} has no partition {partition}", self.topic);
-            return Err(CliError::NotFound(message));
-        }
-
-        let trimmed = self.take_gaps(&mut reader);
+        let mut reader = self.open(&admin)?;
+        let trimmed = reader.take_gaps();
         let is_start_missing = !trimmed.is_empty() && !self.allow_trimmed;
         if !trimmed.is_empty() {
             print_err(format_args!("{}", describe_trimmed_start(&trimmed)));
@@ -176,6 +193,14 @@ impl Tail {
             self.show_to_end(&admin, &mut reader, &mut printed, out)?;
         }
 
+        let is_cut_off = printed.is_cut_off || printed.left == 0 && !reader.is_finished();
+        if self.until.is_some() && self.from.is_some() && is_cut_off {
+            out.flush()?;
+            print_err(format_args!(
+                "the output ends before --until, because of --lines"
+            ));
+        }
+
         // A closed output is the usual end of --follow.
         if self.follow && out.is_closed() {
             return Ok(Exit::Success);
@@ -186,11 +211,53 @@ impl Tail {
                 "the output has only the retained messages; add --allow-trimmed to accept that",
             ));
         }
+        if self.from.is_some()
+            && printed.without_payload > 0
+            && !self.allow_trimmed
+            && !out.is_closed()
+        {
+            out.flush()?;
+            return Err(CliError::failed(format!(
+                "the output is incomplete: the payloads of {} of its messages have expired or were deleted; \
+                 add --allow-trimmed to accept that",
+                with_commas(printed.without_payload)
+            )));
+        }
         Ok(if is_complete {
             Exit::Success
         } else {
             Exit::Incomplete
         })
+    }
+
+    /// Starts to read the selected range and partitions.
+    fn open(&self, admin: &Admin) -> Result<TailReader> {
+        let from = self.from.unwrap_or(ResetTo::End);
+        let until = self.until.or((!self.follow).then_some(ResetTo::End));
+        check_position(admin, &self.topic, from)?;
+        let mut reader = match until {
+            Some(until) => {
+                check_position(admin, &self.topic, until)?;
+                let reader = admin.tail_until(&self.topic, from, until);
+                reader.map_err(CliError::from_argument)?
+            }
+            None => admin.tail(&self.topic, from)?,
+        };
+
+        if let Some(partition) = self.partition {
+            if reader.position(partition).is_none() {
+                let message = format!("topic {:?} has no partition {partition}", self.topic);
+                return Err(CliError::NotFound(message));
+            }
+            reader = reader.only_partition(partition);
+        }
+
+        if self.from.is_some() && !self.follow && reader.is_live() {
+            return Err(CliError::usage(
+                "--until has not passed on the server yet, so the output would be incomplete; add --follow to wait for it",
+            ));
+        }
+        Ok(reader)
     }
 
     fn suggest_latest(&self, reader: &TailReader) {
@@ -203,12 +270,6 @@ impl Tail {
         }
     }
 
-    fn take_gaps(&self, reader: &mut TailReader) -> Vec<TailGap> {
-        let mut gaps = reader.take_gaps();
-        gaps.retain(|gap| self.selects(gap.partition));
-        gaps
-    }
-
     /// Prints matching entries as they arrive, and reports gaps. Returns whether the output has none.
     fn show_new(
         &self,
@@ -217,11 +278,11 @@ impl Tail {
         printed: &mut Printed,
         out: &mut Output,
     ) -> Result<bool> {
-        let mut first_gap = StreamId::MAX;
-        while printed.left > 0 && !out.is_closed() {
+        let mut first_gap = None;
+        while !reader.is_finished() && printed.wants_more(out) {
             let entries = self.with_retry(|| reader.next(WAIT))?;
-            for gap in self.take_gaps(reader) {
-                first_gap = first_gap.min(gap.after);
+            for gap in reader.take_gaps() {
+                first_gap = Some(gap.after.min(first_gap.unwrap_or(StreamId::MAX)));
                 print_err(format_args!(
                     "{} deleted before they were read (partition={} after={})",
                     describe_loss(&[gap]),
@@ -231,10 +292,10 @@ impl Tail {
             }
             self.show(admin, entries, printed, out)?;
         }
-        Ok(!printed.covers(first_gap, out))
+        Ok(first_gap.is_none_or(|id| !printed.covers(id, out)))
     }
 
-    /// Prints the matching entries before the initial end. Fails if any were deleted meanwhile.
+    /// Prints the matching entries up to the end. Fails if any were deleted meanwhile.
     fn show_to_end(
         &self,
         admin: &Admin,
@@ -242,28 +303,23 @@ impl Tail {
         printed: &mut Printed,
         out: &mut Output,
     ) -> Result<()> {
-        let last = last_unread(reader);
-        let mut has_more = last.is_some();
         let mut read = 0;
         let mut without_body = 0;
         let mut gaps = Vec::new();
-        while has_more && printed.left > 0 && !out.is_closed() {
-            let mut entries = reader.next(Duration::ZERO)?;
-            gaps.extend(self.take_gaps(reader));
-
-            // New messages do not end the listing, because another partition can have IDs in the future.
-            has_more = entries.last().is_some_and(|e| Some(e.id()) < last);
-            entries.retain(|e| Some(e.id()) <= reader.initial_end(e.partition()));
-            entries.retain(|e| self.selects(e.partition()));
+        let mut show_page = |reader: &mut TailReader, printed: &mut Printed, out: &mut Output| {
+            let entries = reader.next(Duration::ZERO)?;
+            gaps.extend(reader.take_gaps());
             read += entries.len() as u64;
 
             let without_payload = self.show(admin, entries, printed, out)?;
-            without_body += self.count_deleted(admin, &without_payload)?;
+            count_deleted(admin, &without_payload).map(|deleted| without_body += deleted)
+        };
+        while !reader.is_finished() && printed.wants_more(out) {
+            show_page(reader, printed, out)
+                .map_err(|e| CliError::failed(format!("the output is incomplete: {e}")))?;
         }
 
-        gaps.retain(|gap| {
-            Some(gap.after) < reader.initial_end(gap.partition) && printed.covers(gap.after, out)
-        });
+        gaps.retain(|gap| printed.covers(gap.after, out));
         if gaps.is_empty() && without_body == 0 || out.is_closed() {
             return Ok(());
         }
@@ -285,27 +341,6 @@ impl Tail {
             "the output {verb} incomplete: {loss} deleted before they were read; \
              write to a file or pause the publishers, and retry"
         )))
-    }
-
-    /// Counts the entries that are no longer stored. Their payloads were trimmed with them, and have not just expired.
-    fn count_deleted(&self, admin: &Admin, entries: &[StoredEntry]) -> Result<u64> {
-        let mut deleted = 0;
-
-        // A trim starts at the oldest entry, so it has not reached the entries after a stored one.
-        let mut stored_partitions = BTreeSet::new();
-        for entry in entries {
-            let partition = entry.partition();
-            if stored_partitions.contains(&partition) {
-                continue;
-            }
-
-            if admin.entry(&self.topic, partition, entry.id())?.is_some() {
-                stored_partitions.insert(partition);
-            } else {
-                deleted += 1;
-            }
-        }
-        Ok(deleted)
     }
 
     fn show_one(&self, admin: &Admin, partition: u32, id: StreamId, out: &mut Output) -> Result {
@@ -383,6 +418,7 @@ impl Tail {
         out: &mut Output,
     ) -> Result<Vec<StoredEntry>> {
         entries.retain(|e| self.matches(e));
+        printed.is_cut_off |= entries.len() > printed.left;
         entries.truncate(printed.left);
         printed.left -= entries.len();
         printed.last = printed.last.max(entries.last().map(StoredEntry::id));
@@ -406,85 +442,27 @@ impl Tail {
             }
         }
 
+        printed.without_payload += without_payload.len() as u64;
         Ok(without_payload)
     }
 
     fn filters_by_content(&self) -> bool {
-        self.key.is_some() || self.message_type.is_some() || !self.headers.is_empty()
-    }
-
-    fn selects(&self, partition: u32) -> bool {
-        self.partition.is_none_or(|p| p == partition)
+        self.key.is_some()
+            || self.message_type.is_some()
+            || self.correlation_id.is_some()
+            || !self.headers.is_empty()
     }
 
     fn matches(&self, e: &StoredEntry) -> bool {
         let same = |wanted: &Option<String>, actual: Text<'_>| {
             wanted.as_deref().is_none_or(|wanted| actual == wanted)
         };
-        self.selects(e.partition())
-            && same(&self.key, e.key())
+        same(&self.key, e.key())
+            && same(&self.correlation_id, e.correlation_id())
             && same(&self.message_type, e.message_type())
             && self.headers.iter().all(|(name, value)| {
                 let mut all = e.headers().iter().flatten();
                 all.any(|(n, v)| n == name.as_bytes() && v == value.as_bytes())
             })
     }
-}
-
-/// Returns the lowest and the highest possible number of missing messages.
-fn lost_range(gaps: &[TailGap]) -> (u64, u64) {
-    gaps.iter().fold((0, 0), |(min, max), gap| {
-        (
-            gap.min_lost.saturating_add(min),
-            gap.max_lost.saturating_add(max),
-        )
-    })
-}
-
-/// Returns the start of a sentence that continues with "deleted".
-fn describe_range(min: u64, max: u64) -> String {
-    let most = with_commas(max);
-    match min {
-        0 => format!("up to {most} messages may have been"),
-        _ if min == max => format!("{most} messages were"),
-        _ => format!("{} to {most} messages were", with_commas(min)),
-    }
-}
-
-fn describe_loss(gaps: &[TailGap]) -> String {
-    let (min, max) = lost_range(gaps);
-    describe_range(min, max)
-}
-
-fn describe_trimmed_start(gaps: &[TailGap]) -> String {
-    // Of the partitions that are not empty, this one has the shortest history.
-    let shortest = gaps.iter().max_by_key(|gap| gap.oldest);
-    let detail = shortest.map_or(String::new(), |gap| match gap.oldest {
-        Some(id) => format!(
-            "; partition {} starts at {id} ({})",
-            gap.partition,
-            format_time(id.timestamp())
-        ),
-        None => format!("; partition {} is empty", gap.partition),
-    });
-    let is_trimmed = gaps
-        .iter()
-        .any(|gap| gap.oldest.is_none_or(|id| gap.after < id));
-    let problem = if is_trimmed {
-        "the start was trimmed"
-    } else {
-        "the history has gaps"
-    };
-    format!(
-        "{problem}: {} deleted after --from{detail}",
-        describe_loss(gaps)
-    )
-}
-
-/// Returns the highest initial end that `reader` has not reached.
-fn last_unread(reader: &TailReader) -> Option<StreamId> {
-    let ranges = (0..u32::MAX).map_while(|p| reader.position(p).zip(reader.initial_end(p)));
-    ranges
-        .filter_map(|(position, end)| (position < end).then_some(end))
-        .max()
 }
