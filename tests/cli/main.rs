@@ -24,6 +24,7 @@ mod production;
 mod prompts;
 mod publishing;
 mod repairs;
+mod replay_runbook;
 mod replay_speed;
 mod replicas;
 mod request_copies;

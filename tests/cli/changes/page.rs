@@ -13,6 +13,7 @@ use streamlane::testing::PrivateServer;
 use crate::support::{CliOutput, TIMEOUT, eventually};
 
 const PAGE: &str = include_str!("../../../src/docs/changes.md");
+const RUNBOOKS: &str = include_str!("../../../src/docs/runbooks.md");
 const SECURITY: &str = include_str!("../../../src/docs/security.md");
 
 fn title_of(section: &str) -> &str {
@@ -55,7 +56,9 @@ pub(crate) struct Procedure {
 impl Procedure {
     /// `server` is `10.0.0.1`. Its directory is the working directory, and the first in `PATH`.
     pub(crate) fn new(title: &str, server: &PrivateServer) -> Self {
-        let mut sections = PAGE.split("\n##").chain(SECURITY.split("\n##"));
+        let mut sections = [PAGE, RUNBOOKS, SECURITY]
+            .into_iter()
+            .flat_map(|page| page.split("\n##"));
         let text = sections.find(|s| title_of(s) == title).unwrap();
         let mut procedure = Self {
             text,
