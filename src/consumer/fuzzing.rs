@@ -17,7 +17,10 @@ pub(crate) fn fields(fields: &[Pair]) {
     leases::fuzzing::fields(fields);
 
     if let Some(metadata) = parse_retry(fields) {
-        assert_eq!(parse_retry(&to_fields(metadata.pairs())), Some(metadata));
+        assert_eq!(
+            parse_retry(&to_fields(metadata.pairs("error"))),
+            Some(metadata)
+        );
     }
 }
 

@@ -139,7 +139,7 @@ impl DeadLetterMetadata<'_> {
 }
 
 /// Truncates to at most 1 KiB at a character boundary.
-fn truncate_error(text: &str) -> &str {
+pub(crate) fn truncate_error(text: &str) -> &str {
     &text[..text.floor_char_boundary(MAX_ERROR_BYTES)]
 }
 

@@ -54,7 +54,9 @@ pub use self::{
     trace::Traceparent,
 };
 pub(crate) use self::{
-    dead_letter::{DeadLetterMetadata, FIRST_ID, MAX_FIELDS, PAYLOAD_MISSING, ParsedDeadLetter},
+    dead_letter::{
+        DeadLetterMetadata, FIRST_ID, MAX_FIELDS, PAYLOAD_MISSING, ParsedDeadLetter, truncate_error,
+    },
     entry::{Entry, Field, REFERENCE, TOKEN},
     existing::{ExistingStreams, FieldMap, invalid_stream_keys},
     headers::{MAX_RETRIES_LEN, max_retries, pack, pack_one},

@@ -651,7 +651,7 @@ fn pack_fields(fields: &[Field<'_>]) -> Vec<Field<'static>> {
 /// Builds the fields of a retry stream entry. Returns `None` if the message is malformed.
 fn retry_fields(letter: &DeadLetter) -> Option<Vec<Field<'_>>> {
     let metadata = RetryMetadata::new(letter.partition, letter.first_id)
-        .pairs()
+        .pairs(&letter.error)
         .into_iter()
         .map(|(name, value)| (name.as_bytes(), value.into_bytes().into()));
     Some(metadata.chain(copy_fields(letter, Vec::new())?).collect())

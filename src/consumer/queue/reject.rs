@@ -214,7 +214,7 @@ fn retry_args(
         origin.partition, origin.attempts
     );
     let mut args = vec![entry, item, delay.as_millis().to_string()];
-    for (name, value) in origin.pairs() {
+    for (name, value) in origin.pairs(&message.failures.error) {
         args.extend([name.into(), value]);
     }
 

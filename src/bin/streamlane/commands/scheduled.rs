@@ -13,11 +13,12 @@ use crate::{
     exit::{CliError, Exit, Result},
     output::{
         Output, entry,
-        format::{escape, format_time, truncate},
+        format::{counted, escape, format_time, truncate},
         progress::{self, Job},
         stderr::print_err,
         table::Table,
     },
+    overview,
 };
 
 /// List, show, run and cancel the delayed messages of a topic
@@ -77,15 +78,19 @@ impl Delayed {
 #[derive(Debug, clap::Subcommand)]
 #[command(verbatim_doc_comment)]
 pub(crate) enum Retries {
-    /// List scheduled retries, earliest due time first
+    /// List retries and replayed dead letters, earliest due time first
     ///
     ///   streamlane retries list mails sender
     ///
-    /// JSON output: one line per message with "id", "due", "attempts", and "message"
-    /// (as for `tail`).
+    /// Shows the next attempt and the last error of each. One that is already due is no
+    /// longer scheduled, so `run` and `cancel` do not change it. An ordered consumer
+    /// retries in place; its waiting messages are reported on stderr.
+    ///
+    /// JSON output: one line per message with "id", "due", "scheduled", "attempts",
+    /// "deliveries", "error", and "message" (as for `tail`).
     #[command(verbatim_doc_comment)]
     List(List<QueueArgs>),
-    /// Show one message, including its headers and body
+    /// Show one message, including its last error, headers and body
     ///
     ///   streamlane retries show mails sender ID
     #[command(verbatim_doc_comment)]
@@ -121,9 +126,10 @@ impl Retries {
 
 /// The arguments that select a schedule.
 pub(crate) trait Source: clap::Args {
-    fn open(&self, admin: &Admin) -> Result<Schedule>;
-    /// Names the messages in a sentence.
-    fn describe(&self) -> String;
+    /// Also describes the messages that wait without being stored in the schedule.
+    fn open(&self, admin: &Admin) -> Result<(Schedule, Vec<String>)>;
+    /// Names `count` messages in a sentence.
+    fn describe(&self, count: u64) -> String;
 }
 
 #[derive(Debug, clap::Args)]
@@ -133,12 +139,13 @@ pub(crate) struct TopicArgs {
 }
 
 impl Source for TopicArgs {
-    fn open(&self, admin: &Admin) -> Result<Schedule> {
-        Ok(admin.delayed(&self.topic))
+    fn open(&self, admin: &Admin) -> Result<(Schedule, Vec<String>)> {
+        Ok((admin.delayed(&self.topic), Vec::new()))
     }
 
-    fn describe(&self) -> String {
-        format!("delayed message(s) of topic {}", self.topic)
+    fn describe(&self, count: u64) -> String {
+        let messages = counted(count, "delayed message", "delayed messages");
+        format!("{messages} of topic {}", self.topic)
     }
 }
 
@@ -152,19 +159,23 @@ pub(crate) struct QueueArgs {
 
 impl Source for QueueArgs {
     /// Rejects unknown names, so that a typo does not look like an empty schedule.
-    fn open(&self, admin: &Admin) -> Result<Schedule> {
+    fn open(&self, admin: &Admin) -> Result<(Schedule, Vec<String>)> {
         let progress = admin.progress(&self.topic, &self.consumer)?;
         if !progress.registered && progress.retries == 0 && !progress.partitions.is_empty() {
             return Err(CliError::no_consumer(&self.topic, &self.consumer));
         }
-        Ok(admin.retries(&self.topic, &self.consumer))
+
+        let in_place = overview::retries_in_place(&progress)
+            .map(|(partition, p)| format!("partition {partition} retries in place: {}", p.reason));
+        Ok((
+            admin.retries(&self.topic, &self.consumer),
+            in_place.collect(),
+        ))
     }
 
-    fn describe(&self) -> String {
-        format!(
-            "scheduled retries of {} on topic {}",
-            self.consumer, self.topic
-        )
+    fn describe(&self, count: u64) -> String {
+        let retries = counted(count, "scheduled retry", "scheduled retries");
+        format!("{retries} of {} on topic {}", self.consumer, self.topic)
     }
 }
 
@@ -221,7 +232,8 @@ enum Change {
 struct ListRow {
     id: String,
     due: SystemTime,
-    attempts: u32,
+    attempt: Option<String>,
+    error: Option<String>,
     partition: u32,
     message_type: String,
     key: String,
@@ -230,10 +242,10 @@ struct ListRow {
 
 impl<S: Source> List<S> {
     fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
-        let schedule = self.source.open(&global.admin()?)?;
+        let (schedule, in_place) = self.source.open(&global.admin()?)?;
         let mut rows = Vec::new();
         let mut written = Ok(());
-        let has_more = schedule.list(self.limit.get(), |entry| {
+        let has_more = list_all(&schedule, self.limit.get(), |entry| {
             written = out.object(&to_json(&entry));
 
             // Bodies can be large, so only their start is kept.
@@ -242,7 +254,8 @@ impl<S: Source> List<S> {
             rows.push(ListRow {
                 id: escape(&entry.id),
                 due: entry.due,
-                attempts: entry.attempts,
+                attempt: entry::next_attempt(&entry),
+                error: entry.error.as_ref().map(|e| truncate(&escape(e), 60)),
                 partition: message.partition(),
                 message_type: shorten(message.message_type().as_bytes()),
                 key: shorten(message.key().as_bytes()),
@@ -252,17 +265,23 @@ impl<S: Source> List<S> {
         })?;
         written?;
 
-        let table = Table::new(&rows)
+        let mut table = Table::new(&rows)
             .left("id", |row| &row.id)
             .left("due", |row| format_time(row.due))
-            .optional("retry", |row| {
-                (row.attempts > 0).then(|| row.attempts.to_string())
-            })
+            .optional("next attempt", |row| row.attempt.clone())
             .right("partition", |row| row.partition)
             .left("type", |row| &row.message_type)
             .left("key", |row| &row.key)
             .left("body", |row| &row.body);
+        if rows.iter().any(|row| row.error.is_some()) {
+            table = table.left("last error", |row| row.error.as_deref().unwrap_or("-"));
+        }
         out.lines(table)?;
+        for text in in_place {
+            out.flush()?;
+            print_err(format_args!("{}", escape(text)));
+        }
+
         if has_more && rows.len() < self.limit.get() && !out.is_closed() {
             out.flush()?;
             print_err(format_args!(
@@ -280,13 +299,42 @@ impl<S: Source> List<S> {
     }
 }
 
+/// Like [`Schedule::list`], but starts with the retries that have left the schedule.
+fn list_all(
+    schedule: &Schedule,
+    limit: usize,
+    mut visit: impl FnMut(ScheduledEntry) -> bool,
+) -> streamlane::Result<bool> {
+    let (mut left, mut from) = (limit, None);
+    loop {
+        let page = schedule.due_page(from, left)?;
+        for entry in page.items {
+            if left == 0 || !visit(entry) {
+                return Ok(true);
+            }
+            left -= 1;
+        }
+
+        from = page.next;
+        if from.is_none() {
+            return schedule.list(left, visit);
+        }
+    }
+}
+
 impl<S: Source> Show<S> {
     fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
-        let entry = self.source.open(&global.admin()?)?.get(&self.id)?;
+        let (schedule, _) = self.source.open(&global.admin()?)?;
+        let entry = schedule.get(&self.id)?;
         let entry =
             entry.ok_or_else(|| CliError::NotFound(format!("{:?} is not scheduled", self.id)))?;
         let id = escape(&entry.id);
         out.line(format_args!("{id}  due {}", format_time(entry.due)))?;
+        if let Some(attempt) = entry::next_attempt(&entry) {
+            let error = entry.error.as_deref().unwrap_or("not stored");
+            out.line(format_args!("next attempt: {attempt}"))?;
+            out.line(format_args!("last error: {error}"))?;
+        }
         out.show(&to_json(&entry), &entry.message)?;
         Ok(Exit::Success)
     }
@@ -295,7 +343,7 @@ impl<S: Source> Show<S> {
 impl<S: Source> Selection<S> {
     fn change(&self, change: Change, global: &GlobalArgs, out: &mut Output) -> Result {
         let job = Job::new()?;
-        let mut schedule = self.source.open(&job.attach(&global.admin()?))?;
+        let (mut schedule, _) = self.source.open(&job.attach(&global.admin()?))?;
         let ids = if self.all {
             schedule = schedule.until_now()?;
             schedule.ids()?
@@ -303,13 +351,13 @@ impl<S: Source> Selection<S> {
             self.ids.clone()
         };
         let selected = ids.len() as u64;
-        let what = self.source.describe();
+        let what = self.source.describe(selected);
         let action = match change {
-            Change::Run => format!("This makes {selected} {what} due now."),
+            Change::Run => format!("This makes {what} due now."),
             Change::Cancel { discard: false } if !self.confirm.dry_run => {
-                return Err(CliError::needs_discard(format_args!("{selected} {what}")));
+                return Err(CliError::needs_discard(format_args!("{what}")));
             }
-            Change::Cancel { .. } => format!("This permanently discards {selected} {what}."),
+            Change::Cancel { .. } => format!("This permanently discards {what}."),
         };
 
         if !out.confirm(global, &self.confirm, &action)? {
@@ -343,7 +391,10 @@ fn to_json(entry: &ScheduledEntry) -> Value {
         "id": entry.id,
         "name": entry.name,
         "due": format_time(entry.due),
+        "scheduled": entry.is_scheduled,
         "attempts": entry.attempts,
+        "deliveries": entry.deliveries,
+        "error": entry.error,
         "message": entry::to_json(&entry.message),
     })
 }

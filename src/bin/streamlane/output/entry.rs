@@ -7,6 +7,7 @@ use streamlane::{
     admin::{
         dead_letters::DeadLetter,
         entries::{PayloadState, StoredEntry},
+        scheduled::ScheduledEntry,
     },
     message::Text,
     request::Reply,
@@ -160,6 +161,14 @@ pub(crate) fn body_text(entry: &StoredEntry) -> String {
         (None, Some(payload)) => format!("({payload})"),
         (None, None) if entry.is_from_existing_stream() => fields_text(entry.fields()),
         (None, None) => "(none)".into(),
+    }
+}
+
+/// Describes the next delivery of a retry or a replay. Returns `None` for a delayed message.
+pub(crate) fn next_attempt(entry: &ScheduledEntry) -> Option<String> {
+    match entry.deliveries {
+        0 => (!entry.is_scheduled).then(|| "1 (replay)".into()),
+        n => Some((u64::from(n) + 1).to_string()),
     }
 }
 

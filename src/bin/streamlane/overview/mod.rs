@@ -327,3 +327,16 @@ pub(crate) fn mode(c: &ConsumerProgress) -> &'static str {
 pub(crate) fn max_age(c: &ConsumerProgress) -> Option<Duration> {
     c.partitions.iter().map(|p| p.oldest_age(c.at)).max()?
 }
+
+/// Returns the partition and the problem of each message that is retried in place. No retry is stored for it, so only the
+/// report of its instance shows it.
+pub(crate) fn retries_in_place(
+    consumer: &ConsumerProgress,
+) -> impl Iterator<Item = (u32, &streamlane::health::Problem)> {
+    consumer.partitions.iter().flat_map(|p| {
+        let lanes = p.lanes.iter().filter(|lane| !lane.is_stale);
+        let problems = lanes.flat_map(|lane| &lane.problems);
+        let blocked = problems.filter(|problem| problem.cause == Cause::Blocked);
+        blocked.map(|problem| (p.partition, problem))
+    })
+}

@@ -12,10 +12,11 @@
 //! | `!attempts` | Retries by the error policy, including this one |
 //! | `!deliveries` | Deliveries so far; defaults to `!attempts` |
 //! | `!due` | After a retry was deferred: when it was first due, in Unix ms (server clock). Otherwise the entry ID has the time |
+//! | `!error` | The first KiB of the last error, if any. Only operators read it |
 
 use crate::{
     message::IndexEntry,
-    wire::{StreamId, decimal, resp::Cursor, topic::parse_partition},
+    wire::{StreamId, decimal, resp::Cursor, topic::parse_partition, truncate_error},
 };
 
 /// A retried message's original location and earlier failures.
@@ -43,8 +44,8 @@ impl RetryMetadata {
         }
     }
 
-    /// Returns the metadata fields in stored form.
-    pub(crate) fn pairs(&self) -> Vec<(&'static str, String)> {
+    /// Returns the metadata fields in stored form. `error` can be empty.
+    pub(crate) fn pairs(&self, error: &str) -> Vec<(&'static str, String)> {
         let mut pairs = vec![
             ("!partition", self.partition.to_string()),
             ("!first", self.first.to_string()),
@@ -53,6 +54,9 @@ impl RetryMetadata {
             ("!deliveries", self.deliveries.to_string()),
         ];
         pairs.extend(self.first_due_ms.map(|ms| ("!due", ms.to_string())));
+        if !error.is_empty() {
+            pairs.push(("!error", truncate_error(error).into()));
+        }
 
         let count = pairs.len() + 1;
         pairs.insert(0, ("!", count.to_string()));

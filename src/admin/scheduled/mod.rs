@@ -2,6 +2,8 @@
 //!
 //! Start with [`Admin::delayed`] or [`Admin::retries`].
 
+mod due;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::SystemTime,
@@ -54,7 +56,7 @@ impl Admin {
     }
 
     /// Returns a handle to the scheduled retries of a queue. A retry leaves the schedule when it is due and an
-    /// instance has moved it to the retry stream.
+    /// instance has moved it to the retry stream, which [`Schedule::due_page`] lists.
     pub fn retries(&self, topic: impl Into<String>, consumer: impl Into<String>) -> Schedule {
         Schedule {
             operation: Operation::new(self, topic)
@@ -88,6 +90,13 @@ pub struct ScheduledEntry {
     pub due: SystemTime,
     /// The number of this retry, starting at 1. It is 0 for a delayed message.
     pub attempts: u32,
+    /// The earlier deliveries of a retry, so its next [attempt](crate::Message::attempt) is one higher. It is 0 for a
+    /// replayed dead letter and for a delayed message.
+    pub deliveries: u32,
+    /// The first KiB of the last error of a retry or a replayed dead letter, if it is stored.
+    pub error: Option<String>,
+    /// `false` if the entry is from [`Schedule::due_page`], and can no longer be run or cancelled.
+    pub is_scheduled: bool,
     /// The message. A retry has its original ID, and a delayed message has the ID `0-0`. If the stored item is corrupt,
     /// it is the only field.
     pub message: StoredEntry,
@@ -178,7 +187,8 @@ impl Schedule {
         })
     }
 
-    /// Returns the entry with this ID or name, if it is still scheduled.
+    /// Returns the entry with this ID or name, if it is still scheduled. Also takes the IDs of
+    /// [`due_page`](Self::due_page).
     ///
     /// # Errors
     ///
@@ -192,7 +202,7 @@ impl Schedule {
                         self.read_page(client, layout, &[(queue, (id.into(), due))], 1)?;
                     Ok(items.pop())
                 }
-                None => Ok(None),
+                None => self.find_due(client, layout, id),
             },
         )
     }
@@ -400,14 +410,15 @@ impl Schedule {
 
                 covered += 1;
                 if let Some(item) = reply {
-                    let entry = self.decode(
-                        client,
-                        layout,
-                        queue,
-                        &String::from_utf8_lossy(id),
-                        *due,
-                        item,
-                    )?;
+                    let (destination, fields) = item::parse(&item)
+                        .unwrap_or((Destination::Stream(0), vec![(b"item".into(), item)]));
+                    let target = destination.index(layout.partitions);
+                    let target = queue.first_partition.saturating_add(target);
+
+                    #[expect(clippy::cast_sign_loss, reason = "negative scores are due")]
+                    let due = StreamId::new(*due as u64, 0).timestamp();
+                    let id = String::from_utf8_lossy(id);
+                    let entry = self.decode(client, layout, &id, due, target, fields)?;
                     bytes += entry.message.size();
                     items.push(entry);
                 }
@@ -417,19 +428,16 @@ impl Schedule {
         Ok((items, covered))
     }
 
-    /// Parses an item, and fetches its external payload.
+    /// Parses the fields of an item, and fetches its external payload. `target` is the partition, unless a field has it.
     fn decode(
         &self,
         client: &mut TopicClient<'_>,
         layout: &StoredLayout,
-        queue: &Queue,
         id: &str,
-        due_ms: f64,
-        bytes: Vec<u8>,
+        due: SystemTime,
+        target: u32,
+        mut fields: Vec<(Vec<u8>, Vec<u8>)>,
     ) -> Result<ScheduledEntry> {
-        let (destination, mut fields) =
-            item::parse(&bytes).unwrap_or((Destination::Stream(0), vec![(b"item".into(), bytes)]));
-
         // The metadata of a retry precedes the message, and its first field counts the metadata fields.
         let count = fields
             .first()
@@ -439,9 +447,9 @@ impl Schedule {
         let metadata: Vec<_> = fields.drain(..fields.len().min(count as usize)).collect();
         let get = |name: &str| FieldMap::find(None, &metadata, name.as_bytes());
 
-        let target = destination.index(layout.partitions);
-        let partition = get("!partition").and_then(parse_partition);
-        let partition = partition.unwrap_or(queue.first_partition.saturating_add(target));
+        let partition = get("!partition")
+            .and_then(parse_partition)
+            .unwrap_or(target);
         let key = layout
             .streams
             .get(partition as usize)
@@ -465,13 +473,16 @@ impl Schedule {
             )?;
         }
 
-        #[expect(clippy::cast_sign_loss, reason = "negative scores are due")]
-        let due = StreamId::new(due_ms as u64, 0).timestamp();
+        let number = |name| Some(decimal::parse(get(name)?)? as u32);
+        let attempts = number("!attempts").unwrap_or(0);
         Ok(ScheduledEntry {
             id: id.into(),
             name: self.is_name(id).then(|| id.into()),
             due,
-            attempts: get("!attempts").and_then(decimal::parse).unwrap_or(0) as u32,
+            attempts,
+            deliveries: number("!deliveries").unwrap_or(attempts),
+            error: get("!error").map(|text| String::from_utf8_lossy(text).into()),
+            is_scheduled: true,
             message,
         })
     }
