@@ -39,7 +39,7 @@ fn text(html: &str) -> String {
 
 /// Returns the text of the first element with this class.
 #[track_caller]
-fn text_of(page: &str, class: &str) -> String {
+pub(super) fn text_of(page: &str, class: &str) -> String {
     let (_, rest) = page.split_once(&format!(" class=\"{class}")).expect(page);
     let (_, content) = rest.split_once('>').unwrap();
     text(content.split("</code>").next().unwrap())
@@ -71,7 +71,7 @@ fn download(ui: &Dashboard, page: &str) -> (String, Vec<u8>) {
 }
 
 /// Returns a shell that runs a command of the dashboard with the tool under test.
-fn shell(server: &PrivateServer, line: &str) -> Command {
+pub(super) fn shell(server: &PrivateServer, line: &str) -> Command {
     let mut shell = Command::new("sh");
     let script = format!("streamlane() {{ \"$0\" \"$@\"; }}; {line}");
     shell.args(["-c", &script, env!("CARGO_BIN_EXE_streamlane")]);

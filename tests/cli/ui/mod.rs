@@ -1,13 +1,16 @@
 //! The web dashboard. `incidents` checks the problems that it shows, and `browser` controls Chromium.
 
 mod browser;
+mod content;
 mod deployments;
 mod diagnosis;
+mod freshness;
 mod interaction;
 mod items;
 mod latest;
 mod lists;
 mod metrics;
+mod retries;
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -206,7 +209,7 @@ fn requests_need_a_known_host_the_token_and_valid_parameters() {
         ("?topic=lost&list=delayed&from=10001", "400"),
         ("?topic=lost&list=delayed&from=10000", "200"),
         ("?topic=lost&list=messages&partition=4294967296", "400"),
-        ("?topic=lost&list=messages&partition=4294967295", "200"),
+        ("?topic=lost&list=messages&partition=4294967295", "404"),
         ("?topic=lost&list=messages&partition=0&from=%3Cb%3E", "400"),
         ("?topic=lost&list=messages&id=1-0", "400"),
         ("?topic=lost&list=messages&partition=0&id=1-0", "404"),

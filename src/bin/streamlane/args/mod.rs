@@ -13,11 +13,9 @@ use streamlane::{Settings, Streams, admin::Admin, config::ConnectionString};
 use crate::{
     args::{settings_file::read_settings, time::parse_duration},
     exit::{CliError, Result},
-    suggestion,
+    suggestion::{self, MASK},
 };
 
-/// Stands for a secret in a suggested command.
-const MASK: &str = "***";
 /// Caps the connect timeout regardless of `--timeout`.
 /// A long timeout for a slow command must not delay the error for an unreachable server.
 const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -159,6 +157,7 @@ impl GlobalArgs {
             .map(ConnectionString::from)
             .chain(file.url.clone())
             .collect();
+        let file_url = file.url.clone();
         let settings = match url {
             Some(url) => with_url(file, &url, &known)?,
             None => file,
@@ -171,7 +170,11 @@ impl GlobalArgs {
         }
 
         settings.check().map_err(usage_error)?;
-        suggestion::set_server(&settings, self.settings.as_deref());
+        suggestion::set_server(
+            &settings,
+            self.settings.as_deref(),
+            settings.url == file_url,
+        );
 
         // Fail immediately if the server is not ready, instead of waiting as a service would.
         Ok(settings

@@ -26,7 +26,7 @@ pub(super) fn run(listen: SocketAddr, out: &mut Output) -> Result {
     let settings = Settings::default()
         .url(server.url())
         .instance_name("shop-1");
-    crate::suggestion::set_server(&settings, None);
+    crate::suggestion::set_server(&settings, None, false);
 
     let streams = Streams::open(settings.with_topic("orders", topic))?;
     let orders = streams.publisher("orders")?;

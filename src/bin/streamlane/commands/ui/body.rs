@@ -8,6 +8,14 @@ use streamlane::__private::escape_json;
 use crate::output::format::escape;
 
 const HEX_LINE_BYTES: usize = 16;
+/// JSON is shown as it is stored if its indented form has more than this many times the limit for the stored bytes.
+const MAX_INDENTED_FACTOR: usize = 2;
+
+/// Returns `true` unless the bytes are UTF-8 without control characters, except those that logs contain.
+pub(super) fn is_binary(bytes: &[u8]) -> bool {
+    let is_control = |b: &u8| b.is_ascii_control() && !b"\t\n\r\x1b".contains(b);
+    bytes.iter().any(is_control) || str::from_utf8(bytes).is_err()
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Format {
@@ -18,10 +26,9 @@ pub(super) enum Format {
 
 impl Format {
     pub(super) fn of(bytes: &[u8]) -> Self {
-        let is_binary = |c: char| c.is_ascii_control() && !"\t\n\r\x1b".contains(c);
         match str::from_utf8(bytes) {
             Ok(text) if serde_json::from_str::<IgnoredAny>(text).is_ok() => Self::Json,
-            Ok(text) if !text.contains(is_binary) => Self::Text,
+            Ok(_) if !is_binary(bytes) => Self::Text,
             _ => Self::Hex,
         }
     }
@@ -42,27 +49,39 @@ impl Format {
         }
     }
 
-    /// Formats bytes of this format, and stops at about `max_len` bytes of output. Also returns the number of input
-    /// bytes that the output covers.
-    pub(super) fn apply(self, bytes: &[u8], max_len: usize) -> (String, usize) {
-        match (self, str::from_utf8(bytes)) {
-            (Self::Json, Ok(json)) => indent(json, max_len),
-            (Self::Text, Ok(text)) => keep_lines(text, max_len),
-            _ => hex_dump(bytes, max_len),
-        }
+    /// Formats bytes of this format, and stops after `left` bytes of JSON or text, or of output in hex. Subtracts what it
+    /// has used from `left`. Also returns the number of input bytes that the output covers.
+    pub(super) fn apply(self, bytes: &[u8], left: &mut usize) -> (String, usize) {
+        let (text, shown) = match (self, str::from_utf8(bytes)) {
+            (Self::Json, Ok(json)) => {
+                let json = &json[..json.floor_char_boundary(*left)];
+                let indented = indent(json, MAX_INDENTED_FACTOR * *left);
+                (escape_json(indented.as_deref().unwrap_or(json)), json.len())
+            }
+            (Self::Text, Ok(text)) => keep_lines(text, *left),
+            _ => hex_dump(bytes, *left),
+        };
+
+        let used = match self {
+            Self::Json => shown.max(text.len() / MAX_INDENTED_FACTOR),
+            Self::Text | Self::Hex => text.len(),
+        };
+        *left = left.saturating_sub(used);
+        (text, shown)
     }
 }
 
 /// Changes only the whitespace of valid JSON. Parsing it would round numbers, sort keys and drop repeated keys.
-fn indent(json: &str, max_len: usize) -> (String, usize) {
+/// Returns `None` if the result would exceed `max_len` bytes.
+fn indent(json: &str, max_len: usize) -> Option<String> {
     let mut out = String::new();
     let mut depth = 0;
     let mut is_in_string = false;
     let mut is_escaped = false;
     let mut previous = ' ';
-    for (at, c) in json.char_indices() {
+    for c in json.chars() {
         if out.len() >= max_len {
-            return (escape_json(&out), at);
+            return None;
         }
         if is_in_string {
             is_in_string = is_escaped || c != '"';
@@ -87,13 +106,12 @@ fn indent(json: &str, max_len: usize) -> (String, usize) {
         is_in_string = c == '"';
         previous = c;
     }
-    (escape_json(&out), json.len())
+    Some(out)
 }
 
 /// Escapes the control characters except tabs and line breaks.
 fn keep_lines(text: &str, max_len: usize) -> (String, usize) {
-    let len = (0..=max_len.min(text.len())).rfind(|n| text.is_char_boundary(*n));
-    let shown = &text[..len.unwrap_or(0)];
+    let shown = &text[..text.floor_char_boundary(max_len)];
 
     let mut out = String::new();
     for piece in shown.replace("\r\n", "\n").split_inclusive(['\n', '\t']) {

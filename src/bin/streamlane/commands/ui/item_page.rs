@@ -4,13 +4,14 @@ use maud::{Html, html};
 
 use super::{
     body::Format,
-    items::Details,
+    items::{Details, KEY},
+    keys,
     route::{Item, Scope},
     widgets,
 };
 use crate::output::format::{escape, with_commas};
 
-/// Limits the formatted parts of one page together, because a browser needs seconds to lay out more.
+/// Limits the parts of one page together, because a browser needs seconds to lay out more.
 const MAX_SHOWN_BYTES: usize = 2 << 20;
 
 pub(super) fn title(item: &Item) -> &'static str {
@@ -39,17 +40,20 @@ pub(super) fn render(scope: &Scope, item: &Item, details: &Details) -> Html {
                     aria-label="Copy the link to this page" {}
             }
             @if let Some(error) = &details.error {
-                div.row { p.error.lines { (Format::Text.apply(error.as_bytes(), error.len()).0) } }
+                div.row { p.error.lines { (Format::Text.apply(error.as_bytes(), &mut error.len()).0) } }
             }
             dl.row.facts.columns {
-                @for (name, value) in &details.facts { dt { (name) } dd { (stored_value(value)) } }
+                @for (name, value) in &details.facts {
+                    dt { (name) }
+                    dd { @if *name == KEY && !value.is_empty() { code { (keys::format(value)) } } @else { (stored_value(value)) } }
+                }
                 @if let Some(link) = original { dt { "Original message" } dd { (link) } }
-                @if let Item::Retry(_) = item {
-                    dt { "Error" }
-                    dd { "Not stored with a retry. The " (widgets::link(scope, "summary")) " has the consumer's last error." }
+                @if let (Item::Retry(_), None) = (item, &details.error) {
+                    dt { "Last error" }
+                    dd { "Not stored with this retry. The " (widgets::link(scope, "summary")) " has the consumer's last error." }
                 }
             }
-            @if let Some(line) = &details.command { div.row { (widgets::command(line)) } }
+            @if let Some(line) = &details.command { div.row { (widgets::command(line)) } (widgets::password_note()) }
         }
         section.card {
             h2 { "Headers " small { (details.headers.len()) } }
@@ -70,7 +74,10 @@ pub(super) fn missing(scope: &Scope, item: &Item) -> Html {
     let reason = match item {
         Item::Message(..) | Item::DeadLetter(_) => "It may have been trimmed or deleted.",
         Item::Latest(_) => "The key is unknown or was deleted.",
-        Item::Delayed(_) | Item::Retry(_) => "It may have become due, or been cancelled.",
+        Item::Delayed(_) => "It may have become due, or been cancelled.",
+        Item::Retry(_) => {
+            "It may have been processed or cancelled. It also gets a new ID when it becomes due."
+        }
     };
     let text = format!("{} {} does not exist. {reason}", title(item), item.label());
     widgets::error(
@@ -89,11 +96,10 @@ pub(super) fn file_name(item: &Item, bytes: &[u8]) -> String {
     format!("{name}.{}", Format::of(bytes).file_extension())
 }
 
-/// Subtracts the length of the formatted bytes from `left`.
+/// Subtracts the shown bytes from `left`.
 fn part(name: &[u8], bytes: &[u8], download_url: &str, left: &mut usize) -> Html {
     let format = Format::of(bytes);
-    let (text, shown) = format.apply(bytes, *left);
-    *left = left.saturating_sub(text.len());
+    let (text, shown) = format.apply(bytes, left);
     html! {
         section.card {
             div.heading {

@@ -22,6 +22,9 @@ use crate::output::{
     format::{counted, format_time},
 };
 
+/// The name of the fact that holds the message key.
+pub(super) const KEY: &str = "Key";
+
 /// A name and a stored value. Neither is escaped.
 pub(super) type Field = (Vec<u8>, Vec<u8>);
 
@@ -83,13 +86,17 @@ fn read_scheduled(
 
     let mut details = Details {
         command: run_command(&entry, scope),
+        error: entry.error.as_ref().map(|e| format!("Last error: {e}")),
         ..Details::default()
     };
     details.add("ID", id);
     details.add_time("Due", Some(entry.due));
     if let Scope::Consumer(..) = scope {
         let message = &entry.message;
-        details.add("Retry", entry.attempts.to_string());
+        details.add(
+            "Next attempt",
+            entry::next_attempt(&entry).unwrap_or_default(),
+        );
         details.add_time("Published", message.id().checked_timestamp());
         details.original = Some((message.partition(), message.id()));
     }
@@ -119,7 +126,7 @@ fn dead_letter(letter: &DeadLetter) -> Details {
 
     details.add("Partition", letter.partition.to_string());
     details.add("Type", letter.message_type().unwrap_or_default());
-    details.add("Key", letter.key().unwrap_or_default());
+    details.add(KEY, letter.key().unwrap_or_default());
     details.add(
         "Correlation ID",
         letter.correlation_id().unwrap_or_default(),
@@ -144,7 +151,7 @@ impl Details {
     fn add_message(&mut self, entry: &StoredEntry) {
         self.add("Partition", entry.partition().to_string());
         self.add("Type", entry.message_type());
-        self.add("Key", entry.key());
+        self.add(KEY, entry.key());
         self.add("Correlation ID", entry.correlation_id());
         self.add(
             "Trace context",
@@ -153,12 +160,13 @@ impl Details {
         let body = entry.has_body().then(|| entry.body());
         self.add_content(entry.headers(), body, entry.payload());
 
-        self.error = entry
+        let malformed = entry
             .malformed()
             .map(|e| format!("The message is malformed: {e}"));
-        if entry.is_from_existing_stream() || self.error.is_some() {
+        if entry.is_from_existing_stream() || malformed.is_some() {
             self.add_fields(entry.fields());
         }
+        self.error = malformed.or(self.error.take());
     }
 
     fn add_content(

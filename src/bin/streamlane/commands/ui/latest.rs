@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use streamlane::admin::{Admin, entries::StoredEntry};
 
-use super::{route::MAX_OFFSET, rows::Row};
+use super::{keys, route::MAX_OFFSET, rows::Row};
 use crate::output::format::format_time;
 
 /// Each page reads the earlier ones again, so the list ends after this many bytes.
@@ -22,18 +22,22 @@ pub(super) enum Current {
 }
 
 impl Current {
-    /// Fails only in an outage, so that a search can still show the retained messages.
-    pub(super) fn read(admin: &Admin, topic: &str, key: &str) -> streamlane::Result<Self> {
-        Ok(match admin.latest_or_deletion(topic, key) {
-            Ok(Some(entry)) if entry.is_deletion() => {
-                let time = entry.id().checked_timestamp();
-                Self::Deleted(time.map_or(entry.id().to_string(), format_time))
-            }
-            Ok(Some(entry)) => Self::Value(Box::new(Row::latest(&entry))),
-            Ok(None) => Self::Unknown,
-            Err(e) if e.is_retryable() => return Err(e),
-            Err(e) => Self::Failed(e.to_string()),
-        })
+    /// Reads the first stored key that the text `find` can mean. Fails only in an outage, so that a search can still show
+    /// the retained messages.
+    pub(super) fn read(admin: &Admin, topic: &str, find: &str) -> streamlane::Result<Self> {
+        let lookup = |key| admin.latest_or_deletion(topic, key).transpose();
+        Ok(
+            match keys::parse(find).into_iter().find_map(lookup).transpose() {
+                Ok(Some(entry)) if entry.is_deletion() => {
+                    let time = entry.id().checked_timestamp();
+                    Self::Deleted(time.map_or(entry.id().to_string(), format_time))
+                }
+                Ok(Some(entry)) => Self::Value(Box::new(Row::latest(&entry))),
+                Ok(None) => Self::Unknown,
+                Err(e) if e.is_retryable() => return Err(e),
+                Err(e) => Self::Failed(e.to_string()),
+            },
+        )
     }
 }
 

@@ -1,9 +1,14 @@
 //! Renders the frame of every page: the header and the banners.
 
+use std::time::SystemTime;
+
 use maud::{DOCTYPE, Html, html};
 
 use super::{monitor::Snapshot, widgets};
-use crate::output::format::{escape, format_duration, format_time};
+use crate::{
+    clock,
+    output::format::{escape, format_duration, format_time},
+};
 
 pub(super) struct Frame<'a> {
     pub(super) title: String,
@@ -11,50 +16,69 @@ pub(super) struct Frame<'a> {
     pub(super) outage: Option<&'a str>,
     /// The URL that updates the page without its list or item. `None` if the whole page is updated.
     pub(super) update_url: Option<String>,
+    /// When the list or item was read.
+    pub(super) read_at: Option<SystemTime>,
 }
 
 impl Frame<'_> {
     pub(super) fn render(&self, snapshot: &Snapshot, content: &Html) -> Html {
         let page = html! {
             div #page data-update=[&self.update_url] {
-                header { div {
-                    a.brand href="?" { img src="?icon.svg" alt="" width="24" height="24"; "streamlane" }
-                    code { (escape(&snapshot.endpoint)) }
-                    span.badge.critical.if-offline { "disconnected" }
-                    (self.badge(snapshot))
-                } }
-                main #content .outdated[self.outage.is_some()] {
-                    p.banner.critical.notice.if-unreachable role="alert" {
+                // The header stays in view, so it has everything that says how current the page is.
+                header {
+                    div {
+                        a.brand href="?" { img src="?icon.svg" alt="" width="24" height="24"; "streamlane" }
+                        code { (escape(&snapshot.endpoint)) }
+                        span.badge.critical.if-offline { "disconnected" }
+                        (self.badge(snapshot))
+                    }
+                    p.banner.critical.if-unreachable role="alert" {
                         strong { "The dashboard server is unreachable. " }
                         "Check that streamlane is still running. Retrying."
                     }
-                    p.banner.critical.notice.if-unauthorized role="alert" {
+                    p.banner.critical.if-unauthorized role="alert" {
                         strong { "The token is no longer valid. " }
                         a href="" { "Reload the page" } ", and enter the new token as the password."
                     }
                     @if let Some(error) = self.outage {
-                        p.banner.critical.notice.if-online #outage role="alert" {
+                        p.banner.critical.if-online #outage role="alert" {
                             strong { "Cannot read from Redis: " } (escape(error)) ". Retrying."
-                            @if let (Some((_, at)), None) = (&snapshot.latest, &self.update_url) {
-                                " The data below is from " (format_time(*at)) "."
-                            }
+                            @if let Some(at) = self.data_time(snapshot) { " The data below is from " (format_time(at)) "." }
                         }
                     }
-                    (content)
                 }
+                main #content .outdated[self.outage.is_some()] { (content) }
             }
         };
         let assets = html! { (styles()) script defer src="?live.js" {} };
         document(&self.title, &assets, &page)
     }
 
+    fn data_time(&self, snapshot: &Snapshot) -> Option<SystemTime> {
+        match self.update_url {
+            Some(_) => self.read_at,
+            None => snapshot.latest.as_ref().map(|(_, at)| *at),
+        }
+    }
+
     fn badge(&self, snapshot: &Snapshot) -> Html {
+        let age = self
+            .read_at
+            .and_then(|at| clock::now().duration_since(at).ok());
         html! {
             @if self.outage.is_some() { span.badge.critical.if-online { "disconnected" } }
             @else if !snapshot.is_connected() { span.badge.if-online { "connecting" } }
-            @else if self.update_url.is_some() { a.badge.if-online href="" { "refresh" } }
+            @else if self.update_url.is_some() {
+                a.badge.if-online href="" {
+                    @if let Some(age) = age.filter(|age| age.as_secs() > 0) { "read " (format_duration(age)) " ago · " }
+                    "refresh"
+                }
+            }
             @else if let Some(age) = snapshot.delay() { span.badge.warning.if-online { (format_duration(age)) " old" } }
-            @else { span.badge.ok.if-online { "live" } }
+            @else {
+                span.badge.ok.if-online.unless-paused { "live" }
+                span.badge.warning.if-online.if-paused { "paused" span.if-selected { " while text is selected" } }
+            }
         }
     }
 }

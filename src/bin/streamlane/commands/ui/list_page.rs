@@ -10,10 +10,12 @@ use super::{
     widgets::{self, empty},
 };
 use crate::{
-    output::format::{escape, format_time, with_commas},
+    output::format::{counted, escape, format_time, with_commas},
     suggestion::command_line,
 };
 
+const EXACT_MATCH: &str =
+    "The match is exact: enter the whole key as its page shows it, with the same case and spaces.";
 /// The number of partition links on each side of the current partition.
 const PARTITION_LINKS: u32 = 16;
 
@@ -67,7 +69,8 @@ impl ListPage<'_> {
                     Current::Value(row) => (self.row(row)),
                     Current::Deleted(time) => p.row { "The key was deleted at " (time) "." },
                     Current::Unknown => p.row {
-                        "The key has no value. It is unknown, or it was deleted and the deletion is no longer stored."
+                        "The key has no value. It is unknown, or it was deleted and the deletion is no longer stored. "
+                        (EXACT_MATCH)
                     },
                     Current::Failed(error) => div.row { p.error { (escape(error)) } },
                 }
@@ -110,7 +113,7 @@ impl ListPage<'_> {
             List::Latest(_) => ("In no particular order", "No key has a value"),
             List::Delayed(_) => ("By due time", "No delayed messages"),
             List::DeadLetters(..) => ("Dead letters", "No dead letters"),
-            List::Retries(_) => ("By due time", "No scheduled retries"),
+            List::Retries(_) => ("By due time", "No stored retries"),
         };
 
         let first = self.list.first_page();
@@ -121,6 +124,7 @@ impl ListPage<'_> {
         html! {
             section.card {
                 h2 { @if page.items.is_empty() { "End of the list" } @else { (title) } }
+                @if page.is_cut_off || page.items.iter().any(|row| row.command.is_some()) { (widgets::password_note()) }
                 @for item in &page.items { (self.row(item)) }
                 @if page.is_cut_off {
                     div.row {
@@ -148,10 +152,17 @@ impl ListPage<'_> {
         // A frequent key would fill the browser's memory, so the search pauses after each page of results.
         let pages = |progress: Progress| progress.found / PAGE_LEN as u64;
         let continues = !page.has_id_match && pages(progress) == pages(self.earlier);
-        let (noun, direction) = match self.list {
-            List::DeadLetters(Order::OldestFirst, _) => ("dead letters", "up to"),
-            List::DeadLetters(..) => ("dead letters", "back to"),
-            _ => ("messages", "back to"),
+        let has_dead_letters = matches!(self.list, List::DeadLetters(..));
+        let items = |n| {
+            if has_dead_letters {
+                counted(n, "dead letter", "dead letters")
+            } else {
+                counted(n, "message", "messages")
+            }
+        };
+        let direction = match self.list {
+            List::DeadLetters(Order::OldestFirst, _) => "up to",
+            _ => "back to",
         };
         html! {
             section.card #results {
@@ -160,18 +171,19 @@ impl ListPage<'_> {
                     @if let Some(next @ (List::Messages(_, Some(id)) | List::DeadLetters(_, Some(id)))) = page.next {
                         @let total = self.total.map(|total| total.max(progress.searched));
                         small {
-                            "Searched " (with_commas(progress.searched))
-                            @if let Some(total) = total { " of " (with_commas(total)) }
-                            " " (noun) ", " (direction) " " (id.checked_timestamp().map_or(id.to_string(), format_time)) "."
+                            "Searched " @if total.is_some() { (with_commas(progress.searched)) " of " }
+                            (items(total.unwrap_or(progress.searched))) ", " (direction) " " (id.checked_timestamp().map_or(id.to_string(), format_time)) "."
                         }
                         @if let Some(total) = total { progress value=(progress.searched) max=(total) {} }
                         a rel="next" href=(self.scope.step_url(next, self.find, progress)) data-continues[continues] {
                             span.if-idle { "Continue the search" } span.if-searching { "Stop" }
                         }
                     } @else {
-                        small { "Searched to the end: " (with_commas(progress.searched)) " " (noun) "." }
+                        small { "Searched to the end: " (items(progress.searched)) "." }
                     }
+                    @if progress.found == 0 { small.hint { (EXACT_MATCH) } }
                 }
+                @if has_dead_letters { (widgets::password_note()) }
                 @for item in &page.items { (self.row(item)) }
             }
         }

@@ -4,12 +4,13 @@ use std::{cmp::Reverse, collections::BinaryHeap, time::Duration};
 
 use streamlane::{
     StreamId,
-    admin::{Admin, entries::StoredEntry},
+    admin::{Admin, entries::StoredEntry, scheduled::ScheduledEntry},
 };
 
 use super::{
+    keys,
     latest::{self, Current, Rest},
-    route::{List, MAX_OFFSET, Order, Scope},
+    route::{List, MAX_OFFSET, Order, RetryCursor, Scope},
     rows::Row,
 };
 use crate::clock;
@@ -36,34 +37,60 @@ pub(super) struct Page {
     pub(super) is_cut_off: bool,
 }
 
-/// Reads the items with the key or ID `find`, or all items if it is empty.
+/// Reads the items with the key or ID `find`, or all items if it is empty. Returns `None` if the partition does not exist.
 pub(super) fn read(
     admin: &Admin,
     scope: &Scope,
     list: List,
     find: &str,
+) -> streamlane::Result<Option<Page>> {
+    let (topic, _) = scope.names();
+    Ok(Some(match list {
+        List::Messages(only, from) => return read_messages(admin, topic, only, from, find),
+        List::Latest(from) => read_latest(admin, topic, from.unwrap_or(0), find)?,
+        List::DeadLetters(order, from) => read_dead_letters(admin, scope, order, from, find)?,
+        List::Retries(from) => read_retries(admin, scope, from)?,
+        List::Delayed(from) => {
+            let page = admin.delayed(topic).page(from, PAGE_LEN)?;
+            let next = page.next.filter(|n| *n <= MAX_OFFSET);
+            scheduled_page(&page.items, scope, next.map(|n| List::Delayed(Some(n))))
+        }
+    }))
+}
+
+fn read_retries(
+    admin: &Admin,
+    scope: &Scope,
+    from: Option<RetryCursor>,
 ) -> streamlane::Result<Page> {
     let (topic, consumer) = scope.names();
-    let (schedule, from, at): (_, _, fn(_) -> _) = match list {
-        List::Messages(only, from) => return read_messages(admin, topic, only, from, find),
-        List::Latest(from) => return read_latest(admin, topic, from.unwrap_or(0), find),
-        List::DeadLetters(order, from) => {
-            return read_dead_letters(admin, scope, order, from, find);
+    let retries = admin.retries(topic, consumer);
+    let (mut items, offset) = match from.unwrap_or(RetryCursor::Due(StreamId::MIN)) {
+        RetryCursor::Scheduled(offset) => (Vec::new(), offset),
+        RetryCursor::Due(id) => {
+            let due = retries.due_page(Some(id), PAGE_LEN)?;
+            if let Some(id) = due.next {
+                let next = List::Retries(Some(RetryCursor::Due(id)));
+                return Ok(scheduled_page(&due.items, scope, Some(next)));
+            }
+            (due.items, 0)
         }
-        List::Delayed(from) => (admin.delayed(topic), from, List::Delayed),
-        List::Retries(from) => (admin.retries(topic, consumer), from, List::Retries),
     };
 
-    let page = schedule.page(from, PAGE_LEN)?;
-    Ok(Page {
-        items: page
-            .items
-            .iter()
-            .map(|e| Row::scheduled(e, scope))
-            .collect(),
-        next: page.next.filter(|n| *n <= MAX_OFFSET).map(|n| at(Some(n))),
+    // A page that is already full gets one more row.
+    let scheduled = retries.page(Some(offset), PAGE_LEN - items.len())?;
+    items.extend(scheduled.items);
+    let next = scheduled.next.filter(|n| *n <= MAX_OFFSET);
+    let next = next.map(|n| List::Retries(Some(RetryCursor::Scheduled(n))));
+    Ok(scheduled_page(&items, scope, next))
+}
+
+fn scheduled_page(entries: &[ScheduledEntry], scope: &Scope, next: Option<List>) -> Page {
+    Page {
+        items: entries.iter().map(|e| Row::scheduled(e, scope)).collect(),
+        next,
         ..Page::default()
-    })
+    }
 }
 
 fn read_latest(admin: &Admin, topic: &str, from: u64, find: &str) -> streamlane::Result<Page> {
@@ -106,12 +133,13 @@ fn read_dead_letters(
     };
 
     let id = find.trim().parse().ok();
+    let keys = keys::parse(find);
     let mut page = Page::default();
     let mut next = letters.next;
     for letter in &letters.items {
         let has_id =
             id.is_some_and(|id| [letter.id, letter.first_id, letter.last_id].contains(&id));
-        if find.is_empty() || has_id || letter.key() == Some(find.as_bytes()) {
+        if find.is_empty() || has_id || keys.iter().any(|key| letter.key() == Some(key)) {
             if page.items.len() == PAGE_LEN {
                 next = Some(letter.id);
                 break;
@@ -134,11 +162,16 @@ fn read_messages(
     only: Option<u32>,
     from: Option<StreamId>,
     find: &str,
-) -> streamlane::Result<Page> {
+) -> streamlane::Result<Option<Page>> {
     let ends_ns = clock::now_ns() + MAX_STEP_TIME.as_nanos() as u64;
     let description = admin.describe(topic)?;
     let (partitions, latest) = description.map_or_default(|d| (d.partitions, d.latest));
+    if !partitions.is_empty() && only.is_some_and(|only| only as usize >= partitions.len()) {
+        return Ok(None);
+    }
+
     let id = find.trim().parse().ok().filter(|_| from.is_none());
+    let keys = keys::parse(find);
 
     let mut items = Vec::new();
     let mut unread = BinaryHeap::new();
@@ -183,7 +216,9 @@ fn read_messages(
         let fitting = (MAX_ROUND_BYTES / readable * chunk.items.len()).checked_div(bytes);
         limit = fitting.map_or(limit, |count| count.clamp(1, max_limit));
 
-        let is_match = |entry: &&StoredEntry| find.is_empty() || entry.key() == find;
+        let is_match = |entry: &&StoredEntry| {
+            find.is_empty() || keys.iter().any(|key| entry.key().as_bytes() == key)
+        };
         let mut found = chunk.items.iter().filter(is_match);
         matches.extend(
             found
@@ -216,12 +251,12 @@ fn read_messages(
     matches.retain(|(id, _)| Some(*id) > next);
     items.extend(matches.into_iter().map(|(_, row)| row));
 
-    Ok(Page {
+    Ok(Some(Page {
         items,
         next: next.map(|id| List::Messages(only, Some(id))),
         searched: complete.iter().filter(|id| Some(**id) > next).count() as u64,
         has_id_match,
         current,
         is_cut_off: false,
-    })
+    }))
 }

@@ -6,6 +6,8 @@ const TIMEOUT_MS = 8000;
 // A step of a search reads every partition, which takes long if Redis is distant. The updates report an outage.
 const STEP_TIMEOUT_MS = 300000;
 const COPIED_MS = 1500;
+// The server accepts 8 KiB for the address and the headers of a request.
+const MAX_QUERY_LENGTH = 6500;
 // The browser or this script sets these attributes, so an update must not remove them.
 const LOCAL_ATTRIBUTES = ["open", "data-copied"];
 
@@ -34,12 +36,16 @@ function isSelected(node) {
   return !selection.isCollapsed && selection.containsNode(node, true);
 }
 
+// Whether the current update has left selected text outdated.
+let hasKeptText = false;
+
 // Changes `old` into `fresh` in place, which preserves the focus, selection and scroll positions.
 function patch(old, fresh) {
   if (old.isEqualNode(fresh)) return;
   if (old.nodeType !== Node.ELEMENT_NODE) {
     // Selected text stays as it is, unless it reports a state.
     if (!isSelected(old) || old.parentElement.closest(".badge, .banner")) old.data = fresh.data;
+    else hasKeptText = true;
     return;
   }
   if (fresh.hasAttribute("data-unchanged")) return;
@@ -89,7 +95,10 @@ async function update() {
   delete document.body.dataset.offline;
   document.title = response.title;
   const wasWaiting = !page.dataset.update;
+  hasKeptText = false;
   patch(page, fresh);
+  if (hasKeptText) document.body.dataset.paused = "selection";
+  else delete document.body.dataset.paused;
   if (wasWaiting && searchContinues()) runSearch();
 }
 
@@ -162,10 +171,18 @@ document.addEventListener("click", (event) => {
   }
 });
 
+document.addEventListener("input", ({ target }) => {
+  if (target.name !== "find") return;
+  const isTooLong = String(new URLSearchParams(new FormData(target.form))).length > MAX_QUERY_LENGTH;
+  target.setCustomValidity(isTooLong ? "This key is too long for the dashboard. Search with `streamlane tail --key`." : "");
+});
+
 async function keepUpdating() {
   for (;;) {
     await sleep(INTERVAL_MS);
-    if (!document.hidden) await update().catch(reportError);
+    // A tab that is shown again has old figures until its next update.
+    if (document.hidden) document.body.dataset.paused = "hidden";
+    else await update().catch(reportError);
   }
 }
 

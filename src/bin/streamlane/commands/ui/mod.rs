@@ -3,14 +3,15 @@
 //! - `access` and `route` validate a request.
 //! - `monitor` and `reader` read from Redis at rates that do not depend on the number of viewers. `reader` calls `lists`
 //!   and `latest`, which return `rows`, and `items`.
-//! - `pages` renders the data with `layout`, `list_page`, `item_page`, `body`, `widgets` and `chart`. `metrics` renders
-//!   it for Prometheus.
+//! - `pages` renders the data with `layout`, `list_page`, `item_page`, `body`, `keys`, `widgets` and `chart`.
+//!   `metrics` renders it for Prometheus.
 
 mod access;
 mod body;
 mod chart;
 mod item_page;
 mod items;
+mod keys;
 mod latest;
 mod layout;
 mod list_page;
@@ -267,7 +268,7 @@ impl Dashboard {
             StatusCode::BAD_REQUEST,
             "The address has invalid parameters.",
         );
-        let address = route::parse(query).ok_or(invalid)?;
+        let mut address = route::parse(query).ok_or(invalid)?;
 
         // Waiting for the first read again would delay the banner.
         let wait = if self.is_connect_late() {
@@ -284,11 +285,12 @@ impl Dashboard {
         );
         let loaded = match admin.filter(|_| address.view != View::Summary) {
             Some(admin) if address.is_frame_only => self.reader.probe(&admin),
-            Some(admin) => Some(
-                self.reader
-                    .get(&admin, &address.scope, &address.view)
-                    .ok_or(busy)?,
-            ),
+            Some(admin) => {
+                let read = self.reader.get(&admin, &address.scope, &address.view);
+                let (at_ns, loaded) = read.ok_or(busy)?;
+                address.read_at = Some(clock::now() - reader::age(at_ns));
+                Some(loaded)
+            }
             None => self.is_connect_late().then(|| Arc::new(Loaded::no_reply())),
         };
 

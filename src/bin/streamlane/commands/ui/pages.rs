@@ -19,13 +19,13 @@ use super::{
     list_page::ListPage,
     monitor::Snapshot,
     reader::Loaded,
-    route::{List, PageAddress, Scope, View},
+    route::{Item, List, PageAddress, Scope, View},
     widgets::{self, Table, charts, empty, figures, link, state_badge},
 };
 use crate::{
     output::format::{
-        escape, format_bytes, format_count, format_dead_letters, format_duration, format_id,
-        format_latest, format_limits, with_commas,
+        counted, escape, format_bytes, format_count, format_dead_letters, format_duration,
+        format_id, format_latest, format_limits, format_time, with_commas,
     },
     overview::{self, Overview, Problem, TopicStatus, mode, rates::format_rate},
 };
@@ -68,7 +68,8 @@ pub(super) fn render(
             Some(Loaded::Outage(reason)) => Some(reason),
             _ => snapshot.outage(),
         },
-        update_url: keeps_view.then(|| scope.frame_url(view)),
+        update_url: keeps_view.then(|| scope.frame_url(view, address.read_at)),
+        read_at: address.read_at,
     };
     (status, frame.render(snapshot, &content))
 }
@@ -105,11 +106,7 @@ fn content(
                 List::DEAD_LETTERS,
                 format_dead_letters(&[c]),
             ),
-            (
-                "Retries",
-                List::Retries(None),
-                with_commas(c.scheduled_retries),
-            ),
+            ("Retries", List::Retries(None), with_commas(c.retries)),
         ],
         None => vec![
             (
@@ -161,8 +158,9 @@ fn content(
             }
         }
         @if list.is_some() {
+            @if let (View::List(List::Retries(_), _), Some(consumer)) = (&address.view, progress) { (retries_in_place(consumer)) }
             div #view data-unchanged[address.is_frame_only] {
-                @if !address.is_frame_only { (view(address, loaded, description, progress)) }
+                @if !address.is_frame_only { (read_time(address, loaded)) (view(address, loaded, description, progress)) }
             }
         } @else {
             (widgets::problems(snapshot, &problems))
@@ -170,6 +168,41 @@ fn content(
             @else { (topic_page(snapshot, scope, topic)) }
         }
     })
+}
+
+fn read_time(address: &PageAddress, loaded: Option<&Loaded>) -> Html {
+    let read_at = address
+        .read_at
+        .filter(|_| !matches!(loaded, Some(Loaded::Outage(_))));
+    html! {
+        @if let Some(at) = read_at {
+            p #read { small { "Read at " (format_time(at)) ". The content below does not update. " a href="" { "Refresh" } } }
+        }
+    }
+}
+
+/// Renders the messages that wait in their partitions. Unlike the list of stored retries, this part is updated.
+fn retries_in_place(consumer: &ConsumerProgress) -> Html {
+    let waiting: Vec<_> = overview::retries_in_place(consumer).collect();
+    let topic = Scope::Topic(consumer.topic.clone());
+    html! {
+        @if !waiting.is_empty() {
+            section.card #in-place {
+                h2 { "Retried in place " small { (waiting.len()) } }
+                @for (partition, problem) in waiting {
+                    article.row {
+                        div {
+                            strong { "Partition " (partition) }
+                            @if let Some(id) = problem.message_id {
+                                a href=(topic.item_url(&Item::Message(partition, id))) { small { "ID " } code { (id) } }
+                            }
+                        }
+                        p.error { (escape(&problem.reason)) }
+                    }
+                }
+            }
+        }
+    }
 }
 
 /// Renders the list or item of a page.
@@ -198,6 +231,15 @@ fn view(
             item_page::render(scope, item, details)
         }
         (View::Item(item), Some(Loaded::Missing)) => item_page::missing(scope, item),
+        (View::List(List::Messages(Some(partition), _), _), Some(Loaded::Missing)) => {
+            let count = topic.map_or(0, |d| d.partitions.len() as u64);
+            let count = counted(count, "partition", "partitions");
+            let text = format!(
+                "Partition {partition} does not exist. The topic has {count}, numbered from 0."
+            );
+            let url = scope.url(Some(List::MESSAGES));
+            widgets::error("Not found", &text, &url, "Back to the list")
+        }
         (_, Some(Loaded::Failed(error))) => widgets::error(
             "Cannot read this page",
             error,

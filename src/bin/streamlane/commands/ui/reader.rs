@@ -27,7 +27,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) enum Loaded {
     Page(Page),
     Details(Box<Details>),
-    /// The item does not exist.
+    /// The item or the partition does not exist.
     Missing,
     /// Has an error that a retry does not fix.
     Failed(String),
@@ -44,7 +44,7 @@ impl Loaded {
 }
 
 /// A result and the time at which its read ended.
-type Timed = (u64, Arc<Loaded>);
+pub(super) type Timed = (u64, Arc<Loaded>);
 
 #[derive(Default)]
 pub(super) struct Reader {
@@ -57,12 +57,12 @@ pub(super) struct Reader {
 
 impl Reader {
     /// Returns `None` if other reads took too long.
-    pub(super) fn get(&self, admin: &Admin, scope: &Scope, view: &View) -> Option<Arc<Loaded>> {
+    pub(super) fn get(&self, admin: &Admin, scope: &Scope, view: &View) -> Option<Timed> {
         let key = (scope.clone(), view.clone());
         let cached = || {
             let mut cache = self.cache.lock();
             cache.retain(|_, (at_ns, _)| age(*at_ns) < INTERVAL);
-            cache.get(&key).map(|(_, loaded)| Arc::clone(loaded))
+            cache.get(&key).cloned()
         };
         if let Some(loaded) = cached() {
             return Some(loaded);
@@ -72,7 +72,8 @@ impl Reader {
         let mut last_read = self.last_read.try_lock_for(MAX_WAIT)?;
         let (ended_ns, outage) = &*last_read;
         // In the meantime, another viewer may have read the view, or waited for a timeout.
-        if let Some(loaded) = cached().or(outage.clone().filter(|_| *ended_ns > requested_ns)) {
+        let outage = outage.clone().filter(|_| *ended_ns > requested_ns);
+        if let Some(loaded) = cached().or(outage.map(|outage| (*ended_ns, outage))) {
             return Some(loaded);
         }
 
@@ -84,7 +85,7 @@ impl Reader {
         let is_outage = matches!(*loaded, Loaded::Outage(_));
         *last_read = (now_ns, is_outage.then(|| Arc::clone(&loaded)));
         self.cache.lock().insert(key, (now_ns, Arc::clone(&loaded)));
-        Some(loaded)
+        Some((now_ns, loaded))
     }
 
     /// Checks that Redis replies, for a page that keeps its list or item. The monitor has a much longer timeout.
@@ -109,7 +110,9 @@ impl Reader {
 fn read(admin: &Admin, scope: &Scope, view: &View) -> streamlane::Result<Loaded> {
     Ok(match view {
         View::Summary => Loaded::Unchanged,
-        View::List(list, find) => Loaded::Page(lists::read(admin, scope, *list, find)?),
+        View::List(list, find) => {
+            lists::read(admin, scope, *list, find)?.map_or(Loaded::Missing, Loaded::Page)
+        }
         View::Item(item) => match items::read(admin, scope, item)? {
             Some(details) => Loaded::Details(Box::new(details)),
             None => Loaded::Missing,
@@ -127,6 +130,6 @@ fn classify(error: &streamlane::Error) -> Loaded {
     }
 }
 
-fn age(at_ns: u64) -> Duration {
+pub(super) fn age(at_ns: u64) -> Duration {
     Duration::from_nanos(clock::now_ns().saturating_sub(at_ns))
 }

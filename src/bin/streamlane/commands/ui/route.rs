@@ -3,13 +3,22 @@
 //! Pages and their assets are selected by the query string alone. Any name can therefore be encoded, and links work
 //! under the path prefix of a proxy, with or without a trailing slash.
 
-use std::{collections::BTreeMap, str::FromStr};
+use std::{
+    collections::BTreeMap,
+    str::FromStr,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use streamlane::StreamId;
 
-use crate::output::format::escape;
+use super::keys;
+use crate::output::format::truncate;
 
+/// Applies to all parameters except those that hold a key.
 const MAX_PARAMETER_BYTES: usize = 1024;
+/// Limits a link, because the server accepts 8 KiB for the address and the headers of a request.
+const MAX_LINKED_KEY_BYTES: usize = 2500;
+const MAX_LABEL_CHARS: usize = 100;
 /// Redis may have to read all scheduled or latest messages up to the offset.
 pub(super) const MAX_OFFSET: u64 = 10_000;
 
@@ -30,7 +39,14 @@ pub(super) enum List {
     Latest(Option<u64>),
     Delayed(Option<u64>),
     DeadLetters(Order, Option<StreamId>),
-    Retries(Option<u64>),
+    Retries(Option<RetryCursor>),
+}
+
+/// A position in the list of retries. Those that are due precede those that are scheduled.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(super) enum RetryCursor {
+    Due(StreamId),
+    Scheduled(u64),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -75,6 +91,8 @@ pub(super) struct PageAddress {
     pub(super) download: Option<usize>,
     /// Whether the browser already has the list or item, and needs only the rest of the page.
     pub(super) is_frame_only: bool,
+    /// When the list or item was read.
+    pub(super) read_at: Option<SystemTime>,
 }
 
 impl List {
@@ -95,13 +113,15 @@ impl List {
 impl Item {
     /// Returns `None` if the key is too long for an address.
     pub(super) fn latest(key: &[u8]) -> Option<Self> {
-        (2 * key.len() <= MAX_PARAMETER_BYTES).then(|| Self::Latest(key.into()))
+        (key.len() <= MAX_LINKED_KEY_BYTES).then(|| Self::Latest(key.into()))
     }
 
     /// Returns the text that follows the item's title.
     pub(super) fn label(&self) -> String {
         match self {
-            Self::Latest(key) => format!("of key {}", escape(key)),
+            Self::Latest(key) => {
+                format!("of key {}", truncate(&keys::format(key), MAX_LABEL_CHARS))
+            }
             _ => self.id(),
         }
     }
@@ -180,7 +200,13 @@ impl Scope {
                     }
                     ("dead-letters", from.map(|id| id.to_string()))
                 }
-                List::Retries(from) => ("retries", from.map(|n| n.to_string())),
+                List::Retries(from) => (
+                    "retries",
+                    from.map(|from| match from {
+                        RetryCursor::Due(id) => id.to_string(),
+                        RetryCursor::Scheduled(n) => n.to_string(),
+                    }),
+                ),
             };
 
             query.append_pair("list", name);
@@ -214,12 +240,14 @@ impl Scope {
     }
 
     /// Returns the URL of a page without its list or item.
-    pub(super) fn frame_url(&self, view: &View) -> String {
+    pub(super) fn frame_url(&self, view: &View, read_at: Option<SystemTime>) -> String {
         let url = match view {
             View::Item(item) => self.item_url(item),
             _ => self.url(view.list()),
         };
-        format!("{url}&only=frame")
+        let read_at = read_at.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+        let read = read_at.map_or_default(|at| format!("&read={}", at.as_millis()));
+        format!("{url}&only=frame{read}")
     }
 }
 
@@ -245,7 +273,8 @@ impl Parameters {
 pub(super) fn parse(query: &str) -> Option<PageAddress> {
     let mut parameters = Parameters(BTreeMap::new());
     for (name, value) in form_urlencoded::parse(query.as_bytes()).into_owned() {
-        if value.len() > MAX_PARAMETER_BYTES || parameters.0.insert(name, value).is_some() {
+        let is_too_long = value.len() > MAX_PARAMETER_BYTES && name != "find" && name != "id";
+        if is_too_long || parameters.0.insert(name, value).is_some() {
             return None;
         }
     }
@@ -261,6 +290,7 @@ pub(super) fn parse(query: &str) -> Option<PageAddress> {
         progress: Progress::default(),
         download: None,
         is_frame_only: false,
+        read_at: None,
     };
 
     if let Some(name) = parameters.take("list") {
@@ -289,6 +319,11 @@ pub(super) fn parse(query: &str) -> Option<PageAddress> {
             (None, _) => View::List(list, String::new()),
         };
         address.is_frame_only = address.download.is_none() && parameters.take_flag("only", "frame");
+        if address.is_frame_only
+            && let Some(ms) = parameters.parse("read").ok()?
+        {
+            address.read_at = UNIX_EPOCH.checked_add(Duration::from_millis(ms));
+        }
     }
 
     parameters.0.is_empty().then_some(address)
@@ -302,7 +337,11 @@ fn parse_list(scope: &Scope, name: &str, parameters: &mut Parameters) -> Option<
         }
         (Scope::Topic(_), "latest") => List::Latest(parameters.parse("from").ok()?),
         (Scope::Topic(_), "delayed") => List::Delayed(parameters.parse("from").ok()?),
-        (Scope::Consumer(..), "retries") => List::Retries(parameters.parse("from").ok()?),
+        (Scope::Consumer(..), "retries") => List::Retries(match parameters.take("from") {
+            Some(id) if id.contains('-') => Some(RetryCursor::Due(id.parse().ok()?)),
+            Some(n) => Some(RetryCursor::Scheduled(n.parse().ok()?)),
+            None => None,
+        }),
         (Scope::Consumer(..), "dead-letters") => {
             let order = if parameters.take_flag("first", "oldest") {
                 Order::OldestFirst
@@ -314,7 +353,7 @@ fn parse_list(scope: &Scope, name: &str, parameters: &mut Parameters) -> Option<
         _ => return None,
     };
 
-    let is_too_far = matches!(list, List::Latest(Some(n)) | List::Delayed(Some(n)) | List::Retries(Some(n)) if n > MAX_OFFSET);
+    let is_too_far = matches!(list, List::Latest(Some(n)) | List::Delayed(Some(n)) | List::Retries(Some(RetryCursor::Scheduled(n))) if n > MAX_OFFSET);
     (!is_too_far).then_some(list)
 }
 

@@ -6,17 +6,22 @@ use streamlane::admin::{
     scheduled::ScheduledEntry,
 };
 
-use super::route::{Item, Scope};
+use super::{
+    body::is_binary,
+    keys,
+    route::{Item, Scope},
+};
 use crate::{
     output::{
         entry,
-        format::{escape, format_time, truncate},
+        format::{counted, escape, format_time, truncate},
     },
     suggestion::command_line,
 };
 
 /// The page of the item has the rest.
 const MAX_TEXT_CHARS: usize = 500;
+const MAX_HEX_BYTES: usize = 32;
 
 /// One item, as text of bounded length.
 pub(super) struct Row {
@@ -40,9 +45,11 @@ impl Row {
             id: entry.id().to_string(),
             time: time.map_or_default(format_time),
             message_type: text(entry.message_type()),
-            key: text(entry.key()),
+            key: key(entry.key().as_bytes()),
             body: if entry.has_body() {
-                text(entry.body())
+                body(entry.body())
+            } else if entry.is_from_existing_stream() && entry.payload().is_none() {
+                fields(entry.fields())
             } else {
                 text(entry::body_text(entry))
             },
@@ -64,17 +71,19 @@ impl Row {
 
     pub(super) fn scheduled(entry: &ScheduledEntry, scope: &Scope) -> Self {
         let partition = entry.message.partition();
+        let since = if entry.is_scheduled { "" } else { "since " };
         Self {
             item: match scope {
                 Scope::Consumer(..) => Item::Retry(entry.id.clone()),
                 _ => Item::Delayed(entry.id.clone()),
             },
             id: escape(&entry.id),
-            time: format!("due {}", format_time(entry.due)),
-            note: match entry.attempts {
-                0 => format!("partition {partition}"),
-                n => format!("partition {partition}, retry {n}"),
+            time: format!("due {since}{}", format_time(entry.due)),
+            note: match entry::next_attempt(entry) {
+                Some(attempt) => format!("partition {partition}, next attempt {attempt}"),
+                None => format!("partition {partition}"),
             },
+            error: entry.error.as_ref().map(escape),
             command: run_command(entry, scope),
             ..Self::message(&entry.message)
         }
@@ -82,8 +91,8 @@ impl Row {
 
     pub(super) fn dead_letter(letter: &DeadLetter, scope: &Scope, query: &DeadLetters) -> Self {
         let body = match (letter.body(), entry::raw_fields(letter)) {
-            (None, Some(fields)) => text(entry::fields_text(fields)),
-            (body, _) => text(body.unwrap_or_default()),
+            (None, Some(raw)) => fields(raw),
+            (bytes, _) => body(bytes.unwrap_or_default()),
         };
 
         let mut note = format!(
@@ -100,7 +109,7 @@ impl Row {
             id: letter.id.to_string(),
             time: time.map_or_default(format_time),
             message_type: text(letter.message_type().unwrap_or_default()),
-            key: text(letter.key().unwrap_or_default()),
+            key: key(letter.key().unwrap_or_default()),
             body,
             note,
             error: Some(escape(&letter.error)),
@@ -128,7 +137,7 @@ pub(super) fn replay_obstacle(letter: &DeadLetter) -> Option<&'static str> {
         .then_some("an expired request, whose replay needs --without-deadline")
 }
 
-/// Returns the command that makes an entry due, unless its ID cannot be shown exactly.
+/// Returns the command that makes an entry due, unless it has left its schedule or its ID cannot be shown exactly.
 pub(super) fn run_command(entry: &ScheduledEntry, scope: &Scope) -> Option<String> {
     let id = &entry.id;
     let Scope::Consumer(topic, consumer) = scope else {
@@ -140,8 +149,39 @@ pub(super) fn run_command(entry: &ScheduledEntry, scope: &Scope) -> Option<Strin
     // The ID is stored data, and `command_line` quotes only names.
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-:.".contains(c);
     let template = format!("retries run {{T}} {{C}} {id}");
-    (id.chars().all(is_plain) && !id.starts_with('-'))
+    (entry.is_scheduled && id.chars().all(is_plain) && !id.starts_with('-'))
         .then(|| command_line(&template, topic, consumer))
+}
+
+fn key(bytes: &[u8]) -> String {
+    text(keys::format(bytes))
+}
+
+/// Returns the start of a text, or the size and the first bytes of binary data.
+fn body(bytes: &[u8]) -> String {
+    if !is_binary(bytes) {
+        return text(bytes);
+    }
+
+    let start: Vec<_> = bytes
+        .chunks(1)
+        .take(MAX_HEX_BYTES)
+        .map(hex::encode)
+        .collect();
+    let more = if bytes.len() > MAX_HEX_BYTES {
+        " …"
+    } else {
+        ""
+    };
+    let size = counted(bytes.len() as u64, "byte", "bytes");
+    format!("binary, {size}: {}{more}", start.join(" "))
+}
+
+fn fields<'a>(fields: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> String {
+    let fields = fields
+        .take(MAX_TEXT_CHARS)
+        .map(|(name, value)| format!("{}={}", text(name), body(value)));
+    text(fields.collect::<Vec<_>>().join(" "))
 }
 
 fn text(bytes: impl AsRef<[u8]>) -> String {

@@ -13,7 +13,7 @@ use crate::{
     clock,
     output::format::escape,
     overview::{Problem, Severity},
-    suggestion::command_line,
+    suggestion::{MASK, command_line, password_variable},
 };
 
 /// More problems are shown on request.
@@ -104,6 +104,18 @@ pub(super) fn command(line: &str) -> Html {
     }
 }
 
+/// Explains how to run commands whose password is masked. Is empty if they run as they are.
+pub(super) fn password_note() -> Html {
+    html! {
+        @if let Some((name, value)) = password_variable() {
+            p.row.password { small {
+                "Commands show " code { (MASK) } " for the password. Before you paste one, export " code { (name) }
+                " with " (value) "."
+            } }
+        }
+    }
+}
+
 /// Renders an error with a link back.
 pub(super) fn error(title: &str, text: &str, url: &str, link_text: &str) -> Html {
     html! {
@@ -121,7 +133,7 @@ pub(super) fn empty(title: &str, text: &str, command: Option<&str>) -> Html {
         section.card.empty {
             h2 { (title) }
             p { (escape(text)) }
-            @if let Some(line) = command { (self::command(&command_line(line, "", ""))) }
+            @if let Some(line) = command { (self::command(&command_line(line, "", ""))) (password_note()) }
         }
     }
 }
@@ -140,6 +152,7 @@ pub(super) fn problems(snapshot: &Snapshot, problems: &[&Problem]) -> Html {
         } @else {
             section.card #problems {
                 h2 { "Problems " small { (problems.len()) } }
+                @if problems.iter().any(|p| p.commands().into_iter().next().is_some()) { (password_note()) }
                 @for p in first { (problem(p)) }
                 @if !rest.is_empty() {
                     details { summary { (rest.len()) " more" } @for p in rest { (problem(p)) } }
