@@ -8,7 +8,7 @@ use crate::support::*;
 #[test]
 fn json_below_the_limit_is_whole_however_it_is_indented() {
     let server = server();
-    topic(&server, "t", 1);
+    run(&server, &["topics", "create", "t"]).stdout(0);
     let ui = Dashboard::start(&server);
     let nested =
         |depth, inner: &str| format!("{}{inner}7777{}", "[".repeat(depth), "]".repeat(depth));

@@ -38,7 +38,7 @@ fn pages_say_how_current_they_are() {
     browser.wait_for(&badge_starts_with("live"));
     browser.eval("getSelection().selectAllChildren(document.body)");
     query(&server, "XADD re:s:{lost}:0 * b 1 t T");
-    browser.wait_for(&badge_starts_with("paused while text is selected"));
+    browser.wait_for(&badge_starts_with("paused by selection"));
     browser.eval("getSelection().empty()");
     browser.wait_for(&badge_starts_with("live"));
     browser.wait_for_text("Messages 21");

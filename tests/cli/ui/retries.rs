@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use streamlane::config::{Delivery, OnError};
+use streamlane::{
+    OrAction,
+    config::{Delivery, OnError},
+};
 
 use super::{Dashboard, links};
 use crate::support::*;
@@ -14,13 +17,24 @@ fn waiting_retry_shows_its_last_error_and_attempt() {
     let server = server();
     let streams = seed_topic(&server, "t", 1, 1);
     let ui = Dashboard::start(&server);
-    for (name, delivery, attempt) in [
-        ("queue", Delivery::WorkQueue, "next attempt 3"),
-        ("ordered", Delivery::Ordered, "waits for attempt 3"),
+    for (name, delivery, policy, attempt) in [
+        (
+            "queue",
+            Delivery::WorkQueue,
+            OnError::Retry,
+            "next attempt 3",
+        ),
+        (
+            "ordered",
+            Delivery::Ordered,
+            OnError::DeadLetter,
+            "waits for attempt 3",
+        ),
     ] {
         let consumer = streams.consumer("t").name(name).delivery(delivery);
         let consumer = consumer
-            .on_error(OnError::DeadLetter)
+            .on_error(policy)
+            .retries(5)
             .retry_backoff_with(|nth| HOUR * (nth - 1))
             .handler(|m| Err(format!("failure {} {}", m.attempt(), "é".repeat(2000)).into()));
         let _consumer = consumer.start().unwrap();
@@ -30,6 +44,14 @@ fn waiting_retry_shows_its_last_error_and_attempt() {
         let list = run(&server, &["retries", "list", "t", name]);
         assert!((list.out + &list.err).contains("failure 2"), "{name}");
     }
+
+    let blocked = streams.consumer("t").name("blocked");
+    let blocked = blocked.handler(|_| Err::<(), _>("down").or_block());
+    let _blocked = blocked.start().unwrap();
+    ui.wait_for(
+        "?topic=t&consumer=blocked&list=retries",
+        "down; next attempt ",
+    );
 
     let retry = run(&server, &["retries", "list", "t", "queue", "--json"]).object(0);
     assert!(retry["deliveries"] == 2 && retry["error"].as_str().unwrap().len() == 1024);

@@ -77,7 +77,7 @@ impl Frame<'_> {
             @else if let Some(age) = snapshot.delay() { span.badge.warning.if-online { (format_duration(age)) " old" } }
             @else {
                 span.badge.ok.if-online.unless-paused { "live" }
-                span.badge.warning.if-online.if-paused { "paused" span.if-selected { " while text is selected" } }
+                span.badge.warning.if-online.if-paused { "paused" span.if-selected { " by selection" } }
             }
         }
     }
