@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use super::client::{StoredLayout, TopicClient};
 use crate::{
-    base::{Deadline, log},
+    base::{Deadline, counted, log},
     config::{AclRole, AclRules, EntryFormat, TopicSettings},
     error::{Error, ErrorKind, Result},
     net::{Connection, Interrupt, commands, scripts::write_despite_oom},
@@ -55,7 +55,8 @@ impl fmt::Display for LatestChange {
                 if *trimmed > 0 {
                     write!(
                         f,
-                        "\nWarning: {trimmed} messages were already trimmed, so their keys can be missing"
+                        "\nWarning: {} already trimmed, so keys can be missing",
+                        counted(*trimmed, "message was", "messages were")
                     )?;
                 }
                 f.write_str(
@@ -66,13 +67,15 @@ impl fmt::Display for LatestChange {
             Self::AcceptMissed(0) => f.write_str("already keeps the latest message of each key"),
             Self::AcceptMissed(missed) => write!(
                 f,
-                "accepts the loss of {missed} messages that were trimmed before they were recorded; their keys stay \
-                 missing or outdated until they are published again"
+                "accepts the loss of {} trimmed before being recorded; the affected keys stay \
+                 missing or outdated until they are published again",
+                counted(*missed, "message that was", "messages that were")
             ),
             Self::TurnOff(keys) => write!(
                 f,
-                "stops keeping the latest message of each key, and deletes those of {keys} keys\n\
-                 Warning: a service with keep_latest in its settings turns it on again"
+                "stops keeping the latest message of each key, and deletes those of {}\n\
+                 Warning: a service with keep_latest in its settings turns it on again",
+                counted(*keys, "key", "keys")
             ),
         }
     }
@@ -80,7 +83,7 @@ impl fmt::Display for LatestChange {
 
 /// Describes the loss of the latest messages for a safety check, unless there are none.
 pub(super) fn describe_discarded(keys: u64) -> Option<String> {
-    (keys > 0).then(|| format!("the latest messages of {keys} keys"))
+    (keys > 0).then(|| format!("the latest messages of {}", counted(keys, "key", "keys")))
 }
 
 /// Calls `f` with the stored layout, which the settings need not name. Adds the ACL rules to a permission error.

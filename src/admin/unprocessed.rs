@@ -8,7 +8,7 @@ use super::{
     context::MemoryCache,
 };
 use crate::{
-    base::{clock, lock::Mutex},
+    base::{clock, counted, lock::Mutex},
     config::Trim,
     error::{Error, ErrorKind, Result},
     net::commands,
@@ -171,7 +171,10 @@ pub(super) fn failed_messages(
     let retries = client.run(&commands::zcard(keys.retry_queue(topic, consumer)))?
         + client.run(&commands::xlen(keys.retries(topic, consumer)))?;
     if retries > 0 {
-        found.push(format!("{retries} retries of {consumer:?}"));
+        found.push(format!(
+            "{} of {consumer:?}",
+            counted(retries, "retry", "retries")
+        ));
     }
 
     if dead_letters {

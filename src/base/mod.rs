@@ -3,7 +3,7 @@
 //! - Time: `clock` reads all clocks, `deadline` bounds a call, `backoff` computes retry delays.
 //! - Logging: `log` has the macros, `log_throttle` limits recurring records, and `outage_log` pairs a
 //!   failure with its recovery. `escape` makes stored text safe to print, and `command_line` safe to paste.
-//!   `remedy` has shared advice.
+//!   `remedy` has shared advice, and `plural` formats counts.
 //! - Threads: `thread` spawns them, `sync` has the locks that loom can model, `unwind` catches panics.
 //! - `fence` tracks the expiry of a lease, and `random` generates tokens.
 //! - Platform: `os` separates Linux from macOS, `fork` detects a forked child.
@@ -20,6 +20,7 @@ pub(crate) mod log;
 mod log_throttle;
 pub(crate) mod os;
 mod outage_log;
+mod plural;
 pub(crate) mod random;
 pub(crate) mod remedy;
 pub(crate) mod sync;
@@ -33,4 +34,5 @@ pub(crate) use self::{
     escape::Escaped,
     log_throttle::{LogThrottle, Suppressed},
     outage_log::OutageLog,
+    plural::counted,
 };

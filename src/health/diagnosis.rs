@@ -14,6 +14,7 @@ use super::{
     },
 };
 use crate::{
+    base::counted,
     config::FormattedDuration,
     metrics::{Cause, LaneState},
 };
@@ -147,8 +148,10 @@ fn check_lag(p: &PartitionStatus) -> Option<Problem> {
     let pending = p.pending_lag.and(p.pending).unwrap_or(0);
     let count = p
         .lag_entries
-        .map_or("an unknown number of".into(), |n| (n + pending).to_string());
-    let subject = format!("{count} messages waiting, the oldest for up to");
+        .map_or("an unknown number of messages".into(), |n| {
+            counted(n + pending, "message", "messages")
+        });
+    let subject = format!("{count} waiting, the oldest for up to");
     let lag = overdue(&subject);
 
     let held_by = p
@@ -211,19 +214,24 @@ fn check_losses(p: &PartitionStatus, degrade: &mut impl FnMut(Cause, String)) {
     let is_recent = |since: Option<Duration>| since.is_some_and(|time| time <= EVENT_WINDOW);
     let missing = p.missing;
     let lost = p.lost;
-    let gaps = p.gaps;
+    let gaps = counted(p.gaps, "gap", "gaps");
     if missing > 0 {
         let reason = format!(
-            "{missing} unread messages were trimmed; {lost} others are known to be lost since start"
+            "{} trimmed; {} known to be lost since start",
+            counted(missing, "unread message was", "unread messages were"),
+            counted(lost, "other is", "others are")
         );
         degrade(Cause::Lost, reason);
     } else if is_recent(p.since_gap) {
         let time = seconds(p.since_gap);
         let loss = match lost {
             0 => "an unknown number of messages".to_owned(),
-            _ => format!("{lost} messages, plus any that cannot be counted"),
+            _ => format!(
+                "{}, plus any that cannot be counted",
+                counted(lost, "message", "messages")
+            ),
         };
-        let reason = format!("found a gap {time} ago; {gaps} gaps since start lost {loss}");
+        let reason = format!("found a gap {time} ago; {gaps} since start lost {loss}");
         degrade(Cause::Lost, reason);
     }
 
@@ -248,13 +256,20 @@ fn check_losses(p: &PartitionStatus, degrade: &mut impl FnMut(Cause, String)) {
 fn check_dead_letters(p: &PartitionStatus, degrade: &mut impl FnMut(Cause, String)) {
     let limits = &p.thresholds;
     if let Some(n) = reached(Some(p.recent_dead_letters), limits.degraded_dead_letters) {
-        let reason = format!("{n} messages became dead letters within 10 minutes");
+        let count = counted(
+            n,
+            "message became a dead letter",
+            "messages became dead letters",
+        );
+        let reason = format!("{count} within 10 minutes");
         degrade(Cause::DeadLetters, reason);
     }
 
     if let Some(n) = reached(p.dead_letters, limits.degraded_stored_dead_letters) {
-        let reason =
-            format!("the consumer has {n} dead letters, and blocks at dead_letters_max_len");
+        let reason = format!(
+            "the consumer has {}, and blocks at dead_letters_max_len",
+            counted(n, "dead letter", "dead letters")
+        );
         degrade(Cause::DeadLetters, reason);
     }
 }

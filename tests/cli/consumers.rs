@@ -343,7 +343,7 @@ fn status_reports_the_dead_letters_of_a_retry_lane_once() {
         .unwrap();
 
     let status = || run(&server, &["status"]).out;
-    assert!(eventually(TIMEOUT, || status().contains("became dead letters")));
+    assert!(eventually(TIMEOUT, || status().contains("within 10 minutes")));
     let text = status();
     assert_eq!(text.matches(": dead_letters: ").count(), 1, "{text}");
     assert!(text.contains("dead-letters list t c"), "{text}");

@@ -68,13 +68,13 @@ pub fn copy_that_could_lose_or_repeat_messages_is_refused(mode: Mode) {
 
     let letter = case.dead_letters()[0].id;
     admin.dead_letters(topic, "c").replay(&[letter]).unwrap();
-    assert_refused("new", "1 retries");
+    assert_refused("new", "1 retry");
 
     if mode.is_queue() {
         publish_to(&case.streams, topic, 0, &["b"]);
         let key = stream_key(topic, 0);
         case.redis(&format!("XREADGROUP GROUP c gone#0a1b2c3d STREAMS {key} >"));
-        assert_refused("new", "1 pending messages");
+        assert_refused("new", "1 pending message");
     }
 }
 

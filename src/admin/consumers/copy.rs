@@ -10,7 +10,7 @@ use crate::{
         operation::{CRASHED_INSTANCES, Operation},
         unprocessed,
     },
-    base::log,
+    base::{counted, log},
     error::{Error, ErrorKind, Result},
     net::{
         commands,
@@ -171,7 +171,7 @@ impl CopyConsumer {
 
         let mut unfinished = unprocessed::failed_messages(admin, client, from, true)?;
         if old.pending > 0 {
-            unfinished.push(format!("{} pending messages", old.pending));
+            unfinished.push(counted(old.pending, "pending message", "pending messages"));
         }
 
         let reason = if !new.is_empty() {

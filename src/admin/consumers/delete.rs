@@ -11,7 +11,7 @@ use crate::{
         operation::{Effects, Operation, write_warnings},
         unprocessed,
     },
-    base::{Deadline, Escaped, log},
+    base::{Deadline, Escaped, counted, log},
     error::Result,
     net::commands::{self, Work},
     topic::{CommitMode, Member, leave_streams},
@@ -274,7 +274,7 @@ impl DeleteConsumer {
         let admin = &self.operation.admin;
         let mut discarded = unprocessed::failed_messages(admin, client, name, self.dead_letters)?;
         if pending > 0 {
-            discarded.insert(0, format!("{pending} pending messages"));
+            discarded.insert(0, counted(pending, "pending message", "pending messages"));
         }
 
         let candidates = self.candidate_keys(keys, topic, streams);

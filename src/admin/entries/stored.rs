@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use super::{PayloadState, payload_fetch::PayloadFetch};
 use crate::{
     admin::paging::fields_size,
-    base::{Escaped, clock::DisplayTime},
+    base::{Escaped, clock::DisplayTime, counted},
     error::Result,
     message::{Text, decode_entry},
     net::commands::StreamEntry,
@@ -296,7 +296,7 @@ impl fmt::Display for Preview<'_> {
             ""
         };
 
-        write!(f, "{} bytes", self.0.len())?;
+        f.write_str(&counted(self.0.len() as u64, "byte", "bytes"))?;
         if shown.is_empty() {
             return Ok(());
         }
@@ -406,7 +406,7 @@ mod tests {
                 head.contains("  malformed: ") && head.contains(reason),
                 "{text}"
             );
-            assert!(text.contains("\nt         1 bytes"), "{text}");
+            assert!(text.contains("\nt         1 byte"), "{text}");
         }
     }
 }

@@ -24,7 +24,7 @@ use super::{
     paging::REPLY_BYTES,
 };
 use crate::{
-    base::{Escaped, log},
+    base::{Escaped, counted, log},
     error::{Error, ErrorKind, Result},
     net::{
         Connection,
@@ -247,7 +247,7 @@ pub struct DeleteStatePreview {
 
 impl DeleteStatePreview {
     fn with_effects<T>(&self, f: impl FnOnce(Effects<'_>) -> T) -> T {
-        let discarded = (self.values > 0).then(|| format!("{} values", self.values));
+        let discarded = (self.values > 0).then(|| counted(self.values, "value", "values"));
         f(Effects {
             users: &self.alive,
             discarded: discarded.as_slice(),

@@ -14,7 +14,7 @@ use crate::{
         operation::{Effects, Operation, write_warnings},
         unprocessed,
     },
-    base::{Escaped, log},
+    base::{Escaped, counted, log},
     error::{Result, ServerErrorKind},
     net::{
         Connection,
@@ -124,13 +124,19 @@ impl fmt::Display for DeleteTopicPreview {
         let pending = self.pending;
         write!(
             f,
-            "delete {topic}  {partitions} partitions, {entries} entries, {pending} pending, {} keys",
-            self.keys()
+            "delete {topic}  {}, {}, {pending} pending, {}",
+            counted(partitions.into(), "partition", "partitions"),
+            counted(entries, "entry", "entries"),
+            counted(self.keys(), "key", "keys")
         )?;
         for (verb, keys) in [("deletes", &self.deleted), ("keeps", &self.kept)] {
             for (purpose, n) in keys {
-                let unit = if *n == 1 { "key" } else { "keys" };
-                write!(f, "\n  {verb} {} ({n} {unit})", Escaped(purpose))?;
+                write!(
+                    f,
+                    "\n  {verb} {} ({})",
+                    Escaped(purpose),
+                    counted(*n, "key", "keys")
+                )?;
             }
         }
 

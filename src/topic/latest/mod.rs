@@ -46,7 +46,7 @@ pub(crate) use self::{
 };
 use super::metadata::TopicRef;
 use crate::{
-    base::{Deadline, clock, log},
+    base::{Deadline, clock, counted, log},
     error::{Error, Result},
     net::{
         Connection,
@@ -284,8 +284,13 @@ pub(crate) fn describe_missed(keys: &Keys, topic: &str, missed: u64) -> String {
         .commands
         .build("topics alter {T} --keep-latest true --discard", topic, "");
     format!(
-        "{missed} messages were trimmed before they were recorded as the latest of their key, so keys can be \
-         missing or outdated; publish the current value of each key again, and then run `{command}`"
+        "{} key, so keys can be \
+         missing or outdated; publish the current value of each key again, and then run `{command}`",
+        counted(
+            missed,
+            "message was trimmed before it was recorded as the latest of its",
+            "messages were trimmed before they were recorded as the latest of their"
+        )
     )
 }
 

@@ -75,11 +75,8 @@ fn trimmed_table_is_listed_and_a_search_shows_the_state_of_a_key() {
 
     // No client has recorded these entries.
     query(&server, "XTRIM re:s:{t}:1 MAXLEN 0");
-    assert!(current("list=messages&find=k9").contains("trimmed before they were recorded"));
-    ui.wait_for(
-        "?topic=t&list=latest&from=1",
-        "trimmed before they were recorded",
-    );
+    assert!(current("list=messages&find=k9").contains("recorded as the latest of"));
+    ui.wait_for("?topic=t&list=latest&from=1", "recorded as the latest of");
 }
 
 #[test]

@@ -162,7 +162,7 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
     let e = delete().apply().unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument);
 
-    for part in ["affect the running ", "1 pending messages", "topic=gone"] {
+    for part in ["affect the running ", "1 pending message", "topic=gone"] {
         assert!(e.to_string().contains(part), "{e}");
     }
     drop(consumer);

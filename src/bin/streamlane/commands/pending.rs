@@ -8,7 +8,13 @@ use streamlane::admin::{consumers::ConsumerKind, groups::PendingMessages};
 use crate::{
     args::{BuilderExt, GlobalArgs, LimitArgs, time::parse_duration},
     exit::{Exit, Result},
-    output::{Output, format::format_duration, json, stderr::print_err, table::Table},
+    output::{
+        Output,
+        format::{counted, format_duration},
+        json,
+        stderr::print_err,
+        table::Table,
+    },
 };
 
 const PAGE_LEN: usize = 1000;
@@ -124,8 +130,12 @@ impl Pending {
             out.report_truncation(&self.limit)?;
         }
 
-        let retries = group.scheduled_retries;
-        out.line(format_args!("{total} pending, {retries} scheduled retries"))?;
+        let retries = counted(
+            group.scheduled_retries,
+            "scheduled retry",
+            "scheduled retries",
+        );
+        out.line(format_args!("{total} pending, {retries}"))?;
         Ok(Exit::Success)
     }
 }

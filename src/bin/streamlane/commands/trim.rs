@@ -10,7 +10,7 @@ use crate::{
     exit::{CliError, Exit, Result},
     output::{
         Output,
-        format::with_commas,
+        format::{counted, with_commas},
         progress::{self, Job},
         stderr::print_err,
     },
@@ -91,8 +91,8 @@ impl Trim {
                 "keeps"
             };
             out.line(format_args!(
-                "{verb} the latest messages of {} keys",
-                with_commas(keys)
+                "{verb} the latest messages of {}",
+                counted(keys, "key", "keys")
             ))?;
         }
 
@@ -122,8 +122,8 @@ impl Trim {
         };
 
         let action = format!(
-            "This permanently deletes {least}{} messages of topic {}{suffix}.",
-            with_commas(total),
+            "This permanently deletes {least}{} of topic {}{suffix}.",
+            counted(total, "message", "messages"),
             self.topic
         );
         if !out.confirm(global, &self.confirm, &action)? {
@@ -139,8 +139,8 @@ impl Trim {
         }
         let deleted = done.partitions.iter().map(|p| p.trimmed).sum();
         out.line(format_args!(
-            "{} messages were deleted",
-            with_commas(deleted)
+            "{} deleted",
+            counted(deleted, "message was", "messages were")
         ))?;
         out.flush()?;
 

@@ -34,8 +34,8 @@ pub(crate) fn format_limits(topic: &TopicDescription) -> String {
 /// Formats the size of a topic's latest messages.
 pub(crate) fn format_latest(latest: &LatestDescription) -> String {
     format!(
-        "{} keys, {} of memory",
-        with_commas(latest.keys),
+        "{}, {} of memory",
+        counted(latest.keys, "key", "keys"),
         format_bytes(latest.memory)
     )
 }

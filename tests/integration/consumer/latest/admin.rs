@@ -194,7 +194,7 @@ fn read_fails_without_the_topic_the_setting_or_all_messages() {
     append(&server, 0, "*", ["T", "a", "1"]);
     append(&server, 0, "*", ["T", "b", "1"]);
     run_command(&server, &["XTRIM", &stream_key("t", 0), "MAXLEN", "1"]);
-    assert_fails("t", "b", ErrorKind::Incomplete, "1 messages were trimmed");
+    assert_fails("t", "b", ErrorKind::Incomplete, "1 message was trimmed");
     let latest = streams
         .admin()
         .describe("t")

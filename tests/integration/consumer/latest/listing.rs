@@ -226,7 +226,7 @@ fn listing_fails_if_keys_can_be_missing() {
                 append(server, 0, "2-*", ("new", 2), ["T", "1"]);
                 run_command(server, &["XTRIM", &stream_key("t", 0), "MAXLEN", "0"]);
             },
-            "trimmed before they were recorded",
+            "recorded as the latest of",
         ),
         (
             |_, [primary, replica]| {
