@@ -14,7 +14,7 @@ use streamlane::{
 use crate::{
     args::{BuilderExt, ConfirmArgs, GlobalArgs, parse_size, time::parse_duration},
     exit::{CliError, Exit, Result},
-    output::{Output, format::with_commas, progress},
+    output::{Output, format::counted, progress},
 };
 
 pub(super) const MAX_LEN_WITHOUT_TRIM: &str =
@@ -127,14 +127,17 @@ impl Alter {
         let least = if preview.exact { "" } else { "at least " };
         let latest = match preview.latest {
             Some(LatestChange::TurnOff(keys @ 1..)) => {
-                format!(", and the latest messages of {} keys", with_commas(keys))
+                format!(
+                    ", and the latest messages of {}",
+                    counted(keys, "key", "keys")
+                )
             }
             _ => String::new(),
         };
         let action = format!(
-            "This changes the retention of topic {} and deletes {least}{} messages{latest}.",
+            "This changes the retention of topic {} and deletes {least}{}{latest}.",
             self.topic,
-            with_commas(preview.deleted)
+            counted(preview.deleted, "message", "messages")
         );
         let applied = has_changes && out.confirm(global, &self.confirm, &action)?;
         if applied {
