@@ -82,9 +82,9 @@ pub(crate) enum Retries {
     ///
     ///   streamlane retries list mails sender
     ///
-    /// Shows the next attempt and the last error of each. One that is already due is no
-    /// longer scheduled, so `run` and `cancel` do not change it. An ordered consumer
-    /// retries in place; its waiting messages are reported on stderr.
+    /// Shows the next attempt and the last error of each. One that is already due is
+    /// no longer scheduled, so `run` and `cancel` do not change it. An ordered
+    /// consumer retries in place; its waiting messages are reported on stderr.
     ///
     /// JSON output: one line per message with "id", "due", "scheduled", "attempts",
     /// "deliveries", "error", and "message" (as for `tail`).
