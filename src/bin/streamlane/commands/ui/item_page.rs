@@ -13,6 +13,8 @@ use crate::output::format::{escape, with_commas};
 
 /// Limits the parts of one page together, because a browser needs seconds to lay out more.
 const MAX_SHOWN_BYTES: usize = 2 << 20;
+/// A browser lays out only the blocks that are in view. Indented JSON can have hundreds of thousands of lines.
+const BLOCK_LINES: usize = 500;
 
 pub(super) fn title(item: &Item) -> &'static str {
     match item {
@@ -100,6 +102,7 @@ pub(super) fn file_name(item: &Item, bytes: &[u8]) -> String {
 fn part(name: &[u8], bytes: &[u8], download_url: &str, left: &mut usize) -> Html {
     let format = Format::of(bytes);
     let (text, shown) = format.apply(bytes, left);
+    let lines: Vec<_> = text.split_inclusive('\n').collect();
     html! {
         section.card {
             div.heading {
@@ -113,7 +116,11 @@ fn part(name: &[u8], bytes: &[u8], download_url: &str, left: &mut usize) -> Html
                 }
             }
             // A browser drops a line break that directly follows `<pre>`.
-            @if !text.is_empty() { pre.body.hex[format == Format::Hex] { code { (text) } } }
+            @if !text.is_empty() {
+                pre.body.hex[format == Format::Hex] { code {
+                    @for block in lines.chunks(BLOCK_LINES) { span { (block.concat()) } }
+                } }
+            }
         }
     }
 }
