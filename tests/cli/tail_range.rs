@@ -112,6 +112,25 @@ fn follow_ends_at_a_future_time_and_reads_partitions_that_are_added_before_it() 
 }
 
 #[test]
+fn follow_with_an_end_fails_if_the_topic_is_deleted_before_it() {
+    let server = server();
+    for is_recreated in [false, true] {
+        query(&server, "FLUSHALL");
+        topic(&server, "t", 1);
+        add_entries(&server, 0, [T0, 1, 3, 0]);
+        let end = jiff::Timestamp::try_from(SystemTime::now() + Duration::from_secs(3)).unwrap();
+        let options = format!("--from start --follow --until {end}");
+        let (status, _, error) = tail_with_pause(&server, &options, || {
+            query(&server, "FLUSHALL");
+            if is_recreated {
+                topic(&server, "t", 1);
+            }
+        });
+        assert!(status == 2 && error.contains("incomplete"), "{error}");
+    }
+}
+
+#[test]
 fn range_of_a_topic_that_is_spread_over_a_cluster_is_in_order() {
     let cluster = PrivateCluster::start_with(&PrivateServer::builder(), 3, 0).unwrap();
     let node = &cluster.nodes()[0];

@@ -123,6 +123,11 @@ impl GapCounter {
         self.cursor.id < self.end.id
     }
 
+    /// Returns whether the stream has fewer messages than it had, and none is left to count as a gap.
+    pub(super) fn is_cut_off(&self, info: &StreamInfo) -> bool {
+        info.added < self.end.ordinal && !self.expects_messages()
+    }
+
     /// Counts the messages of a read. `info` is from after that read.
     pub(super) fn record_read(&mut self, mut ids: &[StreamId], is_at_end: bool, info: &StreamInfo) {
         let front = Mark::front(info);

@@ -254,6 +254,8 @@ impl Tail {
 
     /// Returns the next entries of all partitions. Entries that are already stored are sorted by ID, also across calls.
     /// The exception is a key that has moved to another partition within a millisecond: its older entries come first.
+    /// That needs the default partitioner. For an earlier growth than the last, each partition count must be a multiple of
+    /// the previous one.
     ///
     /// Returns an empty vector if none arrive within `wait`, or if the tail is finished; a zero `wait` polls. Blocks for at
     /// most `wait` plus a few round trips, each at most the [timeout](Admin::with_timeout).
@@ -262,7 +264,7 @@ impl Tail {
     /// # Errors
     ///
     /// Fails if Redis is unreachable or returns an error. The next call reconnects and resumes at
-    /// the same position.
+    /// the same position. A tail with an end fails with [`ErrorKind::NotFound`] if its topic is deleted while it waits.
     pub fn next(&mut self, wait: Duration) -> Result<Vec<StoredEntry>> {
         let deadline = Deadline::after(wait);
         self.connection
@@ -391,7 +393,11 @@ impl Tail {
     fn refresh(&mut self, connection: &mut Connection) -> Result<()> {
         let deadline = self.context.deadline();
         let mut client = TopicClient::new(&self.context, &self.topic, connection, deadline, false);
-        let (layout, is_closed) = read_layout(&mut client, self.until, TopicClient::layout)?;
+        let read = match self.until {
+            Some(_) => TopicClient::require_layout,
+            None => TopicClient::layout,
+        };
+        let (layout, is_closed) = read_layout(&mut client, self.until, read)?;
 
         let start = self.from.in_stream(StreamId::MIN);
         for key in layout.streams.into_iter().skip(self.streams.len()) {
@@ -480,8 +486,18 @@ impl Tail {
         let infos = client.stream_infos(&keys)?;
 
         for (partition, info) in partitions.into_iter().zip(infos) {
+            let info = info.unwrap_or_default();
+            if self.until.is_some() && self.counters[partition].is_cut_off(&info) {
+                let message = format!(
+                    "the topic was deleted, or Redis has lost its newest messages (topic={} partition={partition}); \
+                     read the range again",
+                    self.topic
+                );
+                return Err(Error::new(ErrorKind::NotFound, OPERATION, message));
+            }
+
             let reply = replies.remove(&self.streams[partition]).unwrap_or_default();
-            self.buffer_reply(partition, reply, &info.unwrap_or_default(), sharing);
+            self.buffer_reply(partition, reply, &info, sharing);
         }
         Ok(())
     }

@@ -184,7 +184,7 @@ impl LineReader {
             }
             Err(Refusal::TooLarge) => {
                 let limit = self.max_message_bytes;
-                format!("exceeds max_message_bytes ({limit}); check the line endings of the input")
+                format!("exceeds max_message_bytes ({limit}); check the line endings of the input, or raise the limit in --settings")
             }
             Err(Refusal::NotOneObject) => format!("is not one JSON object; {ONE_OBJECT_PER_LINE}"),
             Ok(()) => return Ok(Some(line)),

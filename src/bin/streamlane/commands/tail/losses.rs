@@ -1,6 +1,6 @@
 //! Counts and describes the messages that an export lacks.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fmt::Display};
 
 use streamlane::admin::{
     Admin,
@@ -8,9 +8,14 @@ use streamlane::admin::{
 };
 
 use crate::{
-    exit::Result,
+    exit::{CliError, Result},
     output::format::{format_time, with_commas},
 };
+
+/// Returns the error for an export that `cause` has ended early.
+pub(super) fn incomplete(cause: impl Display) -> CliError {
+    CliError::failed(format!("the output is incomplete: {cause}"))
+}
 
 /// Counts the entries that are no longer stored. Their payloads were trimmed with them, and have not just expired.
 pub(super) fn count_deleted(admin: &Admin, entries: &[StoredEntry]) -> Result<u64> {
@@ -75,7 +80,7 @@ pub(super) fn describe_trimmed_start(gaps: &[TailGap]) -> String {
     let problem = if is_trimmed {
         "the start was trimmed"
     } else {
-        "the history has gaps"
+        "the range has gaps"
     };
     format!(
         "{problem}: {} deleted after --from{detail}",

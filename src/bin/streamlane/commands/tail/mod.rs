@@ -15,7 +15,7 @@ use streamlane::{
 };
 
 use self::losses::{
-    count_deleted, describe_loss, describe_range, describe_trimmed_start, lost_range,
+    count_deleted, describe_loss, describe_range, describe_trimmed_start, incomplete, lost_range,
 };
 use crate::{
     args::{
@@ -280,7 +280,11 @@ impl Tail {
     ) -> Result<bool> {
         let mut first_gap = None;
         while !reader.is_finished() && printed.wants_more(out) {
-            let entries = self.with_retry(|| reader.next(WAIT))?;
+            let entries = self.with_retry(|| reader.next(WAIT));
+            let entries = match self.until {
+                Some(_) => entries.map_err(incomplete)?,
+                None => entries?,
+            };
             for gap in reader.take_gaps() {
                 first_gap = Some(gap.after.min(first_gap.unwrap_or(StreamId::MAX)));
                 print_err(format_args!(
@@ -315,8 +319,7 @@ impl Tail {
             count_deleted(admin, &without_payload).map(|deleted| without_body += deleted)
         };
         while !reader.is_finished() && printed.wants_more(out) {
-            show_page(reader, printed, out)
-                .map_err(|e| CliError::failed(format!("the output is incomplete: {e}")))?;
+            show_page(reader, printed, out).map_err(incomplete)?;
         }
 
         gaps.retain(|gap| printed.covers(gap.after, out));
