@@ -10,7 +10,7 @@ fn tool(server: &PrivateServer, line: &str) -> CliOutput {
 
 #[track_caller]
 fn assert_needs_discard(output: &CliOutput) {
-    let is_refused = output.status == 2 && output.err.contains("keys (needs --discard)");
+    let is_refused = output.status == 2 && output.err.contains("1 key (needs --discard)");
     assert!(is_refused, "{output:?}");
 }
 

@@ -113,7 +113,8 @@ fn scheduled_messages_are_listed_shown_run_and_cancelled() {
         let mut rest = [(); 2].map(|()| received.recv_timeout(TIMEOUT).unwrap());
         rest.sort();
         assert_eq!(rest, [b"2", b"3"]);
-        assert!(list().is_empty() && received.try_recv().is_err());
+        // A due retry is listed until it is acknowledged.
+        assert!(eventually(TIMEOUT, || list().is_empty()) && received.try_recv().is_err());
     }
 }
 

@@ -93,7 +93,7 @@ pub struct ScheduledEntry {
     /// The earlier deliveries of a retry, so its next [attempt](crate::Message::attempt) is one higher. It is 0 for a
     /// replayed dead letter and for a delayed message.
     pub deliveries: u32,
-    /// The first KiB of the last error of a retry or a replayed dead letter, if it is stored.
+    /// The first KiB of the last error of a retry, or of the error from before a replay, if it is stored.
     pub error: Option<String>,
     /// `false` if the entry is from [`Schedule::due_page`], and can no longer be run or cancelled.
     pub is_scheduled: bool,

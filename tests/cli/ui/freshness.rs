@@ -33,6 +33,8 @@ fn pages_say_how_current_they_are() {
 
     browser.wait_for_text("The content below does not update");
     browser.wait_for(&badge_starts_with("read "));
+    browser.eval("Object.defineProperty(document, 'hidden', { value: true, configurable: true })");
+    browser.wait_for(&badge_starts_with("paused"));
 
     browser.open(&ui.url("?topic=lost"));
     browser.wait_for(&badge_starts_with("live"));

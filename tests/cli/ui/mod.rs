@@ -200,7 +200,7 @@ fn requests_need_a_known_host_the_token_and_valid_parameters() {
         ("?topic=lost&list=delayed&find=k1", "400"),
         ("?topic=missing&list=delayed", "404"),
         ("?topic=lost&consumer=%ff%00", "404"),
-        (&format!("?topic={}", "x".repeat(1025)), "400"),
+        (&format!("?topic={}", "x".repeat(1025)), "404"),
         ("?topic=lost&topic=lost", "400"),
         ("?consumer=billing", "400"),
         ("?topic=lost&list=retries", "400"),

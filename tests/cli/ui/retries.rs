@@ -46,12 +46,9 @@ fn waiting_retry_shows_its_last_error_and_attempt() {
     }
 
     let blocked = streams.consumer("t").name("blocked");
-    let blocked = blocked.handler(|_| Err::<(), _>("down").or_block());
+    let blocked = blocked.handler(|_| Err::<(), _>("down ".repeat(200)).or_block());
     let _blocked = blocked.start().unwrap();
-    ui.wait_for(
-        "?topic=t&consumer=blocked&list=retries",
-        "down; next attempt ",
-    );
+    ui.wait_for("?topic=t&consumer=blocked&list=retries", "; next attempt ");
 
     let retry = run(&server, &["retries", "list", "t", "queue", "--json"]).object(0);
     assert!(retry["deliveries"] == 2 && retry["error"].as_str().unwrap().len() == 1024);
@@ -97,9 +94,9 @@ fn replays_of_a_stopped_consumer_are_counted_and_listed_before_scheduled_retries
         let listed = items.iter().map(|item| item.rsplit('=').next().unwrap());
         assert_eq!(listed.collect::<Vec<_>>(), expected);
 
-        let page = ui.wait_for(&items[0], "Last error: no such");
+        let page = ui.wait_for(&items[0], "Error before the replay: no such");
         assert!(
-            page.contains("1 (replay)") && !page.contains("retries run"),
+            page.contains("Next attempt</dt><dd><code>replay<") && !page.contains("retries run"),
             "{page}"
         );
         ui.wait_for(items.last().unwrap(), "Not stored with this retry");

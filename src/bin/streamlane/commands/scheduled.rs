@@ -82,9 +82,10 @@ pub(crate) enum Retries {
     ///
     ///   streamlane retries list mails sender
     ///
-    /// Shows the next attempt and the last error of each. One that is already due is
-    /// no longer scheduled, so `run` and `cancel` do not change it. An ordered
-    /// consumer retries in place; its waiting messages are reported on stderr.
+    /// Shows the next attempt and the last error of a retry, and the error from before
+    /// a replay. One that is already due is no longer scheduled, so `run` and `cancel`
+    /// do not change it. An ordered consumer retries in place; its waiting messages
+    /// are reported on stderr.
     ///
     /// JSON output: one line per message with "id", "due", "scheduled", "attempts",
     /// "deliveries", "error", and "message" (as for `tail`).
@@ -274,7 +275,7 @@ impl<S: Source> List<S> {
             .left("key", |row| &row.key)
             .left("body", |row| &row.body);
         if rows.iter().any(|row| row.error.is_some()) {
-            table = table.left("last error", |row| row.error.as_deref().unwrap_or("-"));
+            table = table.left("error", |row| row.error.as_deref().unwrap_or("-"));
         }
         out.lines(table)?;
         for text in in_place {
@@ -333,7 +334,12 @@ impl<S: Source> Show<S> {
         if let Some(attempt) = entry::next_attempt(&entry) {
             let error = entry.error.as_deref().unwrap_or("not stored");
             out.line(format_args!("next attempt: {attempt}"))?;
-            out.line(format_args!("last error: {error}"))?;
+            let label = if entry::is_replay(&entry) {
+                "error before the replay"
+            } else {
+                "last error"
+            };
+            out.line(format_args!("{label}: {error}"))?;
         }
         out.show(&to_json(&entry), &entry.message)?;
         Ok(Exit::Success)

@@ -165,11 +165,18 @@ pub(crate) fn body_text(entry: &StoredEntry) -> String {
 }
 
 /// Describes the next delivery of a retry or a replay. Returns `None` for a delayed message.
+///
+/// A replay has no number, because an ordered consumer retries it in place, without changing the entry.
 pub(crate) fn next_attempt(entry: &ScheduledEntry) -> Option<String> {
     match entry.deliveries {
-        0 => (!entry.is_scheduled).then(|| "1 (replay)".into()),
+        0 => is_replay(entry).then(|| "replay".into()),
         n => Some((u64::from(n) + 1).to_string()),
     }
+}
+
+/// Returns whether the entry is a replayed dead letter, so that its error is from before the replay.
+pub(crate) fn is_replay(entry: &ScheduledEntry) -> bool {
+    entry.deliveries == 0 && !entry.is_scheduled
 }
 
 /// Formats raw fields as one escaped line.

@@ -84,9 +84,14 @@ fn read_scheduled(
     };
     admin.fetch_payloads(slice::from_mut(&mut entry.message))?;
 
+    let label = if entry::is_replay(&entry) {
+        "Error before the replay"
+    } else {
+        "Last error"
+    };
     let mut details = Details {
         command: run_command(&entry, scope),
-        error: entry.error.as_ref().map(|e| format!("Last error: {e}")),
+        error: entry.error.as_ref().map(|e| format!("{label}: {e}")),
         ..Details::default()
     };
     details.add("ID", id);

@@ -65,19 +65,23 @@ impl Frame<'_> {
         let age = self
             .read_at
             .and_then(|at| clock::now().duration_since(at).ok());
+        let paused = html! {
+            span.badge.warning.if-online.if-paused { "paused" span.if-selected { " by selection" } }
+        };
         html! {
             @if self.outage.is_some() { span.badge.critical.if-online { "disconnected" } }
             @else if !snapshot.is_connected() { span.badge.if-online { "connecting" } }
             @else if self.update_url.is_some() {
-                a.badge.if-online href="" {
+                a.badge.if-online.unless-paused href="" {
                     @if let Some(age) = age.filter(|age| age.as_secs() > 0) { "read " (format_duration(age)) " ago · " }
                     "refresh"
                 }
+                (paused)
             }
             @else if let Some(age) = snapshot.delay() { span.badge.warning.if-online { (format_duration(age)) " old" } }
             @else {
                 span.badge.ok.if-online.unless-paused { "live" }
-                span.badge.warning.if-online.if-paused { "paused" span.if-selected { " by selection" } }
+                (paused)
             }
         }
     }

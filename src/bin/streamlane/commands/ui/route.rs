@@ -14,8 +14,6 @@ use streamlane::StreamId;
 use super::keys;
 use crate::output::format::truncate;
 
-/// Applies to all parameters except those that hold a key.
-const MAX_PARAMETER_BYTES: usize = 1024;
 /// Limits a link, because the server accepts 8 KiB for the address and the headers of a request.
 const MAX_LINKED_KEY_BYTES: usize = 2500;
 const MAX_LABEL_CHARS: usize = 100;
@@ -269,12 +267,11 @@ impl Parameters {
     }
 }
 
-/// Returns `None` if a parameter is unknown, repeated, too long or malformed.
+/// Returns `None` if a parameter is unknown, repeated or malformed.
 pub(super) fn parse(query: &str) -> Option<PageAddress> {
     let mut parameters = Parameters(BTreeMap::new());
     for (name, value) in form_urlencoded::parse(query.as_bytes()).into_owned() {
-        let is_too_long = value.len() > MAX_PARAMETER_BYTES && name != "find" && name != "id";
-        if is_too_long || parameters.0.insert(name, value).is_some() {
+        if parameters.0.insert(name, value).is_some() {
             return None;
         }
     }

@@ -80,6 +80,9 @@ impl Row {
             id: escape(&entry.id),
             time: format!("due {since}{}", format_time(entry.due)),
             note: match entry::next_attempt(entry) {
+                Some(_) if entry::is_replay(entry) => {
+                    format!("partition {partition}, replay after this error")
+                }
                 Some(attempt) => format!("partition {partition}, next attempt {attempt}"),
                 None => format!("partition {partition}"),
             },
