@@ -70,7 +70,7 @@ fn hour_is_replayed_onto_the_documented_table() {
     for has_saved_table in [false, true] {
         let test = PrivateServer::builder().tcp().start().unwrap();
         let mut page = Procedure::new(TITLE, &production);
-        page.set_host("10.0.0.2", &test);
+        page.set_host("10.0.9.1", &test);
         page.replace("2026-01-31T08:00:00Z", &start);
         page.replace("2026-01-31T09:00:00Z", &end);
 
