@@ -30,7 +30,7 @@ mod table;
 mod versions;
 mod workload;
 
-use std::{env, error::Error, path::Path, process::ExitCode};
+use std::{env, error::Error, path::Path, process::ExitCode, time::Duration};
 
 use streamlane::testing::PrivateServer;
 
@@ -46,6 +46,9 @@ use self::{
 };
 
 pub(crate) type BenchResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
+
+/// Ends a benchmark that hangs.
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The type and key of every benchmark message.
 pub(crate) const TYPE: &str = "OrderPlaced";
