@@ -202,19 +202,18 @@ impl Relay {
 
     /// Closes existing connections gracefully (FIN) and waits until they are closed.
     pub fn close(&self) {
-        self.shared.close_all(|end| {
-            let _ = end.shutdown(Shutdown::Both);
-        });
+        self.shared.shut_down_all(Shutdown::Both);
     }
 
     /// Resets existing connections (RST) and waits until they are closed. Data in transit is lost.
     pub fn reset(&self) {
-        self.shared.close_all(|end| {
+        // This wakes a forwarding thread without sending FIN.
+        for end in self.shared.shut_down_all(Shutdown::Read) {
+            // Linux sends the RST at once. Other systems send it at the last close, which a process
+            // that another thread is spawning delays until `exec`.
             let _ = end.set_linger(Some(Duration::ZERO));
-            // Wakes the forwarding thread without sending FIN. The RST is sent when the socket is
-            // dropped.
-            let _ = end.shutdown(Shutdown::Read);
-        });
+            let _ = rustix::net::connect_unspec(&end);
+        }
     }
 
     /// Closes or reopens the listening port. Existing connections are unaffected.
@@ -409,18 +408,21 @@ impl RelayState {
         self.changed.notify_all();
     }
 
-    /// Closes all connections with `end` and joins their threads.
-    fn close_all(&self, end: impl Fn(&Socket)) {
+    /// Removes and shuts down all connections, joins their threads, and returns their sockets.
+    fn shut_down_all(&self, how: Shutdown) -> Vec<Arc<Socket>> {
         let links = std::mem::take(&mut self.state.lock().links);
         self.changed.notify_all();
-        for mut link in links.into_values() {
-            link.ends.iter().for_each(|e| end(e));
-            let threads = std::mem::take(&mut link.threads);
-            drop(link);
-            for forward in threads {
+        let mut ends = Vec::new();
+        for link in links.into_values() {
+            for end in link.ends {
+                let _ = end.shutdown(how);
+                ends.push(end);
+            }
+            for forward in link.threads {
                 let _ = forward.join();
             }
         }
+        ends
     }
 }
 

@@ -157,6 +157,25 @@ fn closing_and_resetting_look_different_to_the_client() {
     assert!(eventually(LONG, || clients().lines().count() == 1));
 }
 
+/// A process that another thread is spawning has such a copy until `exec`.
+#[test]
+#[cfg(target_os = "linux")]
+fn connection_ends_although_its_socket_has_a_copy() {
+    let close: fn(&Relay) = Relay::close;
+    for (end, expected) in [
+        (close, Ok(None)),
+        (Relay::reset, Err(ErrorKind::ConnectionReset)),
+    ] {
+        let (_server, relay, mut client) = setup();
+        ping(&mut client).unwrap();
+        let _copy = relay.shared.state.lock().links[&1].ends[0]
+            .try_clone()
+            .unwrap();
+        end(&relay);
+        assert_eq!(client.byte().map_err(|e| e.kind()), expected);
+    }
+}
+
 #[test]
 fn reset_does_not_block_on_client_that_stopped_reading() {
     let (server, relay, mut client) = setup();
