@@ -822,8 +822,8 @@ fn wait_that_reaches_a_demoted_primary_is_repeated() {
         // The first wait of each kind checks that the command is supported, and the others follow a write.
         for failing in 1..=3 + usize::from(waits_for_fsync) {
             for_each_api(|api| {
-                let server = server();
-                run_command(&server, &["CONFIG", "SET", "appendfsync", "always"]);
+                let builder = PrivateServer::builder().tcp().aof(Aof::Always);
+                let server = builder.start().unwrap();
                 let stub = fail_one_wait(&server, failing, error);
                 let topic = TopicSettings::default().partitions(1);
                 let topic = topic.wait_for_replicas(1).wait_for_fsync(waits_for_fsync);
