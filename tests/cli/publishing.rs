@@ -93,7 +93,7 @@ fn input_lines_are_published_in_order() {
     // Earlier lines do not wait for a line without an ending.
     let output = run_with(&server, &keyed, b"a\tone\nno tab");
     assert_eq!(output.status, 64, "{output:?}");
-    assert!(output.err.contains("only the first 1 lines"), "{output:?}");
+    assert!(output.err.contains("only the first line was"), "{output:?}");
     assert_eq!(number(&server, &format!("XLEN {STREAM}")), 1303);
 }
 

@@ -234,7 +234,7 @@ fn failure_during_a_replay_names_the_published_lines() {
     let input = lines(&[0, 1]);
     let (first, second) = input.split_at(lines(&[0]).len());
     for (command, line, status, cause) in [
-        ("PING", "{\n", 64, "only the first 1 lines were published"),
+        ("PING", "{\n", 64, "only the first line was published"),
         (
             "ACL SETUSER default -xadd",
             second,

@@ -55,6 +55,7 @@ impl<'a> BatchSender<'a> {
     pub(super) fn summary(&self) -> String {
         match self.last_line {
             0 => "nothing was published".into(),
+            1 => "only the first line was published".into(),
             n => format!("only the first {n} lines were published"),
         }
     }

@@ -9,7 +9,7 @@ use streamlane::admin::{
 
 use crate::{
     exit::{CliError, Result},
-    output::format::{format_time, with_commas},
+    output::format::{counted, format_time, with_commas},
 };
 
 /// Returns the error for an export that `cause` has ended early.
@@ -50,11 +50,13 @@ pub(super) fn lost_range(gaps: &[TailGap]) -> (u64, u64) {
 
 /// Returns the start of a sentence that continues with "deleted".
 pub(super) fn describe_range(min: u64, max: u64) -> String {
-    let most = with_commas(max);
     match min {
-        0 => format!("up to {most} messages may have been"),
-        _ if min == max => format!("{most} messages were"),
-        _ => format!("{} to {most} messages were", with_commas(min)),
+        0 => format!(
+            "up to {} may have been",
+            counted(max, "message", "messages")
+        ),
+        _ if min == max => counted(max, "message was", "messages were"),
+        _ => format!("{} to {} messages were", with_commas(min), with_commas(max)),
     }
 }
 
