@@ -595,7 +595,11 @@ fn export_fails_if_payloads_are_trimmed_before_it_fetches_them_but_not_if_they_h
         assert_eq!(run(&server, &trim).status, 0);
     });
     assert_eq!((status, lines), (2, 4), "{error}");
-    assert!(error.contains(" of 4 messages were deleted"), "{error}");
+    let reports = [
+        " 1 of 4 messages was deleted",
+        " of 4 messages were deleted",
+    ];
+    assert!(reports.iter().any(|text| error.contains(text)), "{error}");
 
     for payload in payloads.items() {
         query(&server, &format!("DEL {}", payload.text()));

@@ -60,6 +60,13 @@ pub(super) fn describe_range(min: u64, max: u64) -> String {
     }
 }
 
+/// Like [`describe_range`], for an exact part of `total` messages.
+pub(super) fn describe_share(lost: u64, total: u64) -> String {
+    let total = counted(total, "message", "messages");
+    let verb = if lost == 1 { "was" } else { "were" };
+    format!("{} of {total} {verb}", with_commas(lost))
+}
+
 pub(super) fn describe_loss(gaps: &[TailGap]) -> String {
     let (min, max) = lost_range(gaps);
     describe_range(min, max)
@@ -88,4 +95,22 @@ pub(super) fn describe_trimmed_start(gaps: &[TailGap]) -> String {
         "{problem}: {} deleted after --from{detail}",
         describe_loss(gaps)
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_message_is_singular() {
+        for (text, expected) in [
+            (describe_range(0, 1), "up to 1 message may have been"),
+            (describe_range(1, 1), "1 message was"),
+            (describe_range(1, 2), "1 to 2 messages were"),
+            (describe_share(1, 3), "1 of 3 messages was"),
+            (describe_share(2, 3), "2 of 3 messages were"),
+        ] {
+            assert_eq!(text, expected);
+        }
+    }
 }

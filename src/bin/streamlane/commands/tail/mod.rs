@@ -15,7 +15,8 @@ use streamlane::{
 };
 
 use self::losses::{
-    count_deleted, describe_loss, describe_range, describe_trimmed_start, incomplete, lost_range,
+    count_deleted, describe_loss, describe_range, describe_share, describe_trimmed_start,
+    incomplete, lost_range,
 };
 use crate::{
     args::{
@@ -329,8 +330,7 @@ impl Tail {
 
         let (min, max) = lost_range(&gaps);
         let loss = if min == max && printed.left > 0 {
-            let (lost, total) = (with_commas(min + without_body), with_commas(min + read));
-            format!("{lost} of {total} messages were")
+            describe_share(min + without_body, min + read)
         } else {
             describe_range(min + without_body, max + without_body)
         };
