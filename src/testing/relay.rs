@@ -206,11 +206,13 @@ impl Relay {
     }
 
     /// Resets existing connections (RST) and waits until they are closed. Data in transit is lost.
+    ///
+    /// Except on Linux, a process that another thread is spawning can delay the RST.
     pub fn reset(&self) {
         // This wakes a forwarding thread without sending FIN.
         for end in self.shared.shut_down_all(Shutdown::Read) {
-            // Linux sends the RST at once. Other systems send it at the last close, which a process
-            // that another thread is spawning delays until `exec`.
+            // The first call takes effect only at the last close, and a new process has a copy of the socket until
+            // `exec`. On Linux, the second resets a TCP connection at once.
             let _ = end.set_linger(Some(Duration::ZERO));
             let _ = rustix::net::connect_unspec(&end);
         }

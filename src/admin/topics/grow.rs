@@ -40,6 +40,7 @@ impl Admin {
     /// another partition, where their new messages can overtake the unprocessed ones. To keep the order, stop
     /// publishing, let the consumers catch up, grow the topic and wait for those 5 s. Delayed messages wait during the
     /// change, and follow their key. The latest messages of a topic with `keep_latest` stay exact without a pause.
+    /// See [`force`](GrowTopic::force) for the exception.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
@@ -132,6 +133,8 @@ impl fmt::Display for GrowTopicPreview {
 
 impl GrowTopic {
     /// Adds the partitions at once, even if an ordered consumer has a backlog or delayed messages cannot follow their key.
+    ///
+    /// They cannot with a custom partitioner or a spread topic, which also [affects `keep_latest`](crate::guide::changes#add-partitions).
     pub fn force(mut self) -> Self {
         self.operation.force = true;
         self
