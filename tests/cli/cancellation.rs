@@ -139,8 +139,8 @@ fn ctrl_c_finishes_a_batch_of_lines_and_ends_a_wait_for_input() {
         printed.extend(lines.map(Result::unwrap));
         assert_eq!(printed, ids(&server, "re:s:{t}:0"));
         let note = interrupted(output).stderr(130);
-        let count = if is_sending { 4 } else { 1 };
-        assert!(note.contains(&format!("first {count} lines")), "{note}");
+        let published = if is_sending { "4 lines" } else { "line was" };
+        assert!(note.contains(&format!("first {published}")), "{note}");
     }
 }
 
@@ -221,7 +221,11 @@ const COMMANDS: [(&str, Phase, &str); 15] = [
         Phase::Streaming,
         "first 2 ",
     ),
-    ("publish lost --type T --lines", Phase::Running, "first 1 "),
+    (
+        "publish lost --type T --lines",
+        Phase::Running,
+        "first line ",
+    ),
     ("trim lost --max-len 0 --discard", Phase::Writing, STOPPED),
     ("topics delete t --discard", Phase::Writing, STOPPED),
     ("delayed run lost --all", Phase::Writing, STOPPED),
