@@ -1,28 +1,19 @@
 //! The snapshots of a topic with `keep_latest`. Most of its values are no longer in its streams.
 
-use std::fs;
-
 use streamlane::{
     config::{StartFrom, TopicSettings, Trim, WhenFull},
     testing::PrivateServer,
     *,
 };
 
-use super::{current_file, read_snapshots, snapshot::Snapshot};
+use super::{read_snapshots, snapshot::Snapshot};
 use crate::support::*;
 
 pub const FOLDER: &str = "latest_snapshots";
 const TOPIC: &str = "prices";
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
-#[test]
-#[ignore = "adds the snapshot of this version, if it is missing"]
-fn add_missing_snapshot() {
-    let file = current_file(FOLDER);
-    if file.exists() {
-        return;
-    }
-
+pub fn record() -> Snapshot {
     let server = server();
     let topic = TopicSettings::default().partitions(2).keep_latest(true);
     let topic = topic
@@ -41,8 +32,7 @@ fn add_missing_snapshot() {
     }
     publisher.send(&Record::deletion("a")).unwrap();
 
-    fs::create_dir_all(file.parent().unwrap()).unwrap();
-    fs::write(file, Snapshot::take(&server).to_string()).unwrap();
+    Snapshot::take(&server)
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Checks that this version finishes the work that earlier releases have left in Redis.
 //!
 //! Each file in `snapshots` holds the keys of a busy service as one release wrote them, and a ledger of its messages. With
-//! `STREAMLANE_WRITE=1`, the test adds the file of this version if it is missing. **Never replace the file of a published
-//! release:** if it fails, so would an upgrade.
+//! `STREAMLANE_WRITE=1`, the tests first add the files that this version lacks. **Never replace a file:** if it fails, so
+//! would an upgrade.
 //!
 //! `latest`, `grown_latest`, `packed` and `requests` have their own snapshots.
 
@@ -18,7 +18,7 @@ use std::{
     collections::BTreeSet,
     env, fs,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, Once},
 };
 
 use streamlane::{
@@ -31,12 +31,6 @@ use crate::support::*;
 
 #[test]
 fn snapshots_have_every_kind_of_key_and_their_work_is_processed() {
-    let current = current_file("snapshots");
-    if env::var_os("STREAMLANE_WRITE").is_some() && !current.exists() {
-        fs::create_dir_all(folder("snapshots")).unwrap();
-        fs::write(&current, record::record().to_string()).unwrap();
-    }
-
     let mut missing = documented_kinds();
     for snapshot in read_snapshots(latest::FOLDER).chain(read_snapshots(requests::FOLDER)) {
         missing = &missing - &snapshot.kinds();
@@ -48,9 +42,8 @@ fn snapshots_have_every_kind_of_key_and_their_work_is_processed() {
 
     assert!(
         missing.is_empty(),
-        "no snapshot has the keys {missing:?}; create them in record.rs, delete {} unless it is published, and run this \
-         test with STREAMLANE_WRITE=1 and all features on Redis 7.0",
-        current.display()
+        "no snapshot has the keys {missing:?}; create them in record.rs, raise the version if it already has a snapshot, \
+         and run this test with STREAMLANE_WRITE=1 and all features on Redis 7.0"
     );
 }
 
@@ -59,11 +52,23 @@ fn folder(name: &str) -> PathBuf {
     this_file.with_file_name(name)
 }
 
-fn current_file(folder_name: &str) -> PathBuf {
-    folder(folder_name).join(concat!(env!("CARGO_PKG_VERSION"), ".txt"))
+fn add_missing_snapshot(folder_name: &str, record: fn() -> Snapshot) {
+    let file = folder(folder_name).join(concat!(env!("CARGO_PKG_VERSION"), ".txt"));
+    if !file.exists() {
+        fs::write(file, record().to_string()).unwrap();
+    }
 }
 
 fn read_snapshots(folder_name: &str) -> impl Iterator<Item = Snapshot> {
+    static RECORDED: Once = Once::new();
+    if env::var_os("STREAMLANE_WRITE").is_some() {
+        RECORDED.call_once(|| {
+            add_missing_snapshot("snapshots", record::record);
+            add_missing_snapshot(latest::FOLDER, latest::record);
+            add_missing_snapshot(requests::FOLDER, requests::record);
+        });
+    }
+
     folder(folder_name).read_dir().unwrap().map(|file| {
         let file = file.unwrap().path();
         eprintln!("loading {}", file.display());

@@ -1,23 +1,14 @@
 //! The snapshots of a topic with requests, and of their reply stream.
 
-use std::fs;
-
 use streamlane::*;
 
-use super::{current_file, read_snapshots, snapshot::Snapshot};
+use super::{read_snapshots, snapshot::Snapshot};
 use crate::support::{instance::metric, *};
 
 pub const FOLDER: &str = "request_snapshots";
 const TOPIC: &str = "quotes";
 
-#[test]
-#[ignore = "adds the snapshot of this version, if it is missing"]
-fn add_missing_snapshot() {
-    let file = current_file(FOLDER);
-    if file.exists() {
-        return;
-    }
-
+pub fn record() -> Snapshot {
     let server = server();
     let streams = open(&server.url(), TOPIC, 1);
     let requester = streams.requester(TOPIC).unwrap();
@@ -30,8 +21,7 @@ fn add_missing_snapshot() {
         .publish("", "T", "ordinary")
         .unwrap();
 
-    fs::create_dir_all(file.parent().unwrap()).unwrap();
-    fs::write(file, Snapshot::take(&server).to_string()).unwrap();
+    Snapshot::take(&server)
 }
 
 #[test]
