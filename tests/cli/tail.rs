@@ -747,11 +747,7 @@ fn tail_from_any_position_reports_only_trims_that_overtake_it() {
 
             let case = format!("{layout} {options}: {lines} lines, {error}");
             assert_eq!(status, expected, "{case}");
-            assert_eq!(
-                error.contains("before they were read"),
-                status == 2,
-                "{case}"
-            );
+            assert_eq!(error.contains("before being read"), status == 2, "{case}");
             assert_eq!(lines == 5900, status == 0, "{case}");
         }
     }

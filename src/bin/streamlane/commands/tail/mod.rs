@@ -289,7 +289,7 @@ impl Tail {
             for gap in reader.take_gaps() {
                 first_gap = Some(gap.after.min(first_gap.unwrap_or(StreamId::MAX)));
                 print_err(format_args!(
-                    "{} deleted before they were read (partition={} after={})",
+                    "{} deleted before being read (partition={} after={})",
                     describe_loss(&[gap]),
                     gap.partition,
                     gap.after
@@ -341,7 +341,7 @@ impl Tail {
         };
         out.flush()?;
         Err(CliError::failed(format!(
-            "the output {verb} incomplete: {loss} deleted before they were read; \
+            "the output {verb} incomplete: {loss} deleted before being read; \
              write to a file or pause the publishers, and retry"
         )))
     }
