@@ -211,9 +211,9 @@ impl Relay {
     pub fn reset(&self) {
         // This wakes a forwarding thread without sending FIN.
         for end in self.shared.shut_down_all(Shutdown::Read) {
-            // The first call takes effect only at the last close, and a new process has a copy of the socket until
-            // `exec`. On Linux, the second resets a TCP connection at once.
+            // This sends the RST only at the last close, and a new process has a copy of the socket until `exec`.
             let _ = end.set_linger(Some(Duration::ZERO));
+            // On Linux, this sends it at once.
             let _ = rustix::net::connect_unspec(&end);
         }
     }

@@ -134,7 +134,8 @@ impl fmt::Display for GrowTopicPreview {
 impl GrowTopic {
     /// Adds the partitions at once, even if an ordered consumer has a backlog or delayed messages cannot follow their key.
     ///
-    /// They cannot with a custom partitioner or a spread topic, which also [affects `keep_latest`](crate::guide::changes#add-partitions).
+    /// With a custom partitioner or a spread topic, delayed messages keep their old partition. With `keep_latest`, such a
+    /// message [can then hide a later one](crate::guide::changes#add-partitions).
     pub fn force(mut self) -> Self {
         self.operation.force = true;
         self
