@@ -34,7 +34,7 @@ fn trim_unread(case: &Case, traffic: &Traffic) {
             publish(24);
         }
         let kept = publish(case.mode.distance.unwrap())[0];
-        let key = stream_key(&case.topic, 0);
+        let key = case.stream_key(0);
         case.redis(&format!("XTRIM {key} MINID {kept}"));
     });
 }
@@ -42,7 +42,7 @@ fn trim_unread(case: &Case, traffic: &Traffic) {
 fn delete_unread(case: &Case, traffic: &Traffic) {
     traffic.hold(|publish| {
         let last = *publish(BURST).last().unwrap();
-        case.redis(&format!("XDEL {} {last}", stream_key(&case.topic, 0)));
+        case.redis(&format!("XDEL {} {last}", case.stream_key(0)));
     });
 }
 
@@ -98,7 +98,7 @@ pub fn recreated_stream_is_reported_once(mode: Mode) {
     let case = Case::new(mode, 1);
     let (traffic, instance, gaps) = start_busy(&case);
     traffic.hold(|publish| {
-        case.redis(&format!("DEL {}", stream_key(&case.topic, 0)));
+        case.redis(&format!("DEL {}", case.stream_key(0)));
         publish(mode.distance.unwrap());
     });
 
@@ -135,7 +135,7 @@ pub fn lost_messages_leave_the_backlog(mode: Mode) {
     let (traffic, _instance, gaps) = start_busy(&case);
     traffic.hold(|publish| {
         let last = *publish(LIMIT / 2).last().unwrap();
-        let key = stream_key(&case.topic, 0);
+        let key = case.stream_key(0);
         case.redis(&format!("XTRIM {key} MINID {last}"));
     });
     gaps.wait_for(1);

@@ -23,7 +23,7 @@ const SLOW: Duration = ms(600);
 fn consume_if_child(mode: Mode, configure: fn(ConsumerBuilder) -> ConsumerBuilder) {
     let Ok(job) = env::var(CHILD) else { return };
     let (url, topic) = job.split_once(' ').unwrap();
-    let streams = Streams::open(Settings::default().url(url).instance_name("a")).unwrap();
+    let streams = Streams::open(mode.settings(url, topic).instance_name("a")).unwrap();
     let limit = env::var(CHILD_LIMIT).unwrap().parse().unwrap();
     let builder = configure(mode.builder(&streams, topic).max_deliveries(limit));
     let is_slow_running = Switch::default();
@@ -72,7 +72,7 @@ fn count_crashes_with_limit(case: &Case, max: usize, max_deliveries: usize) -> u
 /// Stores a `hold` message whose call was running in this many crashes. Each partition can have one.
 pub fn add_suspect(case: &Case, partition: u32, crashes: u32) {
     let topic = &case.topic;
-    let mut key = stream_key(topic, partition);
+    let mut key = case.stream_key(partition);
     let mut fields = "b hold t T k suspect".to_owned();
     if case.mode.is_retry {
         key = format!("re:rt:{{{topic}}}:c");

@@ -68,13 +68,18 @@ pub fn dead_letter_has_the_message_and_its_history(mode: Mode) {
         );
 
         if mode.is_queue() {
-            queue::assert_drained(&case.server, &case.topic, 2);
+            assert_eq!(pending_count(&case.server, &case.stream_key(1)), 0);
+            queue::assert_drained(&case.server, &case.topic, 0);
         }
     }
 }
 
 pub fn replayed_message_restarts_its_attempts_and_keeps_its_first_id(mode: Mode) {
-    for to_all in [true, false] {
+    // With `keep_latest`, a replay to all consumers is refused.
+    for to_all in [false, true]
+        .into_iter()
+        .filter(|all| !(*all && mode.keeps_latest))
+    {
         for policy in retrying_policies(mode) {
             let case = Case::for_replays(mode, 2);
             let id = case.publish(1, &["fail"])[0];

@@ -337,10 +337,10 @@ pub fn backlog_does_not_keep_the_only_call_from_other_partitions(mode: Mode) {
     case.publish(0, &["backlog"; 100]);
 
     let configure = |b: ConsumerBuilder| {
+        let takes_batches = mode.has_batch_handler || mode.is_polled;
+        let b = if takes_batches { b.batch_size(1) } else { b };
         if mode.has_pool {
             b.concurrency(1)
-        } else if mode.has_batch_handler || mode.is_polled {
-            b.max_in_flight(1).batch_size(1)
         } else {
             b.max_in_flight(1)
         }
@@ -367,7 +367,7 @@ pub fn backlog_does_not_keep_the_only_call_from_other_partitions(mode: Mode) {
 
 pub fn start_from_now_skips_only_before_the_first_start(mode: Mode) {
     let case = Case::new(mode, 1);
-    publish_to(&case.streams, &case.topic, 0, &["old"]);
+    case.append_bodies(0, &["old"]);
     let _ = case.start(|b| b.start_from(StartFrom::Now)).stop();
     case.publish(0, &["new"]);
     case.start(|b| b.start_from(StartFrom::Now)).finish();
@@ -442,10 +442,7 @@ pub fn trimmed_messages_are_reported_as_a_gap(mode: Mode) {
     case.publish(0, &["b", "c", "d"]);
 
     let first = case.publish(0, &["e", "f"])[0];
-    case.redis(&format!(
-        "XTRIM {} MINID {first}",
-        stream_key(&case.topic, 0)
-    ));
+    case.redis(&format!("XTRIM {} MINID {first}", case.stream_key(0)));
 
     let traffic = case.start_traffic();
     let record = gaps.clone();
@@ -482,7 +479,7 @@ pub fn message_that_is_trimmed_during_its_call_is_still_retried(mode: Mode) {
         let instance = case.start_as("a", retrying(policy, 1), held).unwrap();
         case.gate.wait_for(0);
 
-        case.redis(&format!("XTRIM {} MAXLEN 0", stream_key(&case.topic, 0)));
+        case.redis(&format!("XTRIM {} MAXLEN 0", case.stream_key(0)));
         let _traffic = case.start_traffic();
         case.gate.open();
         case.processed.wait_for(1);

@@ -127,7 +127,7 @@ pub fn only_the_message_that_crashes_the_process_fails(mode: Mode) {
 
     if let Ok(job) = env::var(CHILD) {
         let (url, topic) = job.split_once(' ').unwrap();
-        let settings = Settings::default().url(url).instance_name("a");
+        let settings = mode.settings(url, topic).instance_name("a");
         let streams = Streams::open(settings).unwrap();
         let start = |mode: Mode, topic| {
             let builder = mode
@@ -175,7 +175,7 @@ pub fn stop_with_a_hung_call_commits_and_the_next_process_resumes_at_once(mode: 
 
     if let Ok(job) = env::var(CHILD) {
         let (url, topic) = job.split_once(' ').unwrap();
-        let streams = Streams::open(Settings::default().url(url)).unwrap();
+        let streams = Streams::open(mode.settings(url, topic)).unwrap();
         let builder = mode
             .configure(streams.consumer(topic))
             .lease_ttl(HOUR)
@@ -298,14 +298,14 @@ pub fn position_ahead_of_the_stream_is_unhealthy_until_it_is_moved(mode: Mode) {
 
     let case = Case::new(mode, 1);
     let topic = &*case.topic;
-    let key = stream_key(&case.topic, 0);
+    let key = case.stream_key(0);
     case.redis(&if mode.is_queue() {
         format!("XGROUP CREATE {key} c {AHEAD} MKSTREAM")
     } else {
         format!("HSET {} 0 {AHEAD}", positions_key(topic))
     });
 
-    publish_to(&case.streams, topic, 0, &["a"; 20]);
+    case.append_bodies(0, &["a"; 20]);
     let instance = case.start(|b| b);
     let reason = instance.wait_for_state(LaneState::Ahead).reason;
     assert!(reason.contains(AHEAD), "{reason}");
@@ -325,14 +325,14 @@ pub fn position_ahead_of_the_stream_is_unhealthy_until_it_is_moved(mode: Mode) {
         let instance = case.start(|b| b);
         instance.wait_for_all(LaneState::Running);
         case.redis(&format!("XGROUP SETID {key} c {AHEAD}"));
-        publish_to(&case.streams, topic, 0, &["b"]);
+        case.append_bodies(0, &["b"]);
         instance.wait_for_cause(Cause::Stopped);
     }
 }
 
 pub fn key_of_another_type_affects_only_its_partition(mode: Mode) {
     let case = Case::new(mode, 2);
-    let key = stream_key(&case.topic, 0);
+    let key = case.stream_key(0);
     set_wrong_type(&case.server, &key);
     let instance = case.start(|b| b.start_from(StartFrom::Now));
     case.publish(1, &["a"]);
@@ -342,6 +342,6 @@ pub fn key_of_another_type_affects_only_its_partition(mode: Mode) {
     assert!(status.reason.contains("holds a string"), "{status:?}");
 
     case.redis(&format!("DEL {key}"));
-    publish_to(&case.streams, &case.topic, 0, &["b"]);
+    case.append_bodies(0, &["b"]);
     assert_eq!(bodies(&case.processed.wait_for(2)), ["a", "b"]);
 }

@@ -96,7 +96,7 @@ pub fn gap_outlasts_a_move_of_its_partition(mode: Mode) {
     for partition in 0..2 {
         case.publish(partition, &["trimmed"; 15]);
         let kept = case.publish(partition, &["kept"])[0];
-        let key = stream_key(&case.topic, partition);
+        let key = case.stream_key(partition);
         case.redis(&format!("XTRIM {key} MINID {kept}"));
     }
 
@@ -398,7 +398,7 @@ pub fn deferral_does_not_reset_the_time_of_a_block(mode: Mode) {
 pub fn start_time_causes_no_gap_and_hides_no_trim(mode: Mode) {
     let case = Case::new(mode, 4);
     case.publish(3, &["expired"]);
-    case.redis(&format!("XTRIM {} MAXLEN 0", stream_key(&case.topic, 3)));
+    case.redis(&format!("XTRIM {} MAXLEN 0", case.stream_key(3)));
 
     let time = SystemTime::now() + SECOND;
     let start = || case.start(|b| b.start_from(StartFrom::Timestamp(time)));
@@ -428,7 +428,7 @@ pub fn start_time_causes_no_gap_and_hides_no_trim(mode: Mode) {
     for partition in 0..3 {
         case.publish(partition, &["trimmed"]);
         let kept = case.publish(partition, &["kept"])[0];
-        let key = stream_key(&case.topic, partition);
+        let key = case.stream_key(partition);
         case.redis(&format!("XTRIM {key} MINID {kept}"));
     }
     let _traffic = case.start_traffic();
@@ -440,7 +440,7 @@ pub fn start_before_the_first_message_is_a_gap_only_after_a_trim(mode: Mode) {
     case.publish(0, &["a"]);
     case.publish(1, &["trimmed"]);
     case.publish(1, &["a"]);
-    case.redis(&format!("XTRIM {} MAXLEN 1", stream_key(&case.topic, 1)));
+    case.redis(&format!("XTRIM {} MAXLEN 1", case.stream_key(1)));
     let _traffic = case.start_traffic();
 
     let gaps = Seen::default();

@@ -12,7 +12,7 @@ fn job_stream(case: &Case) -> String {
     if case.mode.is_retry {
         return format!("re:rt:{{{}}}:c", case.topic);
     }
-    stream_key(&case.topic, 0)
+    case.stream_key(0)
 }
 
 pub fn processed_jobs_are_acknowledged_during_a_later_call(mode: Mode) {

@@ -311,7 +311,7 @@ pub fn paused_partition_does_not_hold_up_others(mode: Mode) {
     assert_eq!(instance.streams.health().cause, Cause::Healthy);
 
     // Only the read in progress may take a message from other instances.
-    assert!(!mode.is_queue() || pending_count(&case.server, &stream_key(&case.topic, 0)) <= 1);
+    assert!(!mode.is_queue() || pending_count(&case.server, &case.stream_key(0)) <= 1);
     assert!(instance.with(|c| c.resume_partition(0) && !c.resume_partition(2)));
 
     instance.finish();
@@ -499,4 +499,20 @@ pub fn nothing_is_delivered_until_on_assigned_succeeds(mode: Mode) {
 
     let _ = instance.stop();
     case.only_line(&["event=panicked", "on_revoked"]);
+}
+
+/// A commit can travel with the next read, which a paused lane does not send.
+pub fn pause_during_the_last_call_commits_it(mode: Mode) {
+    let case = Case::new(mode, 1);
+    case.publish(0, &["a", "b", "hold"]);
+    let instance = case.start(|b| b);
+    case.gate.wait_for(0);
+
+    // A polling loop holds its consumer during the call.
+    let admin = case.streams.admin();
+    admin.pause(&case.topic, "c", None).unwrap();
+    instance.wait_for_state(LaneState::Paused);
+    case.gate.open();
+    instance.wait_until_committed();
+    assert_eq!(bodies(&case.calls.all()), ["a", "b", "hold"]);
 }

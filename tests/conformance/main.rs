@@ -1,10 +1,15 @@
 //! Every promise of the guide, tested in every way to consume.
 //!
-//! Each row of the table is a function that takes a [`Mode`], and each cell is a test named
-//! `<row>::<mode>`. A row lists its exceptions, and their cells have no test.
+//! Each row of the table is a function that takes a [`Mode`], and lists its exceptions. `modes` generates the modes of a
+//! row, and `row` runs them:
 //!
-//! `.ci/test` runs a representative set of modes. It skips the submodule `extra`, which holds the others.
-//! `.ci/run` adds the modes that do not combine others, and `.ci/extended soak` runs them all.
+//! | Test | Modes | Run by |
+//! |---|---|---|
+//! | `<row>::basic` | Each way to consume with default settings, and the test doubles | `.ci/test` |
+//! | `<row>::combined` | A few that have every other value of the settings | `.ci/run` |
+//! | The same, with `STREAMLANE_MODES=all` | Every two values together | `.ci/extended modes` |
+//!
+//! To repeat one cell, set `STREAMLANE_MODES` to the name of its mode, such as `ordered+workers+external`.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -27,10 +32,13 @@ mod jobs;
 mod lifecycle;
 mod limits;
 mod loads;
+#[cfg_attr(not(feature = "slow-tests"), allow(dead_code))]
+mod modes;
 mod outages;
 mod policies;
 mod progress;
 mod requests;
+mod row;
 mod short_runs;
 mod stopping;
 mod takeover;
@@ -40,55 +48,46 @@ mod unfinished;
 #[path = "../support/mod.rs"]
 mod support;
 
+use streamlane::config::Delivery::{LeasedQueue, WorkQueue};
+
 use crate::support::{
-    Mode,
+    Layout, Mode,
     case::{self, Case},
     in_modes,
     instance::Instance,
 };
 
-/// Declares the cells of each row.
+/// Declares the tests of each row. The exception before the rows applies to all of them.
 macro_rules! promises {
+    (except $common:ident: $($module:ident::$row:ident $(except $($exception:ident),+)?;)+) => {
+        promises!($($module::$row except $common $($(, $exception)+)?;)+);
+    };
     ($($module:ident::$row:ident $(except $($exception:ident),+)?;)+) => {$(
         mod $row {
-            promises!(
-                @cells $module::$row [$($($exception)+)?]
-                ordered keyed pool leased_queue transactional
-                double double_transactional double_pool double_leased_batch double_keyed
-            );
+            const ROW: crate::row::Row = crate::row::Row {
+                name: stringify!($row),
+                test: crate::$module::$row,
+                exceptions: &[$($(crate::$exception),+)?],
+            };
+
+            #[test]
+            fn basic() {
+                ROW.run_basic();
+            }
+
             #[cfg(feature = "slow-tests")]
-            mod extra {
-                promises!(
-                    @cells $module::$row [$($($exception)+)?]
-                    work_queue polling polling_queue batch batch_queue packed
-                    retry_lane pool_retry_lane leased_retry_lane
-                );
+            #[test]
+            fn combined() {
+                ROW.run_combined();
             }
         }
     )+};
-    (@cells $module:ident::$row:ident $exceptions:tt $($mode:ident)+) => {
-        $(cell!($module::$row $mode $exceptions);)+
-    };
 }
 
-/// Takes the documented reasons why a promise does not hold in some modes. Each has a file in `src`, and a phrase of it.
-///
-/// Defines `cell!`, which declares the test of a row in one mode, unless one of the row's exceptions lists that mode.
-/// The first argument is a dollar sign, for use in that macro.
+/// Declares the documented reasons why a promise does not hold in some modes. Each has a file in `src`, and a phrase of it.
 macro_rules! exceptions {
-    ($d:tt $($name:ident: $($mode:ident)+, $page:literal, $quote:literal;)+) => {
-        macro_rules! cell {
-            $($(($d module:ident::$d row:ident $mode [$name $d($d rest:ident)*]) => {};)+)+
-            ($d module:ident::$d row:ident $d mode:ident [$d other:ident $d($d rest:ident)*]) => {
-                cell!($d module::$d row $d mode [$d($d rest)*]);
-            };
-            ($d module:ident::$d row:ident $d mode:ident []) => {
-                #[test]
-                fn $d mode() {
-                    crate::$d module::$d row(crate::support::mode!($d mode));
-                }
-            };
-        }
+    ($($name:ident: $matches:expr, $page:literal, $quote:literal;)+) => {
+        $(const $name: fn(Mode) -> bool = $matches;)+
 
         #[test]
         fn every_exception_is_documented() {
@@ -97,83 +96,128 @@ macro_rules! exceptions {
     };
 }
 
-exceptions! { $
-    NEEDS_SERVER: double double_transactional double_pool double_leased_batch double_keyed,
+exceptions! {
+    NEEDS_SERVER: |m| m.is_double,
         "testing/examples.md", "Neither do the stored progress, external payloads, status and lifecycle of a consumer.";
-    NO_CLAIM_CHECK: packed,
+    NO_PROGRESS: |m| !m.stores_progress(),
+        "docs/consuming.md", "| `never` |";
+    NO_EXTERNAL_VALUES: |m| m.keeps_latest,
+        "config/validate.rs", "with keep_latest, which stores every body inline";
+    NO_CLAIM_CHECK: |m| m.is_packed,
         "docs/publishing.md", "Dedupe IDs, delayed messages and `claim_check_above`.";
-    NO_OTHER_WRITERS: packed,
+    OWN_STREAMS: |m| m.has_external_bodies || m.keeps_latest || m.drops_oldest || m.layout != Layout::CoLocated,
+        "config/validate.rs", "with stream_keys; remove it";
+    WORKER_TAKES_A_BATCH: |m| m.has_pool && m.has_batch_handler && m.is_queue(),
+        "docs/work-queues.md", "With a batch handler, a worker takes a whole batch, whose jobs then wait for each other.";
+    NO_OTHER_WRITERS: |m| m.is_packed,
         "docs/publishing.md", "other clients must not write to its streams";
-    UNORDERED: work_queue pool polling_queue batch_queue retry_lane pool_retry_lane leased_retry_lane double_pool,
+    UNORDERED: |m| m.delivery == WorkQueue || m.is_retry,
         "docs/guarantees.md", "In a `work_queue`, or for scheduled retries in a `leased_queue`.";
-    NEEDS_MEMORY: transactional,
+    NEEDS_MEMORY: |m| m.is_transactional,
         "docs/state.md", "Redis is low on [memory][retention#server-memory] | The partition waits";
-    REPEATS_CALLS: transactional,
+    REPEATS_CALLS: |m| m.is_transactional,
         "docs/state.md", "because the handler is called again after a conflict or a lost connection";
-    ONE_OWNER: ordered keyed leased_queue transactional polling batch packed leased_retry_lane,
+    ONE_OWNER: |m| m.delivery != WorkQueue,
         "docs/consuming.md", "Instances with the same topic and consumer name divide the partitions between them.";
-    NO_OWNERS: work_queue pool polling_queue batch_queue retry_lane pool_retry_lane,
+    NO_OWNERS: |m| m.delivery == WorkQueue,
         "docs/consuming.md", "not in a `work_queue`, which has no assignments";
-    NO_SCHEDULED_RETRIES: ordered keyed transactional polling batch packed,
+    NO_SCHEDULED_RETRIES: |m| !m.is_queue(),
         "docs/consuming.md", "Only for [work queues].";
-    NO_JOBS: ordered keyed transactional polling batch packed,
+    NO_JOBS: |m| !m.is_queue(),
         "docs/work-queues.md", "Every instance reads every partition through a Redis consumer group";
-    POLLED_COMMIT: polling_queue,
+    POLLED_COMMIT: |m| m.is_polled,
         "docs/work-queues.md", "The jobs of a polled batch are completed together, when you commit it.";
-    RETRIES_CONTINUE: retry_lane pool_retry_lane leased_retry_lane,
+    RETRIES_CONTINUE: |m| m.is_retry,
         "config/consumer.rs", "are reported as blocked. Retries continue.";
-    POOL_CONTINUES: pool pool_retry_lane double_pool,
+    POOL_CONTINUES: |m| m.has_pool && m.is_queue(),
         "docs/work-queues.md", "A job that blocks or is retried in place occupies one worker.";
-    NO_WINDOW: ordered transactional polling batch packed leased_queue leased_retry_lane double double_transactional double_leased_batch,
+    NO_WINDOW: |m| !m.has_pool && m.delivery != WorkQueue,
         "docs/consuming.md", "Without it, a partition has one handler call at a time, and a waiting message delays all later ones.";
-    NO_POOL: work_queue polling_queue batch_queue retry_lane,
+    NO_POOL: |m| !m.has_pool && m.delivery == WorkQueue,
         "docs/work-queues.md", "Without a pool, an instance runs one call at a time per partition";
-    BATCHES_OF_ONE: keyed double_keyed,
+    BATCHES_OF_ONE: |m| m.is_keyed(),
         "docs/consuming.md", "A batch handler receives one message at a time.";
-    BATCHES_ARE_FULL: polling polling_queue batch batch_queue,
+    BATCHES_ARE_FULL: |m| m.is_polled || m.has_batch_handler,
         "config/consumer.rs", "With a batch handler or polling, only this setting limits the reads.";
-    MARKS_DECIDE: batch batch_queue double_leased_batch,
+    MARKS_DECIDE: |m| m.has_batch_handler,
         "docs/consuming.md", "**Only the messages that a batch handler marks are processed.**";
-    ONE_POLLING_THREAD: polling polling_queue,
+    ONE_POLLING_THREAD: |m| m.is_polled,
         "consumer/polling.md", "A poll returns a batch of one partition";
-    NO_HANDLER: polling polling_queue,
+    NO_HANDLER: |m| m.is_polled,
         "docs/consuming.md", "Use `start_polling` instead of a handler";
-    POLLED_DRAIN: polling polling_queue,
+    POLLED_DRAIN: |m| m.is_polled,
         "consumer/polling.rs", "times out if there is a backlog, because the application cannot poll";
-    STOP_WAITS_FOR_A_BATCH: polling polling_queue,
+    STOP_WAITS_FOR_A_BATCH: |m| m.is_polled,
         "consumer/polling.md", "`Streams::stop` waits for a batch that you hold";
-    SHARED_RETRY_LANE: retry_lane pool_retry_lane leased_retry_lane,
+    SHARED_RETRY_LANE: |m| m.is_retry,
         "config/consumer.rs", "A retry that blocks or stops that lane holds up the other retries";
-    RETRIES_PAUSE_TOGETHER: retry_lane pool_retry_lane,
+    RETRIES_PAUSE_TOGETHER: |m| m.is_retry && m.delivery == WorkQueue,
         "consumer/handle.rs", "In a `work_queue`, the partition's retries continue";
-    ONE_RETRY_LANE: retry_lane leased_retry_lane,
+    ONE_RETRY_LANE: |m| m.is_retry && !m.has_pool,
         "config/consumer.rs", "each instance has one more lane for the retries of all partitions";
-    RETRY_DELAYS_HANDOVER: leased_retry_lane,
+    RETRY_DELAYS_HANDOVER: |m| m.is_retry && m.delivery == LeasedQueue,
         "config/consumer.rs", "A rebalance of a leased queue waits for the call of a scheduled retry, even after its timeout.";
-    RETRIES_ARE_NOT_RESET: retry_lane pool_retry_lane leased_retry_lane,
+    RETRIES_ARE_NOT_RESET: |m| m.is_retry,
         "admin/reset/mod.rs", "Scheduled retries are not affected.";
-    RETRIES_ARE_NOT_COPIED: retry_lane pool_retry_lane leased_retry_lane,
+    RETRIES_ARE_NOT_COPIED: |m| m.is_retry,
         "admin/consumers/copy.rs", "has pending messages, retries, replays or unreplayed dead letters";
-    RETRIES_ARE_NOT_TRIMMED: retry_lane pool_retry_lane leased_retry_lane,
+    RETRIES_ARE_NOT_TRIMMED: |m| m.is_retry,
         "docs/retention.md", "Trimming does not delete scheduled retries.";
 }
 
+// These exceptions are limits of a row's test, and not of its promise.
+
+/// The row connects through a relay, which the client of a cluster would bypass.
+const USES_RELAY: fn(Mode) -> bool = |m| m.layout == Layout::Cluster;
+/// The row restarts its server, or changes its role.
+const CHANGES_SERVER: fn(Mode) -> bool = |m| m.layout == Layout::Cluster || m.has_replica;
+
+// The promises that need no stored progress, dead letters or owners also hold for a live reader.
 promises! {
     delivery::every_message_is_delivered_once_and_committed;
+    delivery::filter_delivers_exact_types_and_commits_the_rest;
+    delivery::max_in_flight_limits_calls_and_starves_no_partition;
+    delivery::backlog_does_not_keep_the_only_call_from_other_partitions except NEEDS_SERVER, SHARED_RETRY_LANE;
+    health::pause_before_the_first_read_is_ready except NEEDS_SERVER;
+    idle::idle_consumer_reports_a_frozen_server_within_five_seconds except NEEDS_SERVER;
+    idle::idle_lanes_reconnect_after_all_connections_go_silent except NEEDS_SERVER, USES_RELAY;
+    policies::best_effort_skips_only_the_failed_message;
+    policies::failure_logs_are_throttled;
+    policies::stopped_or_blocked_message_holds_up_later_ones except POOL_CONTINUES;
+    policies::stopped_or_blocked_partition_does_not_hold_up_others except SHARED_RETRY_LANE;
+    policies::stopped_partition_is_reported except NEEDS_SERVER;
+    policies::blocked_partition_is_reported_and_retried_with_backoff except NEEDS_SERVER;
+    policies::on_fail_hook_runs_once_and_only_its_consumer_stops except NEEDS_SERVER;
+    lifecycle::stop_interrupts_blocking_reads except NEEDS_SERVER;
+    lifecycle::error_of_a_cancelled_call_is_not_a_failure except NEEDS_SERVER;
+    lifecycle::stop_reports_a_stuck_handler_after_the_shutdown_timeout except NEEDS_SERVER;
+    lifecycle::stalled_handler_is_reported except NEEDS_SERVER;
+    lifecycle::paused_consumer_starts_no_calls_and_stays_healthy except NEEDS_SERVER;
+    lifecycle::pause_during_a_backlog_repeats_and_loses_nothing except NEEDS_SERVER;
+    lifecycle::paused_partition_does_not_hold_up_others except NEEDS_SERVER, RETRIES_PAUSE_TOGETHER;
+    lifecycle::drain_times_out_while_a_message_is_unprocessed except NEEDS_SERVER;
+    lifecycle::nothing_is_delivered_until_on_assigned_succeeds except NEEDS_SERVER, NO_OWNERS;
+    faults::key_of_another_type_affects_only_its_partition except NEEDS_SERVER;
+    batches::only_the_bad_messages_of_a_batch_are_skipped except NO_HANDLER;
+    outages::closed_connections_repeat_no_message except NEEDS_SERVER, REPEATS_CALLS;
+    outages::backlog_is_handled_on_a_full_server except NEEDS_SERVER, NEEDS_MEMORY;
+    outages::lag_is_sampled_when_xinfo_exceeds_the_output_limit except NEEDS_SERVER;
+    trimmed::message_that_is_trimmed_after_its_read_is_delivered_or_lost except NEEDS_SERVER, RETRIES_ARE_NOT_TRIMMED;
+}
+
+promises! {
+    except NO_PROGRESS:
     delivery::each_partition_is_delivered_in_order except UNORDERED;
     delivery::message_has_the_published_contents_in_every_attempt;
-    delivery::filter_delivers_exact_types_and_commits_the_rest;
     delivery::failed_message_between_filtered_ones_is_retried;
-    delivery::external_payload_reaches_every_attempt_and_the_dead_letter except NO_CLAIM_CHECK;
-    delivery::missing_payload_fails_without_a_call_or_retry except NO_CLAIM_CHECK;
-    delivery::fields_of_an_existing_stream_are_mapped except NO_OTHER_WRITERS;
-    delivery::entry_without_the_body_field_is_not_skipped except NO_OTHER_WRITERS;
+    delivery::external_payload_reaches_every_attempt_and_the_dead_letter except NO_CLAIM_CHECK, NO_EXTERNAL_VALUES;
+    delivery::missing_payload_fails_without_a_call_or_retry except NO_CLAIM_CHECK, NO_EXTERNAL_VALUES;
+    delivery::fields_of_an_existing_stream_are_mapped except NO_OTHER_WRITERS, OWN_STREAMS;
+    delivery::entry_without_the_body_field_is_not_skipped except NO_OTHER_WRITERS, OWN_STREAMS;
     delivery::instances_share_the_messages_without_duplicates except NEEDS_SERVER;
     delivery::other_instance_takes_over_from_a_stopped_one except NEEDS_SERVER;
     delivery::recorded_partition_count_wins_at_start_and_after_growth except NEEDS_SERVER;
     delivery::slow_instance_leaves_jobs_to_others except NEEDS_SERVER, ONE_OWNER, BATCHES_ARE_FULL;
-    delivery::max_in_flight_limits_calls_and_starves_no_partition;
-    delivery::backlog_does_not_keep_the_only_call_from_other_partitions except NEEDS_SERVER, SHARED_RETRY_LANE;
     delivery::start_from_now_skips_only_before_the_first_start except NEEDS_SERVER;
     delivery::running_consumer_follows_a_reset except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
     delivery::reset_during_a_call_is_not_undone_by_its_commit except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
@@ -182,15 +226,12 @@ promises! {
     delivery::metrics_count_each_outcome_once except NEEDS_SERVER;
     delivery::age_is_measured_from_the_publish_to_the_call except NEEDS_SERVER;
     health::blocked_start_is_not_ready except NEEDS_SERVER;
-    health::pause_before_the_first_read_is_ready except NEEDS_SERVER;
     health::stop_fails_a_start_in_progress_but_no_later_one except NEEDS_SERVER;
     health::failure_is_reported_while_another_call_runs except NEEDS_SERVER, NO_WINDOW, NO_POOL;
     health::gap_outlasts_a_move_of_its_partition except NEEDS_SERVER, NO_OWNERS, RETRIES_ARE_NOT_TRIMMED;
     health::failed_message_outlasts_a_move_of_its_partition except NEEDS_SERVER, NO_OWNERS, ONE_RETRY_LANE;
-    health::missing_payload_outlasts_a_move_of_its_partition except NEEDS_SERVER, NO_OWNERS, ONE_RETRY_LANE, NO_CLAIM_CHECK;
-    idle::idle_consumer_reports_a_frozen_server_within_five_seconds except NEEDS_SERVER;
+    health::missing_payload_outlasts_a_move_of_its_partition except NEEDS_SERVER, NO_OWNERS, ONE_RETRY_LANE, NO_CLAIM_CHECK, NO_EXTERNAL_VALUES;
     idle::idle_lanes_are_woken_by_a_pause_and_a_replay except NEEDS_SERVER;
-    idle::idle_lanes_reconnect_after_all_connections_go_silent except NEEDS_SERVER;
 
     jobs::processed_jobs_are_acknowledged_during_a_later_call except NEEDS_SERVER, NO_JOBS, POLLED_COMMIT;
     jobs::job_that_arrives_just_after_a_pause_is_kept_alive except NEEDS_SERVER, NO_JOBS;
@@ -207,8 +248,6 @@ promises! {
     progress::messages_trimmed_after_a_reset_are_counted_as_lost except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
     progress::start_in_the_future_is_refused_and_stores_nothing;
 
-    policies::best_effort_skips_only_the_failed_message;
-    policies::failure_logs_are_throttled;
     policies::message_is_dead_lettered_after_its_retries;
     policies::successful_retry_creates_no_dead_letter;
     policies::default_policy_retries_errors_except_in_a_transaction;
@@ -224,14 +263,9 @@ promises! {
     policies::custom_backoff_receives_the_retry_number;
     policies::publisher_can_only_lower_the_retry_limit;
     policies::stopped_or_blocked_message_stays_unprocessed;
-    policies::stopped_or_blocked_message_holds_up_later_ones except POOL_CONTINUES;
-    policies::stopped_or_blocked_partition_does_not_hold_up_others except SHARED_RETRY_LANE;
     policies::blocked_message_holds_up_other_keys_only_without_a_pool;
-    policies::stopped_partition_is_reported except NEEDS_SERVER;
-    policies::blocked_partition_is_reported_and_retried_with_backoff except NEEDS_SERVER;
     policies::messages_before_a_blocked_one_are_committed except NEEDS_SERVER;
     policies::fail_policy_stops_all_consumers_and_wait_returns_the_error except NEEDS_SERVER;
-    policies::on_fail_hook_runs_once_and_only_its_consumer_stops except NEEDS_SERVER;
     policies::panic_affects_only_its_message;
     policies::handler_state_lasts_until_a_panic except NO_HANDLER;
     policies::lowest_retry_limit_applies_to_a_whole_batch except NO_HANDLER, BATCHES_OF_ONE;
@@ -266,61 +300,51 @@ promises! {
     dead_letters::dead_letters_degrade_health_and_their_log_is_throttled except NEEDS_SERVER;
     dead_letters::full_dead_letter_stream_blocks_until_there_is_room except NEEDS_SERVER;
     dead_letters::largest_limit_of_dead_letters_is_accepted except NEEDS_SERVER;
-    dead_letters::waiting_for_room_occupies_no_worker except NEEDS_SERVER, NO_WINDOW, NO_POOL;
+    dead_letters::waiting_for_room_occupies_no_worker except NEEDS_SERVER, NO_WINDOW, NO_POOL, WORKER_TAKES_A_BATCH;
     dead_letters::evicted_dead_letters_are_reported except NEEDS_SERVER;
     dead_letters::message_stays_unprocessed_until_its_dead_letter_is_stored except NEEDS_SERVER;
     dead_letters::failed_messages_are_stored_on_a_full_server except NEEDS_SERVER, NEEDS_MEMORY;
-    dead_letters::lost_reply_stores_a_failed_message_once except NEEDS_SERVER, REPEATS_CALLS;
+    dead_letters::lost_reply_stores_a_failed_message_once except NEEDS_SERVER, REPEATS_CALLS, USES_RELAY;
 
-    lifecycle::stop_interrupts_blocking_reads except NEEDS_SERVER;
     lifecycle::stop_commits_processed_messages_and_starts_no_more_calls except NEEDS_SERVER;
     lifecycle::messages_pass_a_deferred_one_and_are_not_repeated_by_the_next_owner except NEEDS_SERVER, NO_WINDOW;
-    lifecycle::error_of_a_cancelled_call_is_not_a_failure except NEEDS_SERVER;
     lifecycle::handler_can_stop_its_own_consumer except NEEDS_SERVER, STOP_WAITS_FOR_A_BATCH;
     lifecycle::stop_interrupts_a_backoff except NEEDS_SERVER;
-    lifecycle::stop_reports_a_stuck_handler_after_the_shutdown_timeout except NEEDS_SERVER;
-    lifecycle::stalled_handler_is_reported except NEEDS_SERVER;
-    lifecycle::paused_consumer_starts_no_calls_and_stays_healthy except NEEDS_SERVER;
-    lifecycle::pause_during_a_backlog_repeats_and_loses_nothing except NEEDS_SERVER;
-    lifecycle::paused_partition_does_not_hold_up_others except NEEDS_SERVER, RETRIES_PAUSE_TOGETHER;
+    lifecycle::pause_during_the_last_call_commits_it except NEEDS_SERVER;
     lifecycle::stored_pause_survives_a_restart_and_is_reported except NEEDS_SERVER;
     lifecycle::drain_processes_the_backlog_and_its_retries except NEEDS_SERVER, POLLED_DRAIN;
-    lifecycle::drain_times_out_while_a_message_is_unprocessed except NEEDS_SERVER;
     lifecycle::rebalance_hooks_surround_the_calls_of_each_owner except NEEDS_SERVER, NO_OWNERS;
     lifecycle::expired_lease_is_revoked_as_lost_and_assigned_again except NEEDS_SERVER, NO_OWNERS;
-    lifecycle::nothing_is_delivered_until_on_assigned_succeeds except NEEDS_SERVER, NO_OWNERS;
 
     stopping::call_that_returns_just_before_the_deadline_is_committed except NEEDS_SERVER;
-    stopping::stop_commits_and_releases_when_an_outage_ends except NEEDS_SERVER;
-    stopping::stop_reports_what_an_outage_or_a_refusal_leaves_behind except NEEDS_SERVER;
+    stopping::stop_commits_and_releases_when_an_outage_ends except NEEDS_SERVER, CHANGES_SERVER;
+    stopping::stop_reports_what_an_outage_or_a_refusal_leaves_behind except NEEDS_SERVER, CHANGES_SERVER;
     stopping::hung_call_delays_only_its_own_partition_in_a_stop except NEEDS_SERVER, NO_OWNERS;
     stopping::hung_call_delays_only_its_own_partition_in_a_rebalance except NEEDS_SERVER, NO_OWNERS;
-    stopping::call_that_outlasts_a_stop_keeps_its_partition_like_any_other except NEEDS_SERVER, NO_OWNERS;
+    stopping::call_that_outlasts_a_stop_keeps_its_partition_like_any_other except NEEDS_SERVER, NO_OWNERS, USES_RELAY;
     stopping::hung_hook_delays_only_its_own_partition_in_a_stop except NEEDS_SERVER, NO_OWNERS;
 
     short_runs::first_run_receives_the_waiting_replays except NEEDS_SERVER;
 
-    faults::error_of_cancelled_call_uses_no_attempt except NEEDS_SERVER;
-    faults::cancelled_call_does_not_commit_unseen_messages except NEEDS_SERVER;
-    faults::partition_of_a_lost_call_moves_to_another_instance except NEEDS_SERVER, NO_OWNERS, RETRY_DELAYS_HANDOVER;
+    faults::error_of_cancelled_call_uses_no_attempt except NEEDS_SERVER, USES_RELAY;
+    faults::cancelled_call_does_not_commit_unseen_messages except NEEDS_SERVER, USES_RELAY;
+    faults::partition_of_a_lost_call_moves_to_another_instance except NEEDS_SERVER, NO_OWNERS, RETRY_DELAYS_HANDOVER, USES_RELAY;
     faults::only_the_message_that_crashes_the_process_fails except NEEDS_SERVER;
-    faults::stop_with_a_hung_call_commits_and_the_next_process_resumes_at_once except NEEDS_SERVER;
+    faults::stop_with_a_hung_call_commits_and_the_next_process_resumes_at_once except NEEDS_SERVER, WORKER_TAKES_A_BATCH;
     faults::suspected_messages_wait_for_each_other_for_a_bounded_time except NEEDS_SERVER, ONE_POLLING_THREAD, ONE_RETRY_LANE;
     faults::only_the_owner_calls_the_handler_one_call_at_a_time except NEEDS_SERVER, NO_OWNERS;
     faults::position_ahead_of_the_stream_is_unhealthy_until_it_is_moved except NEEDS_SERVER;
-    faults::key_of_another_type_affects_only_its_partition except NEEDS_SERVER;
 
-    takeover::silent_owner_starts_no_call_once_it_can_be_replaced except NEEDS_SERVER, NO_OWNERS;
-    takeover::long_call_is_cancelled_before_the_takeover except NEEDS_SERVER, NO_OWNERS;
-    takeover::stop_of_a_replaced_owner_revokes_its_partition_as_lost except NEEDS_SERVER, NO_OWNERS;
-    takeover::outage_longer_than_the_takeover_timeout_moves_nothing except NEEDS_SERVER, NO_OWNERS, REPEATS_CALLS;
+    takeover::silent_owner_starts_no_call_once_it_can_be_replaced except NEEDS_SERVER, NO_OWNERS, USES_RELAY;
+    takeover::long_call_is_cancelled_before_the_takeover except NEEDS_SERVER, NO_OWNERS, USES_RELAY;
+    takeover::stop_of_a_replaced_owner_revokes_its_partition_as_lost except NEEDS_SERVER, NO_OWNERS, USES_RELAY;
+    takeover::outage_longer_than_the_takeover_timeout_moves_nothing except NEEDS_SERVER, NO_OWNERS, REPEATS_CALLS, USES_RELAY;
 
     unfinished::ok_after_a_cancellation_leaves_the_message_unprocessed except NEEDS_SERVER, MARKS_DECIDE;
     unfinished::ok_after_a_timeout_uses_an_attempt except MARKS_DECIDE;
     unfinished::ignored_error_of_a_batch_loses_no_message except NO_HANDLER;
 
     batches::only_the_bad_messages_of_a_batch_are_dead_lettered except NO_HANDLER;
-    batches::only_the_bad_messages_of_a_batch_are_skipped except NO_HANDLER;
     batches::batch_whose_failure_was_applied_is_not_called_again except NO_HANDLER;
     batches::done_all_marks_nothing_after_a_stop except NEEDS_SERVER, NO_HANDLER;
     batches::marking_all_after_a_timeout_rejects_only_the_slow_message;
@@ -328,18 +352,15 @@ promises! {
     crashes::waiting_suspect_occupies_no_worker except NEEDS_SERVER, NO_WINDOW, NO_POOL;
     crashes::resume_allows_one_more_call_after_max_deliveries except NEEDS_SERVER;
 
-    outages::consumer_recovers_from_missing_replicas except NEEDS_SERVER;
-    outages::consumer_recovers_from_a_demoted_server except NEEDS_SERVER;
+    outages::consumer_recovers_from_missing_replicas except NEEDS_SERVER, CHANGES_SERVER;
+    outages::consumer_recovers_from_a_demoted_server except NEEDS_SERVER, CHANGES_SERVER;
     outages::consumer_recovers_from_denied_reads except NEEDS_SERVER;
     outages::consumer_recovers_from_paused_writes except NEEDS_SERVER;
     outages::paused_writes_stay_unhealthy except NEEDS_SERVER;
     outages::start_fails_without_registration except NEEDS_SERVER;
     outages::lost_registration_is_restored except NEEDS_SERVER;
-    outages::closed_connections_repeat_no_message except NEEDS_SERVER, REPEATS_CALLS;
-    outages::backlog_is_handled_on_a_full_server except NEEDS_SERVER, NEEDS_MEMORY;
-    outages::cut_off_reads_are_not_deliveries except NEEDS_SERVER;
+    outages::cut_off_reads_are_not_deliveries except NEEDS_SERVER, USES_RELAY;
     outages::oversized_entry_is_handled_once_the_limit_is_raised except NEEDS_SERVER;
-    outages::lag_is_sampled_when_xinfo_exceeds_the_output_limit except NEEDS_SERVER;
     outages::blocked_message_survives_more_restarts_than_max_deliveries except NEEDS_SERVER;
 }
 
@@ -410,6 +431,7 @@ in_modes!(
     paused_consumer_is_unready_only_during_an_outage,
     health::paused_consumer_is_unready_only_during_an_outage,
     ordered,
+    live,
     pool,
     leased_queue,
     transactional
@@ -457,6 +479,7 @@ in_modes!(
     start_before_the_first_message_is_a_gap_only_after_a_trim,
     health::start_before_the_first_message_is_a_gap_only_after_a_trim,
     ordered,
+    live,
     transactional,
     packed
 );
@@ -644,53 +667,6 @@ mod request {
     }
 }
 
-/// The promises that need no stored progress, dead letters or owners also hold for a live reader.
-mod live {
-    use super::{Mode, batches, delivery, faults, health, idle, lifecycle, outages, policies};
-
-    macro_rules! rows {
-        ($($module:ident::$row:ident;)+) => {$(
-            #[test]
-            fn $row() {
-                $module::$row(Mode::LIVE);
-            }
-        )+};
-    }
-
-    rows! {
-        delivery::every_message_is_delivered_once_and_committed;
-        delivery::filter_delivers_exact_types_and_commits_the_rest;
-        delivery::max_in_flight_limits_calls_and_starves_no_partition;
-        delivery::backlog_does_not_keep_the_only_call_from_other_partitions;
-        batches::only_the_bad_messages_of_a_batch_are_skipped;
-        health::pause_before_the_first_read_is_ready;
-        health::paused_consumer_is_unready_only_during_an_outage;
-        health::start_before_the_first_message_is_a_gap_only_after_a_trim;
-        idle::idle_consumer_reports_a_frozen_server_within_five_seconds;
-        idle::idle_lanes_reconnect_after_all_connections_go_silent;
-        policies::best_effort_skips_only_the_failed_message;
-        policies::failure_logs_are_throttled;
-        policies::stopped_or_blocked_message_holds_up_later_ones;
-        policies::stopped_or_blocked_partition_does_not_hold_up_others;
-        policies::stopped_partition_is_reported;
-        policies::blocked_partition_is_reported_and_retried_with_backoff;
-        policies::on_fail_hook_runs_once_and_only_its_consumer_stops;
-        lifecycle::stop_interrupts_blocking_reads;
-        lifecycle::error_of_a_cancelled_call_is_not_a_failure;
-        lifecycle::stop_reports_a_stuck_handler_after_the_shutdown_timeout;
-        lifecycle::stalled_handler_is_reported;
-        lifecycle::paused_consumer_starts_no_calls_and_stays_healthy;
-        lifecycle::pause_during_a_backlog_repeats_and_loses_nothing;
-        lifecycle::paused_partition_does_not_hold_up_others;
-        lifecycle::drain_times_out_while_a_message_is_unprocessed;
-        lifecycle::nothing_is_delivered_until_on_assigned_succeeds;
-        faults::key_of_another_type_affects_only_its_partition;
-        outages::closed_connections_repeat_no_message;
-        outages::backlog_is_handled_on_a_full_server;
-        outages::lag_is_sampled_when_xinfo_exceeds_the_output_limit;
-    }
-}
-
 /// The rows that depend on the call, for a pool that runs each call on another thread because of `handler_timeout`.
 mod call_threads {
     use super::{batches, delivery, in_modes, lifecycle, policies, unfinished};
@@ -711,29 +687,6 @@ mod call_threads {
         unfinished::ok_after_a_cancellation_leaves_the_message_unprocessed;
         unfinished::ignored_error_of_a_batch_loses_no_message;
     }
-}
-
-/// The rows that move a position to a message within an entry, for the other ways to consume a packed topic.
-mod within_entry {
-    use super::{delivery, in_modes, lifecycle, policies};
-
-    macro_rules! rows {
-        ($($module:ident::$row:ident;)+) => {$(
-            in_modes!($row, $module::$row, packed_keyed, packed_transactional, packed_polling, packed_batch, packed_live);
-        )+};
-    }
-
-    rows! {
-        delivery::every_message_is_delivered_once_and_committed;
-        delivery::filter_delivers_exact_types_and_commits_the_rest;
-        policies::best_effort_skips_only_the_failed_message;
-        policies::stopped_or_blocked_message_holds_up_later_ones;
-    }
-    in_modes!(
-        next_owner,
-        lifecycle::messages_pass_a_deferred_one_and_are_not_repeated_by_the_next_owner,
-        packed_keyed
-    );
 }
 
 /// Asserts that a file in `src` contains `quote`. Line breaks and comment markers are ignored.

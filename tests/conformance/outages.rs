@@ -230,7 +230,7 @@ pub fn oversized_entry_is_handled_once_the_limit_is_raised(mode: Mode) {
 
 pub fn lag_is_sampled_when_xinfo_exceeds_the_output_limit(mode: Mode) {
     let case = Case::new(mode, 1);
-    publish_to(&case.streams, &case.topic, 0, &[&"x".repeat(400_000)]);
+    case.append_bodies(0, &[&"x".repeat(400_000)]);
     limit_replies(&case, "200kb");
     let _traffic = case.start_traffic();
     let instance = case.start(|b| b.start_from(StartFrom::Now));

@@ -71,8 +71,8 @@ pub fn copy_that_could_lose_or_repeat_messages_is_refused(mode: Mode) {
     assert_refused("new", "1 retry");
 
     if mode.is_queue() {
-        publish_to(&case.streams, topic, 0, &["b"]);
-        let key = stream_key(topic, 0);
+        case.append_bodies(0, &["b"]);
+        let key = case.stream_key(0);
         case.redis(&format!("XREADGROUP GROUP c gone#0a1b2c3d STREAMS {key} >"));
         assert_refused("new", "1 pending message");
     }
@@ -233,10 +233,7 @@ pub fn messages_trimmed_after_a_reset_are_counted_as_lost(mode: Mode) {
             let last = case.publish(0, &["f"])[0];
             let unread = 4 + u64::from(target.is_some());
             if is_trimmed {
-                case.redis(&format!(
-                    "XTRIM {} MINID {last}",
-                    stream_key(&case.topic, 0)
-                ));
+                case.redis(&format!("XTRIM {} MINID {last}", case.stream_key(0)));
             }
 
             let _traffic = case.start_traffic();
@@ -312,7 +309,7 @@ pub fn forward_reset_repeats_no_running_call(mode: Mode) {
         case.gate.wait_for(0);
     });
     if mode.is_queue() {
-        assert!(pending_count(&case.server, &stream_key(&case.topic, 0)) > 0);
+        assert!(pending_count(&case.server, &case.stream_key(0)) > 0);
     } else {
         wait_for_log(&["event=reset_found", &case.topic]);
     }
@@ -472,7 +469,7 @@ fn future_ids_and_resets_to_the_future_are_refused() {
     assert_eq!(admin.consumers(&case.topic).unwrap(), [""; 0]);
 
     // A stream has such IDs after the clock was set back, or if its writer chooses them.
-    case.redis(&format!("XADD {} {id} t T b a", stream_key(&case.topic, 0)));
+    case.redis(&format!("XADD {} {id} t T b a", case.stream_key(0)));
     drop(read_after(id).unwrap());
     reset(ResetTo::Id(id)).unwrap();
 }
@@ -521,7 +518,7 @@ fn trim_of_a_packed_topic_deletes_only_the_previewed_messages() {
     let preview = trim.preview().unwrap();
 
     case.publish(0, &["g", "h"]);
-    case.redis(&format!("XTRIM {} MAXLEN 3", stream_key(&case.topic, 0)));
+    case.redis(&format!("XTRIM {} MAXLEN 3", case.stream_key(0)));
     trim.limit_to(&preview).apply().unwrap();
     case.start(|b| b.start_from(StartFrom::Beginning)).finish();
     assert_eq!(bodies(&case.calls.all()), ["e", "f", "g", "h"]);
@@ -541,10 +538,7 @@ fn preview_of_a_replay_warns_of_trimmed_history() {
     };
 
     for kept in [2, 1, 0] {
-        case.redis(&format!(
-            "XTRIM {} MAXLEN {kept}",
-            stream_key(&case.topic, 0)
-        ));
+        case.redis(&format!("XTRIM {} MAXLEN {kept}", case.stream_key(0)));
         assert_eq!(warns(ResetTo::Start), kept < 2, "{kept}");
         assert!(!warns(ResetTo::End), "{kept}");
     }
@@ -571,7 +565,7 @@ fn projector_reports_trimmed_history() {
         };
         assert_eq!(reports_after_run("c"), 0);
 
-        case.redis(&format!("XTRIM {} MAXLEN 1", stream_key(&case.topic, 0)));
+        case.redis(&format!("XTRIM {} MAXLEN 1", case.stream_key(0)));
         assert_eq!(reports_after_run("c"), 0);
         assert_eq!(reports_after_run("new"), 1);
 
@@ -581,7 +575,7 @@ fn projector_reports_trimmed_history() {
         assert_eq!(reports_after_run("c"), 2);
 
         reset.apply().unwrap();
-        case.redis(&format!("XTRIM {} MAXLEN 1", stream_key(&case.topic, 0)));
+        case.redis(&format!("XTRIM {} MAXLEN 1", case.stream_key(0)));
         assert_eq!(reports_after_run("c"), 3);
     }
 }

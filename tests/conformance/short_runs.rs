@@ -316,7 +316,7 @@ pub fn members_of_earlier_runs_are_removed(mode: Mode) {
     let inputs = [("3", true, 2), ("40", false, 2), ("10001", false, 9950)];
     for_each(inputs, |(count, drains, max_left)| {
         let case = Case::new(mode, 1);
-        let key = stream_key(&case.topic, 0);
+        let key = case.stream_key(0);
         case.restart();
         run_command(&case.server, &["EVAL", ADD, "1", &key, count]);
         case.redis(&format!("XGROUP CREATECONSUMER {key} c foreign"));
@@ -339,7 +339,7 @@ pub fn members_of_earlier_runs_are_removed(mode: Mode) {
 pub fn stop_deletes_expired_messages_that_all_have_processed(mode: Mode) {
     let topic = TopicSettings::default().partitions(2).max_len(1000);
     let case = Case::with_topic(mode, topic.trim(Trim::Exact).retention(7 * DAY));
-    let keys = [0, 1].map(|p| stream_key(&case.topic, p));
+    let keys = [0, 1].map(|p| case.stream_key(p));
     let length = |p: usize| case.redis(&format!("XLEN {}", keys[p])).int();
     let add_expired = |p: usize, body| {
         for n in 1..=3 {
@@ -371,7 +371,7 @@ pub fn stop_deletes_acknowledged_jobs(mode: Mode) {
     instance.finish();
     instance.drop_handle();
 
-    let length = format!("XLEN {}", stream_key(&case.topic, 0));
+    let length = format!("XLEN {}", case.stream_key(0));
     wait_until("the sweep", || case.redis(&length).int() == Some(0));
 }
 

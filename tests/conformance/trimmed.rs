@@ -37,7 +37,7 @@ fn with_fast_sampling(mode: Mode) -> Case {
 }
 
 fn trim_to(case: &Case, entries: u64) {
-    let key = stream_key(&case.topic, 0);
+    let key = case.stream_key(0);
     case.redis(&format!("XTRIM {key} MAXLEN {entries}"));
 }
 
@@ -147,7 +147,7 @@ pub fn rewind_reports_a_recreation_only_if_there_was_one(mode: Mode) {
     ];
     for (delay, reads) in inputs {
         let case = Case::new(mode, 1);
-        let key = stream_key(&case.topic, 0);
+        let key = case.stream_key(0);
         let time = delay.map(|delay| SystemTime::now() + delay);
         let from = time.map_or(StartFrom::Beginning, StartFrom::Timestamp);
         let instance = case.start(|b| b.filter(["a"]).start_from(from));
@@ -214,7 +214,7 @@ fn samples_of_an_idle_queue_read_no_ordinal() {
 /// Returns a stopped consumer that was rewound over all but the first of `length` messages.
 fn rewound(mode: Mode, length: u64, count_limit: u64) -> Case {
     let case = Case::new(mode, 1);
-    add_many(&case.server, &stream_key(&case.topic, 0), 0..length);
+    add_many(&case.server, &case.stream_key(0), 0..length);
     let instance = case.start(|b| b.start_from(StartFrom::Now));
     instance.wait_for_all(LaneState::Running);
     instance.finish();
@@ -477,7 +477,7 @@ fn consumer_that_a_reset_creates_reports_earlier_trims_once() {
 
 /// Returns a start between an old message and those that are published next, where a consumer has no count.
 pub fn uncounted_start(case: &Case) -> StartFrom {
-    add_many(&case.server, &stream_key(&case.topic, 0), 0..1);
+    add_many(&case.server, &case.stream_key(0), 0..1);
     StartFrom::Timestamp(SystemTime::UNIX_EPOCH + ms(PAST_MS + 1))
 }
 
@@ -570,4 +570,36 @@ fn gap_checks_without_a_count_are_limited() {
         assert!((1..=limit).contains(&checks), "{permission}: {checks}");
         assert_eq!(case.logged(&["event=gap_possible"]), [""; 0]);
     }
+}
+
+/// A lane may have read a message, and not its external body. That must not become a dead letter without a body.
+pub fn message_that_is_trimmed_after_its_read_is_delivered_or_lost(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let padding = "x".repeat(1500);
+    let bodies = ["hold", "a", "b", "c", "d", "e", "f", "g"].map(|b| format!("{b} - {padding}"));
+    let record = |body| Record::new("T", body).key("k").partition(0);
+    case.send_all(&bodies.each_ref().map(record));
+    let last = case.publish(0, &["last"])[0];
+    let instance = case.start(|b| b.batch_bytes(4096));
+    case.gate.wait_for(0);
+
+    // Retention deletes an external body after its entry.
+    case.redis(&format!("XTRIM {} MINID {last}", case.stream_key(0)));
+    for n in 0..bodies.len() {
+        case.redis(&format!("DEL {}{n:032x}", case.payload_prefix(0)));
+    }
+    case.gate.open();
+
+    wait_until("the last message", || case.attempts("last") == [1]);
+    let accounted = || case.calls.len() as u64 + instance.total(|p| p.lost);
+    let is_complete = testing::eventually(WAIT_TIMEOUT, || accounted() > bodies.len() as u64);
+    assert!(
+        is_complete,
+        "{} {:?}",
+        accounted(),
+        case.unexpected_warnings()
+    );
+    instance.finish();
+    assert_eq!(instance.total(|p| p.failures), 0);
+    assert_eq!(case.dead_letters().len(), 0);
 }

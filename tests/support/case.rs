@@ -7,7 +7,7 @@ use std::{
 
 use streamlane::{
     admin::dead_letters::DeadLetter,
-    config::{EntryFormat, OnError, TopicSettings},
+    config::{OnError, TopicSettings},
     consumer::{ConsumerBuilder, LaneState},
     publisher::Publish,
     testing::{
@@ -18,7 +18,9 @@ use streamlane::{
 };
 
 use super::{
+    harness::PrivateCluster,
     instance::Instance,
+    replication::{replicated_pair, wait_for_acknowledgement},
     traffic::{Pace, Traffic},
 };
 use crate::support::*;
@@ -33,6 +35,7 @@ pub struct Case {
     /// For publishing and admin calls. Each instance has its own client.
     pub streams: Streams,
     pub server: PrivateServer,
+    replica: Option<PrivateServer>,
     /// The handler calls of all instances, in the order in which they started.
     pub calls: Seen<Call>,
     /// The calls that succeeded, in the order in which they returned.
@@ -42,7 +45,7 @@ pub struct Case {
     /// Holds the calls for traffic, which are not recorded.
     pub pace: Pace,
     published: Seen<TestMessage>,
-    /// A restarted live reader continues after the last of these positions.
+    /// Without stored progress, a restart continues after the last of these positions.
     stopped_at: Seen<Vec<StreamId>>,
     /// The reports of the `TestConsumer`, in the order of `published`.
     reports: Seen<DeliveryReport>,
@@ -72,7 +75,18 @@ impl Call {
             body: body_text(m),
             fields: m
                 .fields()
-                .filter(|(name, _)| *name != b"u") // A replay has no token.
+                // A dead letter has no token, and has an external body inline.
+                .filter(|(name, _)| !matches!(*name, b"u" | b"x"))
+                .map(|(name, value)| {
+                    (
+                        name,
+                        if name == b"b" && value.is_empty() {
+                            m.body()
+                        } else {
+                            value
+                        },
+                    )
+                })
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
             is_malformed: m.malformed().is_some(),
@@ -105,6 +119,23 @@ fn obey(gate: &HandlerGate, m: &Message<'_>) -> HandlerResult {
     }
 }
 
+/// Starts the primary of a mode, and its replica if it has one.
+pub fn start_servers(mode: Mode) -> (PrivateServer, Option<PrivateServer>) {
+    capture_logs();
+    let mut servers = match mode.layout {
+        Layout::Cluster => PrivateCluster::start(1, mode.has_replica.into())
+            .unwrap()
+            .into_nodes(),
+        _ if mode.has_replica => replicated_pair(PrivateServer::builder()).into(),
+        _ => vec![server()],
+    };
+    let primary = servers.remove(0);
+    if mode.has_replica {
+        wait_for_acknowledgement(&primary);
+    }
+    (primary, servers.pop())
+}
+
 impl Case {
     pub fn new(mode: Mode, partitions: u32) -> Self {
         let topic = TopicSettings::default().partitions(partitions);
@@ -118,12 +149,9 @@ impl Case {
         case
     }
 
-    pub fn with_topic(mode: Mode, mut of_topic: TopicSettings) -> Self {
-        if mode.is_packed {
-            of_topic = of_topic.format(EntryFormat::Packed);
-        }
-
-        let server = server();
+    pub fn with_topic(mode: Mode, of_topic: TopicSettings) -> Self {
+        let of_topic = mode.topic(of_topic);
+        let (server, replica) = start_servers(mode);
         let topic = unique_topic();
         let settings = Settings::default()
             .url(server.url())
@@ -146,6 +174,7 @@ impl Case {
             settings,
             streams,
             server,
+            replica,
             calls: Seen::default(),
             processed: Seen::default(),
             gate: HandlerGate::default(),
@@ -173,13 +202,22 @@ impl Case {
 
     /// Like [`send`](Self::send), but sets up only one publisher. On a packed topic, the records share entries.
     pub fn send_all(&self, records: &[Record<'_>]) -> Vec<StreamId> {
-        let memory = MemoryPublisher::with_settings(&self.settings, &self.topic).unwrap();
+        let mut settings = self.settings.clone();
+        settings.topics.get_mut(&self.topic).unwrap().keep_latest = false;
+        let memory = MemoryPublisher::with_settings(&settings, &self.topic).unwrap();
         let messages = records.iter().map(|record| {
             memory.send(record).unwrap();
             memory.take_messages().remove(0)
         });
         if self.mode.is_retry || self.mode.is_double {
             return messages.map(|message| self.add(message)).collect();
+        }
+
+        if self.mode.has_external_bodies {
+            return messages.map(|m| self.append_external(m)).collect();
+        }
+        if self.mode.keeps_latest {
+            return messages.map(|m| self.append_latest(m)).collect();
         }
 
         let publisher = self.streams.publisher(&self.topic).unwrap();
@@ -194,6 +232,116 @@ impl Case {
             self.published.push(message.with_id(*id));
         }
         ids
+    }
+
+    /// Stores a message with an external body. A publisher does that only above 1 KiB.
+    fn append_external(&self, message: TestMessage) -> StreamId {
+        const APPEND: &str = "#!lua flags=allow-oom
+            redis.call('SET', KEYS[2], ARGV[1])
+            return redis.call('XADD', KEYS[1], '*', unpack(ARGV, 2))";
+
+        let m = message.message();
+        let stream = self.stream_key(m.partition());
+        let name = format!("{:032x}", self.published.len());
+        let payload = self.payload_prefix(m.partition()) + &name;
+        let reference = format!("{name} {}", m.body().len());
+
+        let start = ["EVAL", APPEND, "2", &stream, &payload].map(str::as_bytes);
+        let mut command = Vec::from(start);
+        command.extend([m.body(), b"b", b""]);
+        let others = m.fields().filter(|(name, _)| *name != b"b");
+        command.extend(others.flat_map(<[_; 2]>::from));
+        if !m.body().is_empty() {
+            command.extend([b"x", reference.as_bytes()]);
+        }
+
+        let id = self
+            .server
+            .command(&command)
+            .unwrap()
+            .text()
+            .parse()
+            .unwrap();
+        self.published.push(message.with_id(id));
+        id
+    }
+
+    /// Stores a message and its index entry as other clients do. A publisher would refuse to choose the partition.
+    fn append_latest(&self, message: TestMessage) -> StreamId {
+        let m = message.message();
+        let mut entry = Vec::new();
+        for (name, value) in m.fields() {
+            let value = if name == b"k" && value.is_empty() {
+                b"k"
+            } else {
+                value
+            };
+            for text in [name, value] {
+                entry.push(0xdb); // A MessagePack string.
+                entry.extend((text.len() as u32).to_be_bytes());
+                entry.extend(text);
+            }
+        }
+
+        let stream = self.stream_key(m.partition());
+        let index = format!(
+            "re:xl:{{{}}}:{}",
+            self.hash_tag(m.partition()),
+            m.partition()
+        );
+        let start = [
+            "EVAL",
+            publisher::append_script(),
+            "2",
+            &stream,
+            &index,
+            "0",
+            "",
+            "0",
+        ];
+        let command = [&start.map(str::as_bytes)[..], &[&entry]].concat();
+        let id = self
+            .server
+            .command(&command)
+            .unwrap()
+            .text()
+            .parse()
+            .unwrap();
+        self.published.push(message.with_id(id));
+        id
+    }
+
+    /// Appends messages to the partition's stream, even in the retry modes.
+    pub fn append_bodies(&self, partition: u32, bodies: &[&str]) {
+        if !self.mode.keeps_latest {
+            publish_to(&self.streams, &self.topic, partition, bodies);
+            return;
+        }
+        for body in bodies {
+            let message = TestMessage::from_fields([("b", *body), ("t", "T"), ("k", "k")]);
+            self.append_latest(message.with_partition(partition));
+        }
+    }
+
+    pub fn stream_key(&self, partition: u32) -> String {
+        let existing = &self.settings.topics[&self.topic].stream_keys;
+        match existing.get(partition as usize) {
+            Some(key) => key.clone(),
+            None if self.mode.layout == Layout::CoLocated => stream_key(&self.topic, partition),
+            None => format!("re:s:{}:{partition}", self.topic),
+        }
+    }
+
+    /// Returns the start of the keys of a partition's external bodies.
+    pub fn payload_prefix(&self, partition: u32) -> String {
+        format!("re:x:{{{}}}:", self.hash_tag(partition))
+    }
+
+    fn hash_tag(&self, partition: u32) -> String {
+        match self.mode.layout {
+            Layout::CoLocated => self.topic.clone(),
+            Layout::Spread | Layout::Cluster => self.stream_key(partition),
+        }
     }
 
     /// Stores an entry whose field names and values are separated by spaces, even at `maxmemory`.
@@ -218,12 +366,7 @@ impl Case {
             return self.add(message);
         }
 
-        let existing = self.settings.topics[&self.topic]
-            .stream_keys
-            .get(partition as usize);
-        let key = existing
-            .cloned()
-            .unwrap_or(stream_key(&self.topic, partition));
+        let key = self.stream_key(partition);
         let script = if self.mode.is_packed { PACK } else { XADD };
         let id = command_text(
             &self.server,
@@ -496,12 +639,11 @@ impl Case {
             delivery: self.mode.delivery,
             ..Mode::BATCH
         };
-        let builder = if self.mode.is_live {
-            streams
-                .reader(&self.topic)
-                .start_after(self.stopped_at.all().pop().unwrap())
-        } else {
+        let builder = if self.mode.stores_progress() {
             mode.configure(streams.consumer(&self.topic))
+        } else {
+            let positions = self.stopped_at.all().pop().unwrap();
+            streams.reader(&self.topic).start_after(positions)
         };
 
         let calls = Seen::default();

@@ -17,6 +17,7 @@ pub struct Instance {
     pub streams: Streams,
     /// The positions at each call of `stop` or `finish`.
     pub stopped_at: Seen<Vec<StreamId>>,
+    stores_progress: bool,
     handle: Handle,
 }
 
@@ -52,6 +53,7 @@ impl Instance {
         Ok(Self {
             streams,
             stopped_at: Seen::default(),
+            stores_progress: mode.stores_progress(),
             handle,
         })
     }
@@ -89,11 +91,26 @@ impl Instance {
     /// Processes the backlog and stops the consumer.
     #[track_caller]
     pub fn finish(&self) {
-        if let Handle::Polled(_) = self.handle {
-            self.wait_until_committed();
+        match self.handle {
+            Handle::Polled(_) if self.stores_progress => self.wait_until_committed(),
+            Handle::Polled(_) => self.wait_until_processed(),
+            Handle::Handler(_) | Handle::Dropped => {}
         }
         self.with(|consumer| consumer.drain(WAIT_TIMEOUT)).unwrap();
         self.stopped_at.push(self.with(Consumer::stop).positions);
+    }
+
+    /// Waits until the position of each lane is at the end of its stream.
+    #[track_caller]
+    fn wait_until_processed(&self) {
+        let topic = self.with(|c| c.topic().to_owned());
+        let described = self.streams.admin().describe(topic).unwrap();
+        let ends = described.unwrap().partitions;
+        wait_until("the backlog to be processed", || {
+            let lanes = self.streams.partitions();
+            let mut pairs = lanes.iter().zip(&ends);
+            lanes.len() == ends.len() && pairs.all(|(p, end)| Some(p.position.id) >= end.last)
+        });
     }
 
     /// Waits until Redis has no unprocessed messages for the consumer.

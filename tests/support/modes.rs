@@ -3,10 +3,11 @@
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use streamlane::{
-    HandlerResult, Message, StreamId, Streams,
+    HandlerResult, Message, Settings, StreamId, Streams,
     config::{
+        Commit,
         Delivery::{self, LeasedQueue, Ordered, WorkQueue},
-        StartFrom,
+        EntryFormat, StartFrom, TopicSettings, WhenFull,
     },
     consumer::ConsumerBuilder,
     state::Command,
@@ -157,12 +158,30 @@ pub struct Mode {
     pub is_live: bool,
     /// Whether the topic is packed, and each call of `Case::publish` stores one entry.
     pub is_packed: bool,
+    pub commit: Commit,
+    /// Whether `Case::publish` stores each body externally, however short it is.
+    pub has_external_bodies: bool,
+    pub keeps_latest: bool,
+    pub drops_oldest: bool,
+    /// Whether the server has a replica that is in sync.
+    pub has_replica: bool,
+    pub layout: Layout,
     /// Whether a `handler_timeout` is set, which no call reaches.
     pub has_timeout: bool,
     /// Whether each partition has had messages, which were all trimmed.
     pub is_trimmed: bool,
     /// The number of messages by which the handler trails `Case::start_traffic`. With `None`, that publishes nothing.
     pub distance: Option<u64>,
+}
+
+/// Where the partitions of a topic are.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Layout {
+    CoLocated,
+    /// In different hash slots of a server that is no cluster.
+    Spread,
+    /// In different hash slots of a cluster.
+    Cluster,
 }
 
 pub const WORKERS: u32 = 4;
@@ -186,6 +205,12 @@ impl Mode {
         is_double: false,
         is_live: false,
         is_packed: false,
+        commit: Commit::Interval,
+        has_external_bodies: false,
+        keeps_latest: false,
+        drops_oldest: false,
+        has_replica: false,
+        layout: Layout::CoLocated,
         has_timeout: false,
         is_trimmed: false,
         distance: None,
@@ -315,18 +340,40 @@ impl Mode {
     /// Returns a builder for consumer `c` in this mode.
     pub fn builder(self, streams: &Streams, topic: &str) -> ConsumerBuilder {
         if self.is_live {
-            let reader = streams
-                .reader(topic)
-                .name("c")
-                .block_timeout(SHORT)
-                .start_from(StartFrom::Beginning);
-            let reader = self.limit_reads(reader);
-            if self.has_pool {
-                return reader.concurrency(WORKERS);
-            }
-            return reader;
+            return self.configure(streams.reader(topic).start_from(StartFrom::Beginning));
         }
         self.configure(streams.consumer(topic))
+    }
+
+    /// Adds the settings of this mode to those of a topic.
+    pub fn topic(self, mut topic: TopicSettings) -> TopicSettings {
+        if self.is_packed {
+            topic = topic.format(EntryFormat::Packed);
+        }
+        if self.has_external_bodies && topic.claim_check_above.is_none() {
+            topic = topic.claim_check_above(1024);
+        }
+        if self.keeps_latest {
+            topic = topic.keep_latest(true);
+        }
+        if self.drops_oldest {
+            topic = topic.when_full(WhenFull::DropOldest);
+        }
+        if self.layout != Layout::CoLocated {
+            topic = topic.co_locate_partitions(false);
+        }
+        topic
+    }
+
+    /// Returns the settings with which another process reads the topic of a `Case`.
+    pub fn settings(self, url: &str, topic: &str) -> Settings {
+        let of_topic = self.topic(TopicSettings::default());
+        Settings::default().url(url).with_topic(topic, of_topic)
+    }
+
+    /// Returns whether a restarted consumer resumes where it has stopped.
+    pub fn stores_progress(self) -> bool {
+        !self.is_live && self.commit != Commit::Never
     }
 
     /// Returns whether workers run the handler in order per key.
@@ -337,8 +384,13 @@ impl Mode {
     /// Selects this mode for consumer `c`, with short intervals.
     pub fn configure(self, builder: ConsumerBuilder) -> ConsumerBuilder {
         let builder = builder.name("c").delivery(self.delivery);
-        let builder = builder.block_timeout(SHORT).commit_interval(SOON);
-        let mut builder = self.limit_reads(builder);
+        let mut builder = self.limit_reads(builder.block_timeout(SHORT));
+        if self.commit != Commit::Interval {
+            builder = builder.commit(self.commit);
+        }
+        if self.stores_progress() {
+            builder = builder.commit_interval(SOON);
+        }
         if self.is_trimmed {
             builder = builder.start_from(StartFrom::Beginning);
         }

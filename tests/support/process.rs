@@ -52,8 +52,11 @@ impl Process {
     }
 
     pub fn start_with_stderr(test: &str, vars: &[(&str, &str)], stderr: Stdio) -> Self {
+        // The thread of a cell is named after its test and its mode.
+        let (test, mode) = test.split_once(' ').unwrap_or((test, ""));
         let child = Command::new(env::current_exe().unwrap())
             .args(["--exact", test, "--nocapture"])
+            .env("STREAMLANE_MODES", mode)
             .envs(vars.iter().copied())
             .stdin(Stdio::piped())
             .stdout(Stdio::null())

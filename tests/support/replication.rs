@@ -38,6 +38,18 @@ pub fn is_linked(replica: &PrivateServer) -> bool {
     command_text(replica, &["INFO", "replication"]).contains("master_link_status:up")
 }
 
+/// A client counts a replica as in sync only once it has acknowledged data. Unless `WAIT` asks for that, it can take
+/// a second, so the speed of a test would decide whether its publishes wait.
+pub fn wait_for_acknowledgement(primary: &PrivateServer) {
+    let mut client = primary.client().unwrap();
+    client.command(&["INCR", "replicated"]).unwrap();
+    wait_until("the replica's acknowledgement", || {
+        let _ = client.command(&["WAIT", "1", "100"]); // A test can disable the command.
+        let info = client.command(&["INFO", "replication"]).unwrap().text();
+        info.contains(",state=online,") && !info.contains(",offset=0,")
+    });
+}
+
 /// Waits until a lane reports a missing replica, while its process is degraded and ready.
 #[track_caller]
 pub fn wait_for_missing_replica(streams: &Streams) {
@@ -99,20 +111,8 @@ impl Replicated {
             link,
         };
         pair.catch_up();
-        pair.wait_for_acknowledgement();
+        wait_for_acknowledgement(&pair.primary);
         pair
-    }
-
-    /// A client counts a replica as in sync only once it has acknowledged data. Unless `WAIT` asks for that, it can take
-    /// a second, so the speed of a test would decide whether its publishes wait.
-    fn wait_for_acknowledgement(&self) {
-        let mut client = self.primary.client().unwrap();
-        client.command(&["INCR", "replicated"]).unwrap();
-        wait_until("the replica's acknowledgement", || {
-            let _ = client.command(&["WAIT", "1", "100"]); // A test can disable the command.
-            let info = client.command(&["INFO", "replication"]).unwrap().text();
-            info.contains(",state=online,") && !info.contains(",offset=0,")
-        });
     }
 
     /// Holds back replication until [`catch_up`](Self::catch_up).

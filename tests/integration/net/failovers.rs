@@ -144,6 +144,72 @@ fn stop_after_a_failover_uses_no_attempt(mode: Mode) {
 }
 in_modes!(stop_after_a_failover_uses_no_attempt: work_queue, leased_queue, pool);
 
+/// The call would otherwise run to its end, and then run again.
+fn planned_failover_cancels_the_running_call(mode: Mode) {
+    let [old, new] = replicated_pair(PrivateServer::builder());
+    let streams = open(&format!("redis://{}", host_list([&old, &new])), TOPIC, 1);
+    let id = streams
+        .publisher(TOPIC)
+        .unwrap()
+        .publish("", "T", "job")
+        .unwrap();
+
+    let (attempts, errors) = (Seen::default(), Seen::default());
+    let (calls, cancellations) = (attempts.clone(), errors.clone());
+    let builder = mode.set_handler(mode.builder(&streams, TOPIC), move |m| {
+        calls.push(m.attempt());
+        if calls.len() == 1 {
+            testing::eventually(WAIT_TIMEOUT, || m.check_cancelled().is_err());
+        }
+        Ok(m.check_cancelled()
+            .inspect_err(|e| cancellations.push(e.to_string()))?)
+    });
+    let consumer = builder.start().unwrap();
+
+    attempts.wait_for(1);
+    run_command(&old, &["FAILOVER"]);
+    let error = errors.wait_for(1).remove(0);
+    assert!(error.contains("failover"), "{error}");
+
+    wait_until("the commit", || {
+        is_committed(&new, mode.delivery, TOPIC, 0, id)
+    });
+    assert_eq!(attempts.all(), [1, 1]);
+    assert!(consumer.partitions().iter().all(|p| p.failures == 0));
+}
+in_modes!(
+    planned_failover_cancels_the_running_call:
+    ordered, keyed, batch, transactional, work_queue, leased_queue, pool, pool_timed, batch_queue
+);
+
+fn new_connections_cancel_no_call(mode: Mode) {
+    let primary = server();
+    let streams = open(&primary.url(), TOPIC, 1);
+    streams
+        .publisher(TOPIC)
+        .unwrap()
+        .publish("", "T", "job")
+        .unwrap();
+
+    let (gate, results) = (HandlerGate::default(), Seen::default());
+    let (entrance, record) = (gate.clone(), results.clone());
+    let builder = mode.set_handler(mode.builder(&streams, TOPIC), move |m| {
+        entrance.enter(m)?;
+        record.push(m.check_cancelled().is_ok());
+        Ok(())
+    });
+    let consumer = builder.start().unwrap();
+    gate.wait_for(0);
+
+    run_command(&primary, &["CLIENT", "KILL", "TYPE", "normal"]);
+    thread::sleep(2 * SECOND); // Lets the background tasks check the server on new connections.
+
+    gate.open();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(results.all(), [true]);
+}
+in_modes!(new_connections_cancel_no_call: ordered, pool);
+
 /// The failover happens during a call that succeeds. Its result is discarded, but that is no crash.
 fn planned_failover_uses_no_attempt(mode: Mode) {
     const FAILOVERS: usize = 2;

@@ -147,6 +147,11 @@ impl PrivateCluster {
         &self.nodes
     }
 
+    /// Returns the [`nodes`](Self::nodes), which keep running.
+    pub fn into_nodes(self) -> Vec<PrivateServer> {
+        self.nodes
+    }
+
     /// Returns the primary that currently serves `key`.
     pub fn owner(&self, key: &str) -> io::Result<&PrivateServer> {
         let probe = ["EXISTS", key];
