@@ -86,6 +86,7 @@
 pub mod admin;
 mod background;
 mod base;
+mod client;
 pub mod config;
 pub mod consumer;
 mod error;
@@ -105,7 +106,7 @@ pub mod metrics;
 mod net;
 pub mod publisher;
 pub mod request;
-mod services;
+mod server;
 pub mod state;
 mod streams;
 #[cfg(feature = "testing")]
@@ -116,7 +117,7 @@ mod wire;
 
 pub use crate::{
     config::root::Settings,
-    consumer::handle::Consumer,
+    consumer::api::Consumer,
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     handler::failure::{Failure, HandlerResult, OrAction},
     message::{
@@ -165,7 +166,7 @@ pub mod __private {
             units::{parse_duration, parse_size},
         },
         net::{Info, KnownServerBug, Replicas, ServerVersion},
-        services::{Fact, LossRisk, ServerFacts},
+        server::{Fact, LossRisk, ServerFacts},
         wire::{DocumentedKey, REQUEST_HEADER, keys_of, keys_table},
     };
     #[cfg(feature = "testing")]

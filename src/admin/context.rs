@@ -18,7 +18,7 @@ use crate::{
         commands::{self, MemoryInfo},
         follow_redirects,
     },
-    services::DurabilityCheck,
+    server::DurabilityCheck,
     wire::{Keys, slot_of},
 };
 

@@ -46,13 +46,14 @@ pub(crate) mod write_rejection;
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
-pub use self::paging::Page;
 use self::{
     cache::Cache,
     client::MAX_SCAN_AGE,
     context::{AdminContext, DEFAULT_TIMEOUT, MonitoringCache},
 };
-use crate::{net::Pool, services::Context, wire::client_name};
+use crate::{client::Context, net::Pool, wire::client_name};
+
+pub use self::paging::Page;
 
 /// Inspects and manages topics and consumers, whether or not they are running.
 ///

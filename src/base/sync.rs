@@ -2,19 +2,17 @@
 //! production code. The cfg alone must change nothing, because other projects set it for their own models.
 
 #[cfg(not(all(test, loom)))]
-pub(crate) use {
-    super::lock::{Condvar, Mutex, MutexGuard},
-    std::sync::{
-        OnceLock,
-        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence},
-    },
+pub(crate) use super::lock::{Condvar, Mutex, MutexGuard};
+#[cfg(not(all(test, loom)))]
+pub(crate) use std::sync::{
+    OnceLock,
+    atomic::{AtomicU32, AtomicU64, Ordering, fence},
 };
 
 #[cfg(all(test, loom))]
-pub(crate) use {
-    loom::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence},
-    modelled::{Condvar, Mutex, MutexGuard, OnceLock},
-};
+pub(crate) use loom::sync::atomic::{AtomicU32, AtomicU64, Ordering, fence};
+#[cfg(all(test, loom))]
+pub(crate) use modelled::{Condvar, Mutex, MutexGuard, OnceLock};
 
 /// Waits briefly for another thread to finish a few instructions. `attempts` is the number of earlier waits.
 ///

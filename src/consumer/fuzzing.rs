@@ -2,14 +2,15 @@
 
 use redis::Value;
 
-use super::{RetryMetadata, leases, ordered, queue};
+use super::{RetryMetadata, leases, observe, positions, queue, transactional};
 use crate::wire::{
     fuzzing::{Pair, to_fields},
     resp,
 };
 
 pub(crate) fn value(data: &[u8]) {
-    ordered::fuzzing::value(data);
+    positions::fuzzing::value(data);
+    transactional::fuzzing::value(data);
     queue::fuzzing::value(data);
 }
 
@@ -22,6 +23,10 @@ pub(crate) fn fields(fields: &[Pair]) {
             Some(metadata)
         );
     }
+}
+
+pub(crate) fn sample(reply: &[u8]) {
+    observe::fuzzing::reply(reply);
 }
 
 pub(crate) fn reply(value: &Value) {

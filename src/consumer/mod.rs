@@ -8,45 +8,48 @@
 //! [`Gap`] reports messages that were deleted before they were read. See
 //! [consuming](crate::guide::consuming) and [work queues](crate::guide::work_queues).
 
-// Lifecycle: `builder` collects the options, `startup` prepares Redis and assembles the `state`, and
-// the `supervisor` runs the threads in its `lane_set`. `handle` and `drain` implement `Consumer`.
-// Reading: `lane` fetches and dispatches. `progress` is stored as positions (`ordered`) or in a Redis
-// consumer group (`queue`). `position_table` has the positions in memory, and `polling` replaces the handler.
-// Ownership: `leases` assigns partitions to instances, and `name_guard` keeps names unique in a process.
+// From the top down:
+//
+// - `api`: the builder and the handles.
+// - `start`: checks the settings and the topic, and assembles a consumer.
+// - `client`: what the consumers of one client share.
+// - `supervisor`: starts and stops the lanes of one consumer, and reports its status.
+// - `ordered` and `queue`: the two sources of a lane. The first has four modes.
+// - `transactional` and `live`: the parts of two of those modes.
+// - `positions`: stores positions, and finds gaps.
+// - `leases`: assigns partitions to instances.
+// - `lane`: the thread that fetches and delivers.
+// - `partition`: the state that outlives a lane.
+// - `observe`: samples the lag, and compares filters.
 
-mod builder;
-mod drain;
+pub(crate) mod api;
+mod client;
 #[cfg(all(fuzzing, feature = "fuzz-targets"))]
 pub(crate) mod fuzzing;
-pub(crate) mod handle;
 pub(crate) mod lane;
-mod lane_set;
-mod late_start;
 mod leases;
-mod name_guard;
+mod live;
+mod observe;
 mod ordered;
-mod polling;
-mod position_table;
-mod progress;
+mod partition;
+mod positions;
 mod queue;
-mod start_checks;
-mod startup;
-mod state;
+mod start;
 mod supervisor;
+mod transactional;
 
 pub use self::{
-    builder::ConsumerBuilder,
-    handle::ShutdownReport,
+    api::{ConsumerBuilder, PolledBatch, PollingConsumer, ShutdownReport},
     lane::{Gap, GapCause, RevokeCause},
-    polling::{PolledBatch, PollingConsumer},
 };
+pub(crate) use self::{client::ConsumerClient, supervisor::ConsumerState};
 #[cfg(feature = "admin")]
 pub(crate) use self::{
     lane::RetryMetadata,
-    ordered::{
-        ADD_DEAD_LETTERS, DETECT_ERRORS, KNOWN_PARTITIONS_FIELD, PartialCommit, ProcessedRanges,
-    },
-    queue::{GroupCheckpoint, GroupStart, checkpoint_fields, create_group, is_streamlane_member},
+    partition::{GroupCheckpoint, ProcessedRanges},
+    positions::KNOWN_PARTITIONS_FIELD,
+    queue::{GroupStart, checkpoint_fields, create_group, is_streamlane_member},
+    transactional::{ADD_DEAD_LETTERS, DETECT_ERRORS, PartialCommit},
 };
 pub use crate::{
     metrics::{lane_id::LaneId, lane_stats::LaneState},

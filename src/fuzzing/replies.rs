@@ -1,7 +1,7 @@
 //! Checks of the replies of a server.
 
 use crate::{
-    consumer, health,
+    consumer,
     message::{BodyLocation, Filter, Index, ParseProgress},
     net, state,
     wire::{
@@ -34,7 +34,7 @@ pub fn server_reply(data: &[u8]) {
     let reply = &bytes[..end];
 
     net::fuzzing::raw_reply(reply);
-    health::fuzzing::reply(reply);
+    consumer::fuzzing::sample(reply);
     if let Ok(value) = redis::parse_redis_value(reply) {
         net::fuzzing::reply(&value);
         state::fuzzing::reply(&value);

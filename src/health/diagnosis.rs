@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// How long a loss or a failed start degrades health. It must span several scrapes, or monitoring could miss the event.
-pub(super) const EVENT_WINDOW: Duration = Duration::from_mins(10);
+pub(crate) const EVENT_WINDOW: Duration = Duration::from_mins(10);
 /// One message that takes this long explains a lag. This changes only the description.
 const LONG_WAIT: Duration = Duration::from_secs(5);
 

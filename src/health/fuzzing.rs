@@ -1,11 +1,8 @@
-//! Fuzz checks of the reports of lanes, and of the replies to the sampler.
+//! Fuzz checks of the reports of lanes.
 
 use std::time::UNIX_EPOCH;
 
-use super::{
-    group_replies::{parse_group, parse_pending},
-    lane_report::{LaneReport, encode_report, parse_filter, parse_report},
-};
+use super::lane_report::{LaneReport, encode_report, parse_filter, parse_report};
 use crate::{topic::Member, wire::fuzzing::round_trip};
 
 pub(crate) fn value(data: &[u8]) {
@@ -24,14 +21,4 @@ fn parse_without_times(data: &[u8]) -> Option<Vec<(u32, LaneReport)>> {
         problems.chain(error).for_each(|time| *time = UNIX_EPOCH);
     }
     Some(lanes)
-}
-
-pub(crate) fn reply(reply: &[u8]) {
-    parse_group(reply, b"billing");
-
-    let pending = parse_pending(reply);
-    assert_eq!(
-        pending.oldest_idle.is_some(),
-        pending.max_deliveries.is_some()
-    );
 }

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     base::{Deadline, LogThrottle, clock, lock::Mutex, log},
+    client::Context,
     error::{Error, ErrorKind, Outcome, Result},
     handler::{Failure, HandlerResult},
     message::Message,
@@ -23,7 +24,6 @@ use crate::{
         RoutedMessage, check_marker, check_ttl, encode_script_entry, error_of, exchange_write,
         protocol_error,
     },
-    services::Context,
     state::Reply,
     wire::{Keys, StreamId, resp},
 };

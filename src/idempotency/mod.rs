@@ -17,9 +17,9 @@ use std::{
 
 use redis::{Cmd, Value};
 
-pub use self::{forwarder::Forwarder, outputs::Outputs};
 use crate::{
     base::{Deadline, MIN_SILENCE, clock, log},
+    client::Context,
     config::{AclRole, AclRules},
     error::{Error, ErrorKind, Outcome, Result},
     message::wait_for_own_outputs,
@@ -33,10 +33,12 @@ use crate::{
         scripts::{EvalMode, scripts, with_eval_fallback},
     },
     publisher::{check_marker, check_ttl},
-    services::{Context, ServerWatch},
+    server::ServerWatch,
     state::PrefixClient,
     wire::InstanceId,
 };
+
+pub use self::{forwarder::Forwarder, outputs::Outputs};
 
 scripts! {
     COMPLETE_CLAIM = "complete_claim", "allow-oom", [];

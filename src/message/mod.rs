@@ -41,7 +41,7 @@ pub(crate) use self::scratch::{decode_entry, is_too_deep};
 pub(crate) use self::variant::VariantSeed;
 pub(crate) use self::{
     arena::{Arena, ArenaPool},
-    cancellation::{Cancellation, SeenCancellation},
+    cancellation::{Cancellation, Generation, SeenCancellation},
     index::{
         BodyLocation, Filter, Index, IndexEntry, MAX_LOGGED_TYPE_BYTES, ParseProgress, Prefix,
         SkipReason, UnpackOptions,

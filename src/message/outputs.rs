@@ -27,7 +27,7 @@ use crate::{
     metrics::{Cause, Fault, LaneState, LaneStats},
     net::{
         Interrupt, STOP,
-        signals::{LOST, RESET},
+        signals::{LOST, REBUILD},
     },
 };
 
@@ -227,7 +227,7 @@ impl PendingOutputs {
         }
 
         let deadline = || clock::after(self.stop_wait);
-        signals & (STOP | RESET) != 0
+        signals & (STOP | REBUILD) != 0
             && clock::now() >= *self.state.lock().stop_deadline.get_or_insert_with(deadline)
     }
 

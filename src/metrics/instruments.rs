@@ -6,7 +6,7 @@ use super::{
     lane_stats::LaneState,
     reader::{
         BY_CONSUMER, BY_LANE, BY_PARTITION, Emitter, MS, Metric,
-        Reader::{
+        SampleSource::{
             Consumer, ConsumerHistogram, Custom, DeadLetters, Events, Lane, QueueLane, Topic, Trims,
         },
     },

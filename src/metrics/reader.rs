@@ -20,12 +20,12 @@ pub(super) const MS: &str = "ms";
 /// An instrument and the source of its samples.
 pub(super) struct Metric {
     pub(super) instrument: Instrument,
-    reader: Reader,
+    reader: SampleSource,
 }
 
 /// Reads one value per topic, consumer, lane and so on. `None` omits the series.
 #[derive(Clone, Copy)]
-pub(super) enum Reader {
+pub(super) enum SampleSource {
     Topic(fn(&TopicSnapshot) -> Option<u64>),
     Consumer(fn(&ConsumerSnapshot) -> Option<u64>),
     ConsumerHistogram(fn(&ConsumerSnapshot) -> Option<&HistogramSnapshot>),
@@ -66,16 +66,16 @@ impl Metric {
     pub(super) const fn new(
         MetricName { kind, name, unit }: MetricName,
         help: &'static str,
-        reader: Reader,
+        reader: SampleSource,
     ) -> Self {
         let labels: &[&str] = match reader {
-            Reader::Topic(_) => &["topic"],
-            Reader::Consumer(_) | Reader::ConsumerHistogram(_) | Reader::DeadLetters(_) => {
-                BY_CONSUMER
-            }
-            Reader::Lane(_) | Reader::QueueLane(_) | Reader::Events(_) => BY_LANE,
-            Reader::Trims(_) => &["topic", "partition", "reason"],
-            Reader::Custom(labels, _) => labels,
+            SampleSource::Topic(_) => &["topic"],
+            SampleSource::Consumer(_)
+            | SampleSource::ConsumerHistogram(_)
+            | SampleSource::DeadLetters(_) => BY_CONSUMER,
+            SampleSource::Lane(_) | SampleSource::QueueLane(_) | SampleSource::Events(_) => BY_LANE,
+            SampleSource::Trims(_) => &["topic", "partition", "reason"],
+            SampleSource::Custom(labels, _) => labels,
         };
 
         let instrument = Instrument {
@@ -94,23 +94,23 @@ impl Metric {
             visitor,
         };
         match self.reader {
-            Reader::Topic(read) => {
+            SampleSource::Topic(read) => {
                 for topic in &snapshot.topics {
                     out.number(&[&topic.published.topic], read(topic));
                 }
             }
-            Reader::Consumer(read) => {
+            SampleSource::Consumer(read) => {
                 for c in &snapshot.consumers {
                     out.number(&[&c.topic, &c.name], read(c));
                 }
             }
-            Reader::ConsumerHistogram(read) => {
+            SampleSource::ConsumerHistogram(read) => {
                 for c in &snapshot.consumers {
                     out.histogram(&[&c.topic, &c.name], read(c));
                 }
             }
-            Reader::Lane(read) | Reader::QueueLane(read) => {
-                let all = matches!(self.reader, Reader::Lane(_));
+            SampleSource::Lane(read) | SampleSource::QueueLane(read) => {
+                let all = matches!(self.reader, SampleSource::Lane(_));
                 for c in snapshot.consumers.iter().filter(|c| all || c.is_queue) {
                     for lane in c.live() {
                         let partition = lane.status.partition.to_string();
@@ -118,7 +118,7 @@ impl Metric {
                     }
                 }
             }
-            Reader::Events(read) => {
+            SampleSource::Events(read) => {
                 for c in &snapshot.consumers {
                     let live: BTreeSet<_> = c.live().map(|lane| lane.status.partition).collect();
                     for (lane, events) in &c.events {
@@ -129,12 +129,12 @@ impl Metric {
                     }
                 }
             }
-            Reader::DeadLetters(read) => {
+            SampleSource::DeadLetters(read) => {
                 for ((topic, consumer), counts) in &snapshot.dead_letters {
                     out.number(&[topic, consumer], read(counts));
                 }
             }
-            Reader::Trims(read) => {
+            SampleSource::Trims(read) => {
                 for t in &snapshot.trimmed {
                     for reason in TrimReason::ALL {
                         let labels = [&t.topic, &t.partition.to_string(), reason.as_str()];
@@ -142,7 +142,7 @@ impl Metric {
                     }
                 }
             }
-            Reader::Custom(_, read) => read(snapshot, &mut out),
+            SampleSource::Custom(_, read) => read(snapshot, &mut out),
         }
     }
 }

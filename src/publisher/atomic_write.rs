@@ -12,9 +12,9 @@ use super::{
 };
 use crate::{
     base::Deadline,
+    client::{Context, SetUp},
     error::Result,
     net::{Pool, Target, scripts::EvalMode},
-    services::{Context, SetUp},
     wire::StreamId,
 };
 

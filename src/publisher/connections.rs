@@ -21,10 +21,10 @@ use super::{
 };
 use crate::{
     base::{Deadline, MIN_SILENCE, attempt_timeout, lock::Mutex},
+    client::Context,
     config::{Address, Durability},
     error::{Error, Result},
     net::{Connection, Dialer, Duplex, Pool, Target, Wait, WaitStep},
-    services::Context,
     wire::{
         StreamId,
         resp::{Head, Reply},

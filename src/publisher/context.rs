@@ -11,11 +11,12 @@ use super::{
 use crate::{
     background::ServiceHandle,
     base::{Deadline, random},
+    client::{ConsumerEnv, Context, SetupQueue},
     config::{AclRole, AclRules},
     error::{Error, ErrorKind, Result},
     metrics::PublishCounts,
     net::{Connection, Dialer, Interrupt, Pool, Target},
-    services::{ConsumerEnv, Context, DurabilityCheck, SetupQueue, WriteKind},
+    server::{DurabilityCheck, WriteKind},
     topic::{
         ActiveTopics, ClientRole, StreamKeys, Topic, ensure_topic, latest::Upkeep,
         retention::grant_first_credit,

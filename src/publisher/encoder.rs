@@ -25,7 +25,7 @@ use crate::{
         Connection, Interrupt, Target,
         scripts::{EvalMode, Script, scripts},
     },
-    services::{ServerWatch, WriteKind},
+    server::{ServerWatch, WriteKind},
     topic::{PartitionCredit, PartitionTail, RetentionLimits, Size, StreamKeys, retention},
     wire::{
         Entry, MAX_REFERENCE_BYTES, REFERENCE, StreamId, TOKEN, entry_arg, packed,

@@ -27,13 +27,13 @@ use super::{
 };
 use crate::{
     base::{Deadline, lock::Mutex},
+    client::{Context, SetUp},
     config::Durability,
     error::{Error, ErrorKind, Outcome, Result},
     net::{
         Connection, MIN_UPLOAD_BYTES, RedirectState, Target, is_redirect,
         scripts::{EvalMode, is_missing_script},
     },
-    services::{Context, SetUp},
     topic::Stamp,
     wire::StreamId,
 };

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     base::{Deadline, clock},
+    client::{SetUp, background_setup_deadline},
     config::Durability,
     error::{Error, ErrorKind, Result, ServerErrorKind},
     net::{
@@ -18,7 +19,7 @@ use crate::{
         retry_on_dead_socket,
         scripts::{self, Script, scripts},
     },
-    services::{SetUp, WriteKind, background_setup_deadline},
+    server::WriteKind,
     topic::delay::{CANCEL_SCHEDULED, SCHEDULE},
     wire::{
         StreamId, entry_arg,

@@ -8,9 +8,9 @@ use std::{
 };
 
 use crate::{
+    client::ConsumerEnv,
     error::{Error, ErrorKind, Result},
     handler::{Failure, HandlerResult},
-    services::ConsumerEnv,
 };
 
 struct Call {
@@ -64,7 +64,7 @@ fn refuse(topic: &str, method: &str, can_reach: impl FnOnce(&ConsumerEnv) -> boo
     let refusal = CALL.try_with(|call| {
         let mut call = call.borrow_mut();
         // Imported RedisEvents settings keep their behaviour.
-        let call = call.as_mut().filter(|call| call.consumer.detects_outages && can_reach(&call.consumer))?;
+        let call = call.as_mut().filter(|call| call.consumer.has_safe_defaults && can_reach(&call.consumer))?;
         let reason = format!(
             "a transactional handler can be called again for the same message, which would repeat this call; \
              use `tx.{method}({topic:?}, ..)` of the handler's transaction instead"

@@ -10,9 +10,9 @@ use super::{
 };
 use crate::{
     base::{Deadline, MIN_SILENCE, clock, lock::Mutex},
+    client::{ConsumerEnv, Context},
     error::{Outcome, Result},
     net::{Connection, Repeat, RunId, commands},
-    services::{ConsumerEnv, Context},
     state::{CommitTerms, HandlerTransaction, PendingReply, PrefixClient},
     wire::{ReplyEntry, ReplyKeys, ReplyStreamName, StreamId, resp},
 };

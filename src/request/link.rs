@@ -1,4 +1,4 @@
-//! The inbox's link to Redis: replaces the [`Reader`] after each failure, with a backoff.
+//! The inbox's link to Redis: replaces the [`ReplyStreamReader`] after each failure, with a backoff.
 
 use std::{
     sync::Arc,
@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     inbox::{Link, MAX_BACKOFF, MIN_BACKOFF},
-    reader::{Events, Need, Reader},
+    reader::{Events, Need, ReplyStreamReader},
 };
 use crate::{
     base::{Deadline, LogThrottle, clock, exponential, log},
@@ -25,7 +25,7 @@ pub(super) struct RedisLink {
     context: Arc<PublishContext>,
     /// Those of the renewal. The first is the stream.
     keys: Arc<[Vec<u8>]>,
-    reader: Option<Reader>,
+    reader: Option<ReplyStreamReader>,
     dialer: Dialer,
     /// The number of failures in a row, and the time of the last.
     failures: Option<(u32, Instant)>,
@@ -83,7 +83,8 @@ impl Link for RedisLink {
 
         let context = &self.context;
         let connection = context.dial(&mut self.dialer, &context.target, None, None, deadline)?;
-        let reader = Reader::new(connection, &self.keys, context.topic.settings.durability());
+        let reader =
+            ReplyStreamReader::new(connection, &self.keys, context.topic.settings.durability());
         self.reader.insert(reader).exchange(need, deadline)
     }
 
@@ -94,7 +95,9 @@ impl Link for RedisLink {
     }
 
     fn needs_wait(&self) -> bool {
-        self.reader.as_ref().is_some_and(Reader::needs_wait)
+        self.reader
+            .as_ref()
+            .is_some_and(ReplyStreamReader::needs_wait)
     }
 
     /// Also passes a redirect on to routing.

@@ -12,13 +12,13 @@ use super::{
 };
 use crate::{
     base::{Deadline, MIN_SILENCE, clock},
+    client::Context,
     error::{Error, Outcome, Result},
     net::{
         Repeat,
         scripts::{self, scripts},
     },
     publisher::PublishContext,
-    services::Context,
     state::PrefixClient,
     wire::{ReplyKeys, ReplyStreamName, resp},
 };

@@ -52,7 +52,7 @@ pub(super) struct Renewal {
     pub(super) is_stalled: bool,
 }
 
-/// Receives what a [`Reader`] finds.
+/// Receives what a [`ReplyStreamReader`] finds.
 pub(super) trait Events {
     fn on_renewal(&mut self, renewal: Renewal);
 
@@ -79,7 +79,7 @@ enum Outstanding {
 }
 
 /// Drop it after any error. The next one starts at the beginning of the stream, because another server can have lower IDs.
-pub(super) struct Reader {
+pub(super) struct ReplyStreamReader {
     socket: Duplex,
     /// Those of the renewal. The first is the stream.
     keys: Arc<[Vec<u8>]>,
@@ -103,7 +103,7 @@ pub(super) struct Reader {
     is_wait_next: bool,
 }
 
-impl Reader {
+impl ReplyStreamReader {
     pub(super) fn new(
         connection: Connection,
         keys: &Arc<[Vec<u8>]>,

@@ -3,11 +3,10 @@
 //! It would execute the requests in its backlog, although their callers have been told that they have no effect.
 
 use crate::{
-    base::Deadline,
-    base::command_line::quote_for_redis_cli,
+    base::{Deadline, command_line::quote_for_redis_cli},
+    client::ConsumerEnv,
     error::{Error, Result},
     net::Connection,
-    services::ConsumerEnv,
     state::{Command, Reply},
 };
 

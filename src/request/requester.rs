@@ -14,12 +14,12 @@ use crate::{
         Deadline, TICK_MS, clock, random,
         thread::{ThreadRole, spawn},
     },
+    client::Context,
     config::AclRole,
     error::{Error, ErrorKind, Outcome, Result},
     metrics::RequestCounts,
     net::{Interrupt, STOP},
     publisher::{PooledBuffer, PublishContext, Publisher, Record},
-    services::Context,
     wire::{MAX_REQUEST_BYTES, REQUEST_HEADER, ReplyStreamName, RequestHeader},
 };
 

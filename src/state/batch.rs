@@ -4,7 +4,7 @@ use std::{collections::HashMap, mem, sync::Arc};
 
 use super::{
     command::{Command, Reply},
-    commit_fence::CommitFence,
+    commit_guard::CommitGuard,
     condition::Condition,
     exec_reply::protocol_error,
     keyed_state::StateKey,
@@ -17,6 +17,7 @@ use super::{
 };
 use crate::{
     base::Deadline,
+    client::Context,
     config::{AclRole, AclRules, Durability},
     error::{Error, ErrorKind, Result},
     net::{Connection, Target, add_encoded_context, commands, scripts::EvalMode},
@@ -24,7 +25,7 @@ use crate::{
         APPEND, DelayChange, DeliveryTime, DurableWait, EncodeBuffers, Encoder, MIN_SERVER_LIMIT,
         PublishContext, QueueUpdate, Record, RoutedMessage, release_if_large, requires_reconnect,
     },
-    services::{Context, ServerWatch, WriteKind},
+    server::{ServerWatch, WriteKind},
     wire::{
         StreamId, client_name, hash_of,
         resp::{self, Cursor, Head},
@@ -332,7 +333,7 @@ impl BatchTransaction {
         self.check_slot(&reply.stream)?;
         let is_same = |earlier| reply.has_same_request(earlier);
         if self.completed.replies.iter().any(is_same) {
-            self.complete(None); // The fence finds only the copies of earlier commits.
+            self.complete(None); // The guard finds only the copies of earlier commits.
         } else {
             self.current.replies.push(reply);
         }
@@ -344,9 +345,9 @@ impl BatchTransaction {
         self.completed.replies.len()
     }
 
-    /// Returns the fence for those replies, if there are any. `key` must be the lane's own.
-    pub(crate) fn fence(&self, key: &str) -> Option<CommitFence> {
-        CommitFence::new(key, &self.completed.replies)
+    /// Returns the guard for those replies, if there are any. `key` must be the lane's own.
+    pub(crate) fn guard(&self, key: &str) -> Option<CommitGuard> {
+        CommitGuard::new(key, &self.completed.replies)
     }
 
     /// Returns whether a command of the completed messages can fail inside `EXEC`. Those of keyed state cannot.

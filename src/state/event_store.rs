@@ -9,10 +9,10 @@ use super::{
     outbox::{Outbox, Transaction},
 };
 use crate::{
+    client::Context,
     error::{Error, ErrorKind, Outcome, Result},
     net::commands::{self, StreamEntry},
     publisher::{EncodeBuffers, PublishContext, Record},
-    services::Context,
     wire::{DecodeError, Entry, Headers, StreamId},
 };
 

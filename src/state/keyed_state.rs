@@ -10,11 +10,11 @@ use super::{
     unknown_fields::{self, UnknownFields},
 };
 use crate::{
+    client::Context,
     config::AclRole,
     error::{Error, ErrorKind, Result},
     message::encode::{JsonEncoder, append_body},
     net::Repeat,
-    services::Context,
     wire::{Keys, hash_of},
 };
 

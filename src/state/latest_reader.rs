@@ -11,6 +11,7 @@ use std::{
 use super::prefix_client::PrefixClient;
 use crate::{
     base::Deadline,
+    client::Context,
     config::{AclRole, AclRules, TopicSettings},
     error::{Error, ErrorKind, Result},
     message::OwnedMessage,
@@ -18,7 +19,6 @@ use crate::{
         Connection, Repeat,
         commands::{self, Pipeline},
     },
-    services::Context,
     topic::{
         TopicRef, inspect_topic,
         latest::{LOOKUP, Latest, Lookup, not_kept_error},

@@ -19,7 +19,7 @@
 
 mod batch;
 mod command;
-mod commit_fence;
+mod commit_guard;
 #[cfg(feature = "admin")]
 mod commit_probe;
 mod commit_result;
@@ -43,7 +43,7 @@ mod unknown_fields;
 
 pub(crate) use self::{
     batch::{BatchResult, BatchTransaction, TransactionScope},
-    commit_fence::CommitFence,
+    commit_guard::CommitGuard,
     handler_transaction::TransactionBackend,
     keyed_state::StateKey,
     outbox::conflict_backoff,

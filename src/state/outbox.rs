@@ -10,11 +10,11 @@ use super::{
 };
 use crate::{
     base::{Deadline, exponential},
+    client::Context,
     error::{Error, ErrorKind, Outcome, Result},
     metrics::{PublishCounter, PublishCounts},
     net::{Connection, Repeat, follow_redirects},
     publisher::{AtomicWriters, DeliveryTime, PublishContext, Record, ScheduledMessage, error_of},
-    services::Context,
     wire::Keys,
 };
 

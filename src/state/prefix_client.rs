@@ -7,6 +7,7 @@ use redis::{Cmd, Value};
 use crate::{
     background::ServiceHandle,
     base::{Deadline, clock},
+    client::{Context, SetUp},
     config::{AclRole, AclRules, Durability},
     error::{Error, ErrorKind, Result},
     net::{
@@ -18,7 +19,7 @@ use crate::{
         CallSlots, DurableWait, MAX_CONCURRENT_CALLS, encode_first_wait, exchange_write,
         needs_wait, not_durable,
     },
-    services::{Context, DurabilityCheck, ServerWatch, SetUp, WriteKind},
+    server::{DurabilityCheck, ServerWatch, WriteKind},
     wire::client_name,
 };
 

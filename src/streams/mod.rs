@@ -17,12 +17,11 @@ use std::{
 
 use serde::de::DeserializeOwned;
 
-#[cfg(feature = "admin")]
-use crate::admin::Admin;
 use crate::{
     base::lock::Mutex,
+    client::Context,
     config::{AclRole, Settings},
-    consumer::ConsumerBuilder,
+    consumer::{ConsumerBuilder, ConsumerClient},
     error::Result,
     idempotency::{Forwarder, Idempotency},
     publisher::{
@@ -30,10 +29,13 @@ use crate::{
         PublisherConnections,
     },
     request::Requester,
-    services::{AddressTest, Context},
+    server::AddressTest,
     state::{EventStore, KeyedState, LatestReader, Outbox, StateReader},
     wire::{check_scope, client_name},
 };
+
+#[cfg(feature = "admin")]
+use crate::admin::Admin;
 
 /// A client for one Redis deployment. Creates publishers and consumers.
 ///
@@ -70,6 +72,7 @@ use crate::{
 #[derive(Clone)]
 pub struct Streams {
     context: Arc<Context>,
+    consumers: Arc<ConsumerClient>,
     publishers: Arc<OpenPublishers>,
 }
 
@@ -121,8 +124,11 @@ impl Streams {
     }
 
     fn open_with(settings: Settings, is_loopback: AddressTest) -> Result<Self> {
+        let consumers = ConsumerClient::new(settings, is_loopback)?;
+        consumers.context.open()?;
         let streams = Self {
-            context: Arc::new(Context::open(settings, is_loopback)?),
+            context: Arc::clone(&consumers.context),
+            consumers,
             publishers: Arc::default(),
         };
         shutdown::register(&streams);
@@ -314,7 +320,7 @@ impl Streams {
     /// Returns a builder for a consumer of `topic`, based on its entry in `consumers` or on
     /// defaults. The consumer needs a [name](ConsumerBuilder::name), from the builder or from the settings.
     pub fn consumer(&self, topic: impl Into<String>) -> ConsumerBuilder {
-        ConsumerBuilder::for_topic(&self.context, topic.into())
+        ConsumerBuilder::for_topic(&self.consumers, topic.into())
     }
 
     /// Returns a builder for a [live reader](crate::guide::state#live-readers) of `topic`.
@@ -326,7 +332,7 @@ impl Streams {
     /// It waits for its topic instead of creating it, and must have the same `co_locate_partitions` and `format`. Only
     /// its own process can monitor it, as `reader-1`, `reader-2` and so on.
     pub fn reader(&self, topic: impl Into<String>) -> ConsumerBuilder {
-        ConsumerBuilder::for_live_reader(&self.context, topic.into())
+        ConsumerBuilder::for_live_reader(&self.consumers, topic.into())
     }
 
     /// Stops all consumers in parallel, then flushes all buffered publishers. Unblocks [`wait`](Self::wait).
@@ -355,7 +361,7 @@ impl Streams {
     pub fn stop(&self) -> Result<()> {
         self.context.target.process().check()?;
         self.publishers.shutdown.begin();
-        let stopped = self.context.consumers.stop();
+        let stopped = self.consumers.set.stop();
         let flushed = self.publishers.shutdown.flush();
         self.context.topics.wait_for_trims();
         flushed.and(stopped)
@@ -392,7 +398,7 @@ impl Streams {
 
     fn downgrade(&self) -> WeakStreams {
         WeakStreams {
-            context: Arc::downgrade(&self.context),
+            consumers: Arc::downgrade(&self.consumers),
             publishers: Arc::clone(&self.publishers),
         }
     }
@@ -409,14 +415,16 @@ impl fmt::Debug for Streams {
 
 /// A reference that does not keep the client alive, for metrics, the HTTP endpoint and signals.
 struct WeakStreams {
-    context: Weak<Context>,
+    consumers: Weak<ConsumerClient>,
     publishers: Arc<OpenPublishers>,
 }
 
 impl WeakStreams {
     fn upgrade(&self) -> Option<Streams> {
+        let consumers = self.consumers.upgrade()?;
         Some(Streams {
-            context: self.context.upgrade()?,
+            context: Arc::clone(&consumers.context),
+            consumers,
             publishers: Arc::clone(&self.publishers),
         })
     }

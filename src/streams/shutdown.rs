@@ -35,7 +35,7 @@ fn clients() -> &'static Clients {
 /// Adds a client to those that a signal stops. It does not keep the client alive.
 pub(super) fn register(streams: &Streams) {
     let mut open = clients().open.lock();
-    open.retain(|client| client.context.strong_count() > 0);
+    open.retain(|client| client.consumers.strong_count() > 0);
     open.push(streams.downgrade());
 }
 
@@ -43,7 +43,7 @@ pub(super) fn wait(streams: &Streams) -> Result<()> {
     // The signal has not stopped a client that was opened after it.
     if clients().is_ending.load(Relaxed) {
         let stopped = streams.stop();
-        return streams.context.consumers.wait().and(stopped);
+        return streams.consumers.set.wait().and(stopped);
     }
 
     let stop_error = OnceLock::new();
@@ -54,7 +54,7 @@ pub(super) fn wait(streams: &Streams) -> Result<()> {
                  program, and call `Streams::stop`"
             );
         });
-        let ended = streams.context.consumers.wait();
+        let ended = streams.consumers.set.wait();
         let stopped = streams.stop();
         ended.and(stopped)
     });

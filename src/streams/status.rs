@@ -4,12 +4,12 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::Streams;
 use crate::{
+    consumer::ConsumerState,
     health::{
         Cause, Health, HealthContext, PartitionStatus, Problem, Status, earlier_losses, evaluate,
     },
     metrics::{Metrics, MetricsSnapshot, PublishStats, RequestCounts, TopicSnapshot, TrimStats},
     net::TopologyProblem,
-    services::ConsumerStatus,
     topic::{Measurement, Ownership, Topic},
 };
 
@@ -31,13 +31,13 @@ impl Streams {
     /// Returns the status of each partition of every consumer that this client started and that has
     /// not been dropped.
     pub fn partitions(&self) -> Vec<PartitionStatus> {
-        self.map_consumers(|c| c.partitions()).concat()
+        self.map_consumers(ConsumerState::partitions).concat()
     }
 
     /// Returns the partition owners of this client's consumers as of the last lease renewal. Does
     /// not contact Redis.
     pub fn ownership(&self) -> Vec<Ownership> {
-        self.map_consumers(|c| c.ownership())
+        self.map_consumers(ConsumerState::ownership)
     }
 
     /// Returns a handle to this client's metrics. Reading them never contacts Redis.
@@ -51,14 +51,14 @@ impl Streams {
     /// Uses in-memory state only: it does not contact Redis and holds locks only briefly.
     pub fn health(&self) -> Health {
         // Read the starts first, so that a consumer that finishes starting is in one of the lists.
-        let not_running = self.context.consumers.not_running();
-        let consumers = self.context.consumers.all();
-        let statuses = || consumers.iter().map(|c| c.status());
+        let not_running = self.consumers.set.not_running();
+        let consumers = self.consumers.set.all();
+        let statuses = || consumers.iter().map(|c| c.state());
 
         // In a cluster, only nodes that store topics in use affect health.
-        let mut targets: Vec<_> = statuses().flat_map(ConsumerStatus::servers).collect();
+        let mut targets: Vec<_> = statuses().flat_map(ConsumerState::servers).collect();
         let mut problems = not_running.problems;
-        problems.extend(statuses().filter_map(ConsumerStatus::load_problem));
+        problems.extend(statuses().filter_map(ConsumerState::load_problem));
         let refusals = self.context.setups.refusals();
         for (topic, counts) in &*self.context.counters.published.lock() {
             targets.push(self.context.topics.server(topic));
@@ -111,7 +111,7 @@ impl Streams {
         }
 
         let partitions = self.partitions();
-        for totals in statuses().flat_map(ConsumerStatus::event_totals) {
+        for totals in statuses().flat_map(ConsumerState::event_totals) {
             problems.extend(earlier_losses(&totals, &partitions));
         }
 
@@ -139,18 +139,18 @@ impl Streams {
 
         // A server that pauses writes accepts connections, and each of them ends its outage.
         let commit_timeout = || {
-            let error = statuses().find_map(ConsumerStatus::commit_timeout)?;
+            let error = statuses().find_map(ConsumerState::commit_timeout)?;
             Some(error.to_string())
         };
 
-        let (write_rejection, ping_error) = match self.context.consumers.ping_error() {
+        let (write_rejection, ping_error) = match self.consumers.set.ping_error() {
             Some(e) if Cause::of_rejection(&e).is_some() => (Some(e.to_string()), None),
             other => (None, other.map(|e| e.to_string())),
         };
 
         // A service can start and stop a live reader for each of its clients.
-        let is_stopped = self.context.consumers.stops() > 0;
-        let counted = || statuses().filter(|c| is_stopped || !c.env().is_live());
+        let is_stopped = self.consumers.set.stops() > 0;
+        let counted = || statuses().filter(|c| is_stopped || !c.env.is_live());
 
         let outage = targets
             .iter()
@@ -160,7 +160,7 @@ impl Streams {
         let context = HealthContext {
             primary_conflict,
             sentinel_error,
-            ownership: statuses().map(ConsumerStatus::ownership).collect(),
+            ownership: statuses().map(ConsumerState::ownership).collect(),
             connection_error: outage.or_else(commit_timeout),
             write_rejection,
             problems,
@@ -182,9 +182,9 @@ impl Streams {
             .flat_map(|topic| topic.backlogs())
     }
 
-    fn map_consumers<T>(&self, f: impl Fn(&dyn ConsumerStatus) -> T) -> Vec<T> {
-        let consumers = self.context.consumers.all();
-        consumers.iter().map(|c| f(c.status())).collect()
+    fn map_consumers<T>(&self, f: impl Fn(&ConsumerState) -> T) -> Vec<T> {
+        let consumers = self.consumers.set.all();
+        consumers.iter().map(|c| f(c.state())).collect()
     }
 
     fn snapshot(&self) -> MetricsSnapshot {
@@ -205,7 +205,7 @@ impl Streams {
 
         // If two consumers share a name, the earlier one has stopped, so keep the later.
         let mut consumers = BTreeMap::new();
-        for snapshot in self.map_consumers(|c| c.metrics()) {
+        for snapshot in self.map_consumers(ConsumerState::metrics) {
             consumers.insert((snapshot.topic.clone(), snapshot.name.clone()), snapshot);
         }
 

@@ -22,21 +22,21 @@ use crate::{
     base::{clock, lock::Mutex, unwind},
     config::{ResolvedSettings, Settings},
     consumer::{
-        ConsumerBuilder,
+        ConsumerBuilder, ConsumerClient,
         lane::{
-            CallPlan, Control, FailedMessage, FetchedBatch, JoinPolicy, LaneId, LaneIo,
-            LaneResources, OfflineLane, Step, StoredDeadLetter, Tracker, Transacted,
-            TransactionCall,
+            CallPlan, CommitPoint, Control, FailedMessage, FailureReport, FetchedBatch, JoinPolicy,
+            LaneContext, LaneId, LaneResources, OfflineLane, Step, StoredDeadLetter, Tracker,
+            Transacted, TransactionCall, Transactor, Wait,
         },
     },
     error::{Error, ErrorKind, Result},
-    handler::{Failure, HandlerResult, NextAction},
+    handler::{HandlerResult, NextAction},
     message::IndexEntry,
+    metrics::LaneState,
     net::STOP,
     request::no_reply_error,
-    services::Context,
     state::{Command, HandlerTransaction, KeyedState, Reply},
-    wire::RequestHeader,
+    wire::{RequestHeader, StreamId},
 };
 
 /// A message that still blocks after this many failures is reported as blocked.
@@ -106,8 +106,8 @@ impl TestConsumer {
         topic: &str,
         configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
     ) -> Result<Self> {
-        Self::build(SharedState::new(settings), |context| {
-            configure(ConsumerBuilder::for_topic(context, topic.into()))
+        Self::build(SharedState::new(settings), |client| {
+            configure(ConsumerBuilder::for_topic(client, topic.into()))
         })
     }
 
@@ -124,8 +124,8 @@ impl TestConsumer {
         topic: &str,
         configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
     ) -> Result<Self> {
-        Self::build(Arc::clone(&other.shared), |context| {
-            configure(ConsumerBuilder::for_topic(context, topic.into()))
+        Self::build(Arc::clone(&other.shared), |client| {
+            configure(ConsumerBuilder::for_topic(client, topic.into()))
         })
     }
 
@@ -142,8 +142,8 @@ impl TestConsumer {
         topic: &str,
         configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
     ) -> Result<Self> {
-        Self::build(SharedState::new(&Settings::default()), |context| {
-            configure(ConsumerBuilder::for_live_reader(context, topic.into()))
+        Self::build(SharedState::new(&Settings::default()), |client| {
+            configure(ConsumerBuilder::for_live_reader(client, topic.into()))
         })
     }
 
@@ -160,8 +160,8 @@ impl TestConsumer {
         configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
     ) -> Result<Self> {
         let (name, settings) = topic.topic_settings();
-        let reader = Self::build(SharedState::new(&settings), |context| {
-            configure(ConsumerBuilder::for_live_reader(context, name))
+        let reader = Self::build(SharedState::new(&settings), |client| {
+            configure(ConsumerBuilder::for_live_reader(client, name))
         })?;
         let load = Load::of_topic(&reader.resources.env, topic)?;
         reader.lanes.lock().load = Some(load);
@@ -170,12 +170,12 @@ impl TestConsumer {
 
     fn build(
         shared: Arc<Mutex<SharedState>>,
-        builder: impl FnOnce(&Arc<Context>) -> ConsumerBuilder,
+        builder: impl FnOnce(&Arc<ConsumerClient>) -> ConsumerBuilder,
     ) -> Result<Self> {
         let settings = shared.lock().transactions.settings.clone();
-        let context = Arc::new(Context::new(settings, |_| true)?);
+        let client = ConsumerClient::new(settings, |_| true)?;
         let replies = Arc::clone(&shared.lock().transactions.callers);
-        let resources = Arc::new(builder(&context).offline_resources(replies)?);
+        let resources = Arc::new(builder(&client).offline_resources(replies)?);
 
         let lanes = Arc::new(Mutex::new(Lanes {
             resources: Arc::clone(&resources),
@@ -620,7 +620,7 @@ impl<'a> MemoryTracker<'a> {
             .expect("the record is from this batch")
     }
 
-    fn mark_processed_before(&mut self, end: usize) {
+    fn record_processed_before(&mut self, end: usize) {
         for message in &mut self.batch[..end] {
             let has_expired = self
                 .transactions
@@ -636,7 +636,7 @@ impl<'a> MemoryTracker<'a> {
 }
 
 impl Tracker for MemoryTracker<'_> {
-    fn connect(&mut self, _: &mut LaneIo, _: &Control) -> Result<()> {
+    fn connect(&mut self, _: &mut LaneContext<'_>) -> Result<()> {
         Ok(())
     }
 
@@ -654,39 +654,67 @@ impl Tracker for MemoryTracker<'_> {
         false
     }
 
-    fn mark_done(&mut self, record: &IndexEntry) {
-        self.mark_processed_before(self.index_of(record) + 1);
+    fn record_done(&mut self, record: &IndexEntry) {
+        self.record_processed_before(self.index_of(record) + 1);
     }
 
-    fn transact(
-        &mut self,
-        batch: &FetchedBatch,
-        range: Range<usize>,
-        _: &Control,
-        call: &mut TransactionCall<'_>,
-        _: &JoinPolicy<'_>,
-    ) -> (Transacted, HandlerResult) {
-        let result = call(&batch.records()[range.start], self.transactions);
-        self.transactions.finish(result.is_ok());
-        let messages = usize::from(result.is_ok());
-        (
-            Transacted {
-                messages,
-                failed: 0,
-            },
-            result,
-        )
+    fn transactor(&mut self) -> Option<&mut dyn Transactor> {
+        Some(self)
     }
 
-    fn mark_processed(&mut self, _: &FetchedBatch, end: usize) {
-        self.mark_processed_before(end);
+    fn record_processed(&mut self, _: &FetchedBatch, end: usize) {
+        self.record_processed_before(end);
     }
 
-    fn commit(&mut self, _: &mut LaneIo, _: &Control) -> Step {
+    fn commit(&mut self, _: &mut LaneContext<'_>, _: CommitPoint) -> Step {
         Ok(())
     }
 
-    fn on_failure(&mut self, failed: &[IndexEntry], failure: &Failure, next: NextAction) {
+    fn on_pause(&mut self, _: &mut LaneContext<'_>) {}
+
+    fn error_state(&self) -> Option<LaneState> {
+        None
+    }
+
+    fn retry_id(&self, _: usize) -> Option<StreamId> {
+        None
+    }
+
+    fn has_dropped_messages(&self) -> bool {
+        false
+    }
+
+    fn remove_obsolete(
+        &mut self,
+        _: &mut LaneContext<'_>,
+        _: &mut FetchedBatch,
+        _: Range<usize>,
+    ) -> bool {
+        false
+    }
+
+    /// Nothing crashes between two deliveries.
+    fn unfinished(&self, _: &FetchedBatch, _: usize) -> Option<u32> {
+        None
+    }
+
+    fn set_counted(
+        &mut self,
+        _: &mut LaneContext<'_>,
+        _: &FetchedBatch,
+        _: Range<usize>,
+        _: bool,
+    ) -> Result<()> {
+        Ok(())
+    }
+
+    fn on_failure(&mut self, _: &FetchedBatch, report: &FailureReport<'_>) {
+        let FailureReport {
+            failed,
+            failure,
+            next,
+            ..
+        } = *report;
         self.failed = failed.iter().map(|record| self.index_of(record)).collect();
         for &index in &self.failed {
             let message = &mut self.batch[index];
@@ -709,7 +737,9 @@ impl Tracker for MemoryTracker<'_> {
         }
     }
 
-    fn wait_for_retry(&mut self, control: &Control, delay: Duration, _: &dyn Fn() -> bool) -> Step {
+    /// Records the delay instead of waiting.
+    fn begin_wait(&mut self, control: &Control, wait: Wait) -> Step<Duration> {
+        let delay = wait.delay();
         for &index in &self.failed {
             let TrackedMessage {
                 message, report, ..
@@ -722,16 +752,16 @@ impl Tracker for MemoryTracker<'_> {
                 _ => report.retry_delays.push(delay),
             }
         }
-        Ok(())
+        Ok(Duration::ZERO)
     }
 
-    fn reject(
+    fn try_reject(
         &mut self,
-        _: &mut LaneIo,
+        _: &mut LaneContext<'_>,
         _: &FetchedBatch,
-        _: &Control,
         failed: &FailedMessage<'_>,
-    ) -> Step<Option<StoredDeadLetter>> {
+        _: bool,
+    ) -> Result<Option<StoredDeadLetter>> {
         let message = &mut self.batch[failed.index];
         if let Some(delay) = failed.retry_after
             && message.report.disposition != Disposition::Blocked
@@ -748,5 +778,26 @@ impl Tracker for MemoryTracker<'_> {
         }
 
         Ok(None)
+    }
+}
+
+impl Transactor for MemoryTracker<'_> {
+    fn transact(
+        &mut self,
+        range: Range<usize>,
+        call: &mut TransactionCall<'_>,
+        policy: &JoinPolicy<'_>,
+    ) -> (Transacted, HandlerResult) {
+        let result = call(&policy.batch.records()[range.start], self.transactions);
+        self.transactions.finish(result.is_ok());
+        let done = Transacted {
+            messages: usize::from(result.is_ok()),
+            failed: 0,
+        };
+        (done, result)
+    }
+
+    fn has_priority(&mut self) -> bool {
+        false
     }
 }

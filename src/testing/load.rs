@@ -9,9 +9,9 @@ use super::{
 };
 use crate::{
     base::{Escaped, clock},
+    client::ConsumerEnv,
     config::StartFrom,
     error::{Error, ErrorKind, Result},
-    services::ConsumerEnv,
     topic::latest::not_kept_error,
     wire::{StreamId, topic::DEFAULT_PARTITIONS},
 };

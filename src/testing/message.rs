@@ -251,6 +251,7 @@ impl TestBatch {
             fence: Arc::new(Fence::never_expiring()),
             attempt: first.attempt.into(),
             cancellation: SeenCancellation::default(),
+            generation: crate::message::Generation::default(),
             replay_id: None,
             retry_id: None,
             missing_history: Arc::default(),

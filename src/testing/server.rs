@@ -125,7 +125,7 @@ impl ServerBuilder {
         }
 
         let mut server = PrivateServer {
-            dir: TempDir::with_prefix(crate::services::PRIVATE_DIR_PREFIX)?,
+            dir: TempDir::with_prefix(crate::server::PRIVATE_DIR_PREFIX)?,
             binary,
             args: self.args.clone(),
             password: self.password.clone(),

@@ -110,7 +110,7 @@ pub(crate) fn ensure_topic(
              follow within 5 s, but RedisEvents services must be restarted"
         );
         if record.keeps_latest() {
-            latest::fence_indexes(connection, topic, from, to, deadline)?;
+            latest::grow_indexes(connection, topic, from, to, deadline)?;
         }
         raise_partitions(connection, topic, to, deadline)?;
     }

@@ -55,7 +55,7 @@ pub(crate) struct Ordinal {
 }
 
 impl Ordinal {
-    /// The name of the field, after the partition. The scripts have it in `consumer/ordered/prelude/position.lua`.
+    /// The name of the field, after the partition. The scripts have it in `consumer/positions/prelude/position.lua`.
     pub(crate) const FIELD: &str = "ordinal";
 
     /// Returns the metadata field of a partition.

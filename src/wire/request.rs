@@ -80,7 +80,7 @@ impl ReplyKeys {
     }
 
     /// Expires at the first deadline of the requests that a lane commits.
-    pub(crate) fn fence(&self, lane_token: &str) -> String {
+    pub(crate) fn guard(&self, lane_token: &str) -> String {
         format!("{}fence:{lane_token}", self.0)
     }
 

@@ -9,7 +9,8 @@
 //! | `<row>::combined` | A few that have every other value of the settings | `.ci/run` |
 //! | The same, with `STREAMLANE_MODES=all` | Every two values together | `.ci/extended modes` |
 //!
-//! To repeat one cell, set `STREAMLANE_MODES` to the name of its mode, such as `ordered+workers+external`.
+//! To repeat one cell, set `STREAMLANE_MODES` to the name of its mode, such as `ordered+workers+external`. The rows outside
+//! `promises!` list the modes whose code differs for them, and ignore that variable.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -51,7 +52,7 @@ mod support;
 use streamlane::config::Delivery::{LeasedQueue, WorkQueue};
 
 use crate::support::{
-    Layout, Mode,
+    Mode,
     case::{self, Case},
     in_modes,
     instance::Instance,
@@ -105,7 +106,7 @@ exceptions! {
         "config/validate.rs", "with keep_latest, which stores every body inline";
     NO_CLAIM_CHECK: |m| m.is_packed,
         "docs/publishing.md", "Dedupe IDs, delayed messages and `claim_check_above`.";
-    OWN_STREAMS: |m| m.has_external_bodies || m.keeps_latest || m.drops_oldest || m.layout != Layout::CoLocated,
+    OWN_STREAMS: |m| m.has_external_bodies || m.keeps_latest || m.drops_oldest || m.layout.is_spread(),
         "config/validate.rs", "with stream_keys; remove it";
     WORKER_TAKES_A_BATCH: |m| m.has_pool && m.has_batch_handler && m.is_queue(),
         "docs/work-queues.md", "With a batch handler, a worker takes a whole batch, whose jobs then wait for each other.";
@@ -142,17 +143,17 @@ exceptions! {
     MARKS_DECIDE: |m| m.has_batch_handler,
         "docs/consuming.md", "**Only the messages that a batch handler marks are processed.**";
     ONE_POLLING_THREAD: |m| m.is_polled,
-        "consumer/polling.md", "A poll returns a batch of one partition";
+        "consumer/api/polling.md", "A poll returns a batch of one partition";
     NO_HANDLER: |m| m.is_polled,
         "docs/consuming.md", "Use `start_polling` instead of a handler";
     POLLED_DRAIN: |m| m.is_polled,
-        "consumer/polling.rs", "times out if there is a backlog, because the application cannot poll";
+        "consumer/api/polling.rs", "times out if there is a backlog, because the application cannot poll";
     STOP_WAITS_FOR_A_BATCH: |m| m.is_polled,
-        "consumer/polling.md", "`Streams::stop` waits for a batch that you hold";
+        "consumer/api/polling.md", "`Streams::stop` waits for a batch that you hold";
     SHARED_RETRY_LANE: |m| m.is_retry,
         "config/consumer.rs", "A retry that blocks or stops that lane holds up the other retries";
     RETRIES_PAUSE_TOGETHER: |m| m.is_retry && m.delivery == WorkQueue,
-        "consumer/handle.rs", "In a `work_queue`, the partition's retries continue";
+        "consumer/api/handle.rs", "In a `work_queue`, the partition's retries continue";
     ONE_RETRY_LANE: |m| m.is_retry && !m.has_pool,
         "config/consumer.rs", "each instance has one more lane for the retries of all partitions";
     RETRY_DELAYS_HANDOVER: |m| m.is_retry && m.delivery == LeasedQueue,
@@ -168,9 +169,9 @@ exceptions! {
 // These exceptions are limits of a row's test, and not of its promise.
 
 /// The row connects through a relay, which the client of a cluster would bypass.
-const USES_RELAY: fn(Mode) -> bool = |m| m.layout == Layout::Cluster;
+const USES_RELAY: fn(Mode) -> bool = |m| m.layout.is_cluster();
 /// The row restarts its server, or changes its role.
-const CHANGES_SERVER: fn(Mode) -> bool = |m| m.layout == Layout::Cluster || m.has_replica;
+const CHANGES_SERVER: fn(Mode) -> bool = |m| m.layout.is_cluster() || m.has_replica;
 
 // The promises that need no stored progress, dead letters or owners also hold for a live reader.
 promises! {
@@ -265,6 +266,7 @@ promises! {
     policies::stopped_or_blocked_message_stays_unprocessed;
     policies::blocked_message_holds_up_other_keys_only_without_a_pool;
     policies::messages_before_a_blocked_one_are_committed except NEEDS_SERVER;
+    policies::messages_before_a_dead_letter_without_room_are_committed except NEEDS_SERVER;
     policies::fail_policy_stops_all_consumers_and_wait_returns_the_error except NEEDS_SERVER;
     policies::panic_affects_only_its_message;
     policies::handler_state_lasts_until_a_panic except NO_HANDLER;

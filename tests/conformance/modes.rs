@@ -20,7 +20,7 @@ struct Setting {
 /// A name, and the change that selects the value.
 type Value = (&'static str, fn(&mut Mode));
 
-/// The first two select the reader and the tracker. Each combination of them meets every other value.
+/// The first two select the source and the tracker. Each combination of them meets every other value.
 const SETTINGS: [Setting; 11] = [
     Setting {
         key: Some("delivery"),
@@ -91,6 +91,7 @@ const SETTINGS: [Setting; 11] = [
             ("co_located", |_| {}),
             ("spread", |m| m.layout = Layout::Spread),
             ("cluster", |m| m.layout = Layout::Cluster),
+            ("spread_cluster", |m| m.layout = Layout::SpreadCluster),
         ],
     },
     Setting {
@@ -99,7 +100,7 @@ const SETTINGS: [Setting; 11] = [
     },
 ];
 
-/// The settings that are sizes, times, names or the subject of their own rows.
+/// The settings that select no mode. Single rows or other suites test them.
 const OTHER_KEYS: &str = "
     partitions max_len max_backlog max_backlog_bytes trim retention clamp_release_threshold wait_for_fsync
     state_metadata claim_check_ttl stream_keys body_field key_field type_field
@@ -140,7 +141,7 @@ const REFUSED: [(&str, &str, &str); 12] = [
         "calls end in any order",
     ),
     ("transactional", "commit_never", "needs committed positions"),
-    ("transactional", "cluster", "in one hash slot"),
+    ("transactional", "spread_cluster", "in one hash slot"),
     (
         "packed",
         "external keep_latest",
@@ -175,8 +176,13 @@ impl Choice {
                 Some((index, setting.values.iter().position(|v| v.0 == name)?))
             });
             let (index, value) = values.next().unwrap_or_else(|| panic!("no value {name:?}"));
+            assert_eq!(choice.0[index], 0, "{names} has two values of one setting");
             choice.with(index, value)
         })
+    }
+
+    pub fn can_start(self) -> bool {
+        ALL.contains(&self)
     }
 
     fn with(mut self, setting: usize, value: usize) -> Self {

@@ -416,6 +416,21 @@ pub fn blocked_partition_is_reported_and_retried_with_backoff(mode: Mode) {
     assert_contains(&recovery, &["3 attempts"]);
 }
 
+pub fn messages_before_a_dead_letter_without_room_are_committed(mode: Mode) {
+    let case = Case::new(mode, 1);
+    case.publish(0, &["dead"]);
+    case.consume(|b| b, case.handler());
+    let ids = case.publish(0, &["a", "b", "dead"]);
+    let instance = case.start(|b| b.dead_letters_max_len(1));
+    instance.wait_for_state(LaneState::Blocked);
+    wait_until("the commit", || {
+        if mode.is_queue() {
+            return instance.metric("streams.acked") == 2;
+        }
+        stored_position(&case.server, &case.topic, "c", 0) == Some(ids[1])
+    });
+}
+
 /// A crash during the block would otherwise repeat them.
 pub fn messages_before_a_blocked_one_are_committed(mode: Mode) {
     let case = Case::new(mode, 1);

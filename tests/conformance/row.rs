@@ -55,15 +55,26 @@ impl Row {
         !self.exceptions.iter().any(|matches| matches(mode))
     }
 
+    fn find_mode(&self, name: &str) -> Mode {
+        let double = DOUBLES.iter().find(|double| double.0 == name);
+        let mode = double.map_or_else(
+            || {
+                let choice = Choice::parse(name);
+                assert!(choice.can_start(), "no consumer can be {name}");
+                choice.mode()
+            },
+            |double| double.1,
+        );
+        assert!(self.applies(mode), "the row has an exception for {name}");
+        mode
+    }
+
     /// Runs the cells in turn, or only the one that `STREAMLANE_MODES` names.
     fn run(&self, cells: impl FnOnce(bool) -> Vec<(String, Mode)>) {
         let cells = match &*env::var("STREAMLANE_MODES").unwrap_or_default() {
             "" => cells(false),
             "all" => cells(true),
-            name => match DOUBLES.iter().find(|double| double.0 == name) {
-                Some((_, mode)) => vec![(name.to_owned(), *mode)],
-                None => named(vec![Choice::parse(name)]),
-            },
+            name => vec![(name.to_owned(), self.find_mode(name))],
         };
         assert!(!cells.is_empty(), "the exceptions leave no mode");
 

@@ -580,7 +580,10 @@ pub fn message_that_is_trimmed_after_its_read_is_delivered_or_lost(mode: Mode) {
     let record = |body| Record::new("T", body).key("k").partition(0);
     case.send_all(&bodies.each_ref().map(record));
     let last = case.publish(0, &["last"])[0];
-    let instance = case.start(|b| b.batch_bytes(4096));
+    let instance = case.start(|b| {
+        let b = b.batch_bytes(4096);
+        if mode.has_pool { b.concurrency(1) } else { b }
+    });
     case.gate.wait_for(0);
 
     // Retention deletes an external body after its entry.
@@ -588,6 +591,7 @@ pub fn message_that_is_trimmed_after_its_read_is_delivered_or_lost(mode: Mode) {
     for n in 0..bodies.len() {
         case.redis(&format!("DEL {}{n:032x}", case.payload_prefix(0)));
     }
+    thread::sleep(ms(30)); // A queue checks for a gap at most every 10 ms.
     case.gate.open();
 
     wait_until("the last message", || case.attempts("last") == [1]);

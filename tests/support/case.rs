@@ -123,9 +123,11 @@ fn obey(gate: &HandlerGate, m: &Message<'_>) -> HandlerResult {
 pub fn start_servers(mode: Mode) -> (PrivateServer, Option<PrivateServer>) {
     capture_logs();
     let mut servers = match mode.layout {
-        Layout::Cluster => PrivateCluster::start(1, mode.has_replica.into())
-            .unwrap()
-            .into_nodes(),
+        Layout::Cluster | Layout::SpreadCluster => {
+            PrivateCluster::start(1, mode.has_replica.into())
+                .unwrap()
+                .into_nodes()
+        }
         _ if mode.has_replica => replicated_pair(PrivateServer::builder()).into(),
         _ => vec![server()],
     };
@@ -327,7 +329,7 @@ impl Case {
         let existing = &self.settings.topics[&self.topic].stream_keys;
         match existing.get(partition as usize) {
             Some(key) => key.clone(),
-            None if self.mode.layout == Layout::CoLocated => stream_key(&self.topic, partition),
+            None if !self.mode.layout.is_spread() => stream_key(&self.topic, partition),
             None => format!("re:s:{}:{partition}", self.topic),
         }
     }
@@ -339,8 +341,8 @@ impl Case {
 
     fn hash_tag(&self, partition: u32) -> String {
         match self.mode.layout {
-            Layout::CoLocated => self.topic.clone(),
-            Layout::Spread | Layout::Cluster => self.stream_key(partition),
+            Layout::CoLocated | Layout::Cluster => self.topic.clone(),
+            Layout::Spread | Layout::SpreadCluster => self.stream_key(partition),
         }
     }
 
@@ -618,7 +620,7 @@ impl Case {
     /// Asserts that the transactional handler took effect once for each partition and ID, and for no others.
     #[track_caller]
     fn assert_one_effect_each(&self, processed: &[(u32, StreamId)]) {
-        let reply = self.redis("HGETALL re:{effects}:state:counts");
+        let reply = self.redis(&format!("HGETALL {}", self.mode.effects_key(&self.topic)));
         let counts = reply
             .items()
             .chunks(2)

@@ -180,8 +180,19 @@ pub enum Layout {
     CoLocated,
     /// In different hash slots of a server that is no cluster.
     Spread,
-    /// In different hash slots of a cluster.
+    /// In one hash slot of a cluster.
     Cluster,
+    SpreadCluster,
+}
+
+impl Layout {
+    pub fn is_spread(self) -> bool {
+        matches!(self, Self::Spread | Self::SpreadCluster)
+    }
+
+    pub fn is_cluster(self) -> bool {
+        matches!(self, Self::Cluster | Self::SpreadCluster)
+    }
 }
 
 pub const WORKERS: u32 = 4;
@@ -359,7 +370,7 @@ impl Mode {
         if self.drops_oldest {
             topic = topic.when_full(WhenFull::DropOldest);
         }
-        if self.layout != Layout::CoLocated {
+        if self.layout.is_spread() {
             topic = topic.co_locate_partitions(false);
         }
         topic
@@ -419,6 +430,16 @@ impl Mode {
         }
     }
 
+    /// Returns the hash in which a transactional handler counts its calls. A transaction has only one slot of a cluster.
+    pub fn effects_key(self, topic: &str) -> String {
+        let tag = if self.layout.is_cluster() {
+            topic
+        } else {
+            "effects"
+        };
+        format!("re:{{{tag}}}:state:counts")
+    }
+
     pub fn set_handler(
         self,
         builder: ConsumerBuilder,
@@ -430,7 +451,7 @@ impl Mode {
 
         if self.is_transactional {
             return builder.transactional_handler(move |m, tx| {
-                let count = Command::new("HINCRBY").key("re:{effects}:state:counts");
+                let count = Command::new("HINCRBY").key(self.effects_key(m.topic()));
                 tx.command(count.arg(format!("{} {}", m.partition(), m.id())).arg(1))?;
                 handler(m)
             });

@@ -16,7 +16,7 @@ use crate::{
     metrics::{DURATION_BOUNDS, DeadLetterCounts},
     net::{commands, scripts::scripts},
     publisher::{DurableWait, PUBLISH_DEDUPED, needs_wait, not_durable},
-    services::WriteKind,
+    server::WriteKind,
     topic::{CommitMode, Size, require_time_ids},
     wire::{
         FIRST_ID, Headers, Keys, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE,
@@ -27,7 +27,7 @@ use crate::{
 scripts! {
     REPLAY_DEAD_LETTER = "replay_dead_letter", "allow-oom", [
         clock, map, "../../net/commands/prelude/packed", "../../publisher/prelude/packed_id",
-        "../../publisher/prelude/entry_id", "../../consumer/ordered/prelude/prune_records", permission,
+        "../../publisher/prelude/entry_id", "../../consumer/positions/prelude/prune_records", permission,
         "../../publisher/prelude/payload"
     ];
 }

@@ -7,10 +7,6 @@ mod verdict;
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-pub use self::{
-    topic::{StoredTopic, TopicDiagnosis},
-    verdict::Verdict,
-};
 use super::{Admin, context::AdminContext, session::Session};
 use crate::{
     base::Deadline,
@@ -19,8 +15,13 @@ use crate::{
     error::{Error, Result},
     net::{Connection, TopologyProblem},
     publisher::DurableWait,
-    services::{ExtraFacts, Fact, ServerFacts, WriteKind},
+    server::{ExtraFacts, Fact, ServerFacts, WriteKind},
     state::probe_commit,
+};
+
+pub use self::{
+    topic::{StoredTopic, TopicDiagnosis},
+    verdict::Verdict,
 };
 
 /// The settings that the tool reports, in addition to those that every writer reads.

@@ -7,7 +7,7 @@ use crate::{
     config::{AclRole, TopicSettings},
     error::{Error, ErrorKind, Result},
     net::{Target, commands},
-    services::WriteKind,
+    server::WriteKind,
     topic::{RetentionRecord, read_metadata},
     wire::{
         slot_of,

@@ -6,7 +6,7 @@ use super::topic::TopicDiagnosis;
 use crate::{
     config::{ConnectOptions, Durability},
     net::Target,
-    services::{Assumptions, Fact, LossRisk, ServerFacts, WriteKind},
+    server::{Assumptions, Fact, LossRisk, ServerFacts, WriteKind},
 };
 
 /// The number of topics that a verdict names.

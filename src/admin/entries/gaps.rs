@@ -31,13 +31,13 @@ pub struct TailGap {
 
 /// An ID, and the number of messages that were ever added up to and including it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Mark {
+struct CountedId {
     id: StreamId,
     ordinal: u64,
 }
 
-impl Mark {
-    /// Returns the mark before the oldest message.
+impl CountedId {
+    /// Returns the ID before the oldest message.
     fn front(info: &StreamInfo) -> Self {
         Self {
             id: info.first.map_or(info.last, StreamId::before),
@@ -57,7 +57,7 @@ impl Mark {
 pub(super) struct GapCounter {
     partition: u32,
     /// Every message up to here is read, reported or before the start.
-    cursor: Mark,
+    cursor: CountedId,
     /// The last ID of the tail. Later messages do not count.
     limit: StreamId,
     /// If false, the cursor's ordinal is a lower bound.
@@ -65,7 +65,7 @@ pub(super) struct GapCounter {
     /// Whether a deletion has passed a cursor that is not exact.
     is_overtaken: bool,
     /// An earlier end of the stream. It is kept until the cursor reaches it, so no gap spans the initial end.
-    end: Mark,
+    end: CountedId,
     /// The highest ID that `XDEL` had deleted at the last check.
     deleted: Option<StreamId>,
     /// The number of removed messages at the last check.
@@ -76,7 +76,7 @@ pub(super) struct GapCounter {
 impl GapCounter {
     /// Starts after the ID `start`, with a gap if later messages are already missing.
     pub(super) fn new(partition: u32, start: StreamId, limit: StreamId, info: &StreamInfo) -> Self {
-        let front = Mark::front(info);
+        let front = CountedId::front(info);
         let (ordinal, is_exact) = if start >= info.last {
             (info.added, start == info.last)
         } else {
@@ -84,11 +84,11 @@ impl GapCounter {
         };
         let mut counter = Self {
             partition,
-            cursor: Mark { id: start, ordinal },
+            cursor: CountedId { id: start, ordinal },
             limit,
             is_exact,
             is_overtaken: false,
-            end: Mark::end(info),
+            end: CountedId::end(info),
             deleted: info.deleted,
             removed: info.removed,
             gaps: Vec::new(),
@@ -130,7 +130,7 @@ impl GapCounter {
 
     /// Counts the messages of a read. `info` is from after that read.
     pub(super) fn record_read(&mut self, mut ids: &[StreamId], is_at_end: bool, info: &StreamInfo) {
-        let front = Mark::front(info);
+        let front = CountedId::front(info);
         let has_new_deletion = mem::replace(&mut self.deleted, info.deleted) != info.deleted;
         let removed = info
             .removed
@@ -153,22 +153,22 @@ impl GapCounter {
             self.report(info, 0, removed.saturating_sub(is_deleted_later.into()));
         }
 
-        let mut marks = [
+        let mut bounds = [
             (is_at_end || self.end.id <= reached).then_some(self.end),
             (!has_holes).then_some(front),
-            (info.last <= reached).then_some(Mark::end(info)),
+            (info.last <= reached).then_some(CountedId::end(info)),
         ];
-        marks.sort_unstable();
+        bounds.sort_unstable();
 
-        for mark in marks.into_iter().flatten() {
-            let is_past_limit = mark.id > self.limit;
-            if mark.id <= self.cursor.id || is_past_limit && mark.id > front.id && !has_shrunk {
+        for bound in bounds.into_iter().flatten() {
+            let is_past_limit = bound.id > self.limit;
+            if bound.id <= self.cursor.id || is_past_limit && bound.id > front.id && !has_shrunk {
                 continue;
             }
 
-            let read = ids.partition_point(|id| *id <= mark.id);
+            let read = ids.partition_point(|id| *id <= bound.id);
             ids = &ids[read..];
-            let lost = mark
+            let lost = bound
                 .ordinal
                 .saturating_sub(self.cursor.ordinal + read as u64);
             if self.is_exact {
@@ -176,7 +176,7 @@ impl GapCounter {
             } else if self.is_overtaken {
                 self.report(info, 0, lost);
             }
-            self.cursor = mark;
+            self.cursor = bound;
             self.is_exact = true;
         }
 
@@ -187,10 +187,10 @@ impl GapCounter {
                 ordinal = id.seq();
                 self.is_exact = true;
             }
-            self.cursor = Mark { id, ordinal };
+            self.cursor = CountedId { id, ordinal };
         }
         if !self.expects_messages() {
-            self.end = Mark::end(info);
+            self.end = CountedId::end(info);
         }
     }
 

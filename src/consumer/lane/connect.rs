@@ -2,29 +2,30 @@
 
 use std::time::Duration;
 
-use super::{control::Control, interruption::Interruption, read::io::LaneIo, signals::LOST};
+use super::{context::LaneContext, control::Control, interruption::Interruption};
 use crate::{
     base::clock,
+    client::STOP_RETRY_DELAY,
     error::{Error, ErrorKind, Result},
     metrics::LaneCounter,
-    net::{Connection, STOP},
-    services::STOP_RETRY_DELAY,
+    net::{Connection, STOP, signals::LOST},
 };
 
 /// Connects if needed. Returns `true` if the connection is new.
-pub(crate) fn connect(control: &Control, io: &mut LaneIo) -> Result<bool> {
-    io.disconnect_if_replica();
-    if control.spec().history.take_reconnect_request() {
-        io.discard_suspended();
-        io.disconnect();
+pub(crate) fn connect(cx: &mut LaneContext<'_>) -> Result<bool> {
+    let control = cx.control;
+    cx.io.disconnect_if_replica();
+    if control.history().take_reconnect_request() {
+        cx.io.discard_suspended();
+        cx.io.disconnect();
     }
-    if io.is_connected() {
+    if cx.io.is_connected() {
         return Ok(false);
     }
 
-    let has_resumed = io.resume();
+    let has_resumed = cx.io.resume();
     if !has_resumed {
-        dial(control, io)?;
+        dial(cx)?;
     }
 
     let timeout = control
@@ -32,7 +33,7 @@ pub(crate) fn connect(control: &Control, io: &mut LaneIo) -> Result<bool> {
         .settings
         .read_timeout
         .max(control.env().timeout);
-    let connection = io.connection("connect")?;
+    let connection = cx.io.connection("connect")?;
     if let Some(replier) = control
         .resources()
         .replier()
@@ -44,23 +45,24 @@ pub(crate) fn connect(control: &Control, io: &mut LaneIo) -> Result<bool> {
         return Ok(true);
     };
 
-    let must_rewind = !control.is_worker() && control.spec().history.divergence().is_some();
+    let must_rewind = !control.is_worker() && control.history().divergence().is_some();
     if must_rewind {
-        io.suspend();
+        cx.io.suspend();
     } else {
-        io.disconnect();
+        cx.io.disconnect();
     }
     Err(e)
 }
 
-fn dial(control: &Control, io: &mut LaneIo) -> Result<()> {
+fn dial(cx: &mut LaneContext<'_>) -> Result<()> {
+    let control = cx.control;
     control.stats().set_waiting_for_turn(true);
-    let turn = io.wait_for_turn();
+    let turn = cx.io.wait_for_turn();
     control.stats().set_waiting_for_turn(false);
     let turn = turn?;
 
     control.stats().set_connecting(true);
-    io.connect()?;
+    cx.io.connect()?;
     drop(turn);
     control.stats().set_connecting(false);
     control.stats().add(LaneCounter::Connects, 1);
@@ -68,13 +70,9 @@ fn dial(control: &Control, io: &mut LaneIo) -> Result<()> {
 }
 
 /// Opens a connection that signals do not interrupt. Fails if the lane's progress is invalid on its server.
-pub(crate) fn dial_separate(
-    control: &Control,
-    io: &LaneIo,
-    timeout: Duration,
-) -> Result<Connection> {
-    let mut connection = io.dial_separate(timeout)?;
-    verify_history(control, &mut connection, timeout)?;
+pub(crate) fn dial_separate(cx: &LaneContext<'_>, timeout: Duration) -> Result<Connection> {
+    let mut connection = cx.io.dial_separate(timeout)?;
+    verify_history(cx.control, &mut connection, timeout)?;
     Ok(connection)
 }
 
@@ -83,10 +81,10 @@ pub(crate) fn dial_separate(
 ///
 /// A failure is recorded for the report of the stop.
 pub(crate) fn commit_on_exit(
-    control: &Control,
-    io: &LaneIo,
+    cx: &LaneContext<'_>,
     mut write: impl FnMut(&mut Connection, Duration) -> Result<()>,
 ) -> Result<()> {
+    let control = cx.control;
     let env = control.env();
     let deadline = env.stop_deadline_at(clock::now());
     loop {
@@ -95,13 +93,13 @@ pub(crate) fn commit_on_exit(
             Duration::ZERO => env.timeout,
             remaining => remaining.min(env.timeout),
         };
-        let connection = dial_separate(control, io, timeout);
+        let connection = dial_separate(cx, timeout);
         let Err(e) = connection.and_then(|mut c| write(&mut c, timeout)) else {
             return Ok(());
         };
 
         // Progress from another history stays invalid, so a retry cannot help.
-        let is_invalid = control.spec().history.divergence().is_some() || control.has_stale_ids();
+        let is_invalid = control.history().divergence().is_some() || control.has_stale_ids();
         let has_time = control.has_signal(STOP) && clock::now() + STOP_RETRY_DELAY < deadline;
         let may_retry = e.is_retryable() && !is_invalid && has_time;
         if !may_retry || control.spec().interrupt.sleep(STOP_RETRY_DELAY, LOST) {
@@ -120,8 +118,7 @@ fn verify_history(control: &Control, connection: &mut Connection, timeout: Durat
     } else {
         let ordinal = control.stats().read_ordinal();
         control
-            .spec()
-            .history
+            .history()
             .verify(connection, control.env().group(), ordinal, timeout)?
     };
 

@@ -7,20 +7,20 @@ use super::{
     outage::Outage,
     read::io::LaneIo,
     resources::LaneResources,
-    signals::{BY_OPERATOR, INTERRUPTS, LOST, PAUSE, RESET, may_call},
     spec::LaneSpec,
 };
 use crate::{
-    base::{IdleBackoff, clock, fence::FENCE_POLL_INTERVAL, log, unwind},
-    config::ResolvedSettings,
+    base::{clock, fence::FENCE_POLL_INTERVAL, log, unwind},
+    client::{ConsumerEnv, MAX_BRIEF_BLOCK},
+    config::{Durability, ResolvedSettings},
+    consumer::partition::{INTERRUPTS, PAUSE, ReadHistory, may_call},
     error::Error,
     metrics::{LaneState, LaneStats, Loss, gap::Gap, report_loss},
-    net::STOP,
-    services::{ConsumerEnv, MAX_BRIEF_BLOCK},
+    net::{
+        STOP,
+        signals::{BY_OPERATOR, LOST, REBUILD},
+    },
 };
-
-/// The maximum polling delay if the server ignores `BLOCK`. It limits the added latency after an idle period.
-const POLL_CAP: Duration = Duration::from_millis(100);
 
 /// The thread that a [`Control`] belongs to.
 #[derive(Clone, Copy)]
@@ -40,7 +40,6 @@ pub(crate) struct Control {
     resources: Arc<LaneResources>,
     spec: LaneSpec,
     outage: Outage,
-    idle: IdleBackoff,
     role: Cell<Role>,
     /// The first cause passed to [`interrupt`](Self::interrupt).
     cause: Cell<Option<Interruption>>,
@@ -52,7 +51,6 @@ impl Control {
     pub(crate) fn new(resources: &Arc<LaneResources>, spec: LaneSpec) -> Self {
         let env = Arc::clone(&resources.env);
         Self {
-            idle: IdleBackoff::new(env.settings.poll_interval.unwrap_or(POLL_CAP)),
             env,
             resources: Arc::clone(resources),
             spec,
@@ -83,6 +81,11 @@ impl Control {
         self.spec.id.number()
     }
 
+    #[inline]
+    pub(crate) fn history(&self) -> &ReadHistory {
+        &self.spec.partition.history
+    }
+
     /// Returns the key of the lane's stream.
     pub(crate) fn key(&self) -> &[u8] {
         &self.spec.key
@@ -107,6 +110,11 @@ impl Control {
         )
     }
 
+    /// Returns `true` if the lane is paused, and nothing interrupts that.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.has_signal(PAUSE) && !self.has_signal(INTERRUPTS)
+    }
+
     /// Returns `true` if the last read was empty and has just ended. Otherwise reads are brief, so that the lane's
     /// state is reported soon, and no commit or backlog is part of a read that may be cancelled.
     pub(crate) fn has_just_caught_up(&self) -> bool {
@@ -117,6 +125,13 @@ impl Control {
             && stats.caught_up_ms().is_some_and(is_recent)
     }
 
+    /// Returns what the lane's reads wait for. A retry is a copy of a message that has already waited.
+    pub(super) fn read_durability(&self) -> Option<Durability> {
+        self.spec.id.partition()?;
+        self.env
+            .read_durability(self.resources.hooks.transactions.is_some())
+    }
+
     /// Makes this the control of a pool worker, which leaves the verification of the history to its lane.
     pub(crate) fn set_worker_generation(&self, generation: u64) {
         self.role.set(Role::Worker {
@@ -125,9 +140,10 @@ impl Control {
         });
     }
 
-    pub(crate) fn worker_generation(&self) -> u64 {
+    /// Returns the history generation in which this thread's messages were read.
+    pub(crate) fn generation(&self) -> u64 {
         match self.role.get() {
-            Role::Lane => 0,
+            Role::Lane => self.history().generation(),
             Role::Worker { generation, .. } => generation,
         }
     }
@@ -144,26 +160,26 @@ impl Control {
             Role::Worker {
                 generation,
                 is_unreachable,
-            } => is_unreachable || generation != self.spec.history.generation(),
+            } => is_unreachable || generation != self.history().generation(),
         }
     }
 
     /// Interrupts the lane at its next check of the signals, and its workers too. For code that cannot return a [`Step`].
     pub(crate) fn interrupt(&self, cause: Interruption) {
         self.cause.set(self.cause.take().or(Some(cause)));
-        self.spec.interrupt.set(RESET);
+        self.spec.interrupt.set(REBUILD);
     }
 
     /// Returns `true` if the results of handler calls must not move the position, even in memory.
     pub(crate) fn discards_results(&self) -> bool {
         let bits = self.spec.interrupt.bits();
-        bits & LOST != 0 || bits & (RESET | BY_OPERATOR) == RESET
+        bits & LOST != 0 || bits & (REBUILD | BY_OPERATOR) == REBUILD
     }
 
-    /// Call after the lane has rebuilt its reader.
+    /// Call after the lane has rebuilt its source.
     pub(super) fn clear_interruption(&self) {
         self.cause.set(None);
-        self.spec.interrupt.clear(RESET | BY_OPERATOR);
+        self.spec.interrupt.clear(REBUILD | BY_OPERATOR);
     }
 
     #[cold]
@@ -177,16 +193,16 @@ impl Control {
                 ..
             } => Interruption::Unreachable,
             _ if self.has_stale_ids() => Interruption::HistoryChanged,
-            _ => Interruption::Reset,
+            _ => Interruption::Signalled,
         }
     }
 
-    /// Sleeps for `delay`, or until a stop or reset.
+    /// Sleeps for `delay`, or until a stop or a rebuild is signalled.
     pub(crate) fn sleep(&self, delay: Duration) {
         self.spec.interrupt.sleep(delay, INTERRUPTS);
     }
 
-    /// Checks for stop, lease expiry and reset. Blocks while the lane is paused, after calling `on_pause`.
+    /// Checks for a stop, an expired lease and a rebuild. Blocks while the lane is paused, after calling `on_pause`.
     /// A worker does not block then; see [`leave_if_paused`](Self::leave_if_paused). Both block while the fence is suspended.
     #[inline]
     pub(super) fn poll(&self, mut on_pause: impl FnMut()) -> Step {
@@ -200,7 +216,7 @@ impl Control {
             if !allows_calls && !self.resources.fence.is_valid_strict() {
                 return Err(Interruption::LeaseExpired);
             }
-            if bits & RESET != 0 || self.has_stale_ids() {
+            if bits & REBUILD != 0 || self.has_stale_ids() {
                 return Err(self.take_cause());
             }
             if !allows_calls {
@@ -250,32 +266,7 @@ impl Control {
         report_loss(loss, Some(self.stats()), self);
     }
 
-    /// Records a read that returned entries.
-    pub(super) fn on_entries(&mut self) {
-        self.mark_recovered();
-        self.idle.reset();
-    }
-
-    /// Records an empty read, and sleeps unless the server has blocked.
-    pub(super) fn on_empty_read(&mut self, block: Option<Duration>, requested_ms: u64) {
-        self.mark_recovered(); // A running lane that is not caught up reports lag.
-        // Some servers ignore BLOCK and reply immediately; back off to avoid a busy loop.
-        let blocked = block.is_some_and(|block| {
-            let min_ms = block.min(MAX_BRIEF_BLOCK).as_millis() as u64 / 2;
-            clock::coarse_ms().saturating_sub(requested_ms) >= min_ms
-        });
-        if blocked {
-            self.idle.reset();
-        } else {
-            let wait = self.idle.next_delay();
-            if !wait.is_zero() {
-                self.stats().allow_delay(wait);
-                self.sleep(wait);
-            }
-        }
-    }
-
-    pub(crate) fn mark_recovered(&self) {
+    pub(crate) fn report_recovery(&self) {
         self.outage.end(&self.spec);
     }
 
@@ -285,7 +276,7 @@ impl Control {
 
     /// Reports a failed request and sleeps before the retry, if appropriate. `state` overrides the state that
     /// the error implies.
-    pub(crate) fn back_off(&self, io: &mut LaneIo, e: &Error, state: Option<LaneState>) {
+    pub(super) fn back_off(&self, io: &mut LaneIo, e: &Error, state: Option<LaneState>) {
         if self.has_signal(INTERRUPTS) {
             return;
         }

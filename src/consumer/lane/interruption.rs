@@ -15,12 +15,12 @@ pub(crate) enum LaneExit {
     Failed(Error),
 }
 
-/// Why a lane or a worker abandons its messages. A lane then exits or rebuilds its reader.
+/// Why a lane or a worker abandons its messages. A lane then exits or rebuilds its source.
 pub(crate) enum Interruption {
     /// Another instance may have processed the messages.
     LeaseExpired,
-    /// An operator has moved the position.
-    Reset,
+    /// Another thread has found an operator's reset, a failover or a takeover.
+    Signalled,
     /// The server has changed in a failover or restart, so the IDs may belong to other messages.
     HistoryChanged,
     /// The stream was replaced by a shorter one while workers had its messages.

@@ -5,10 +5,10 @@ use std::{cell::RefCell, time::Duration};
 use super::{read::payloads::Oversized, spec::LaneSpec};
 use crate::{
     base::{OutageLog, clock, jittered, log},
+    client::ConsumerEnv,
     error::{Error, ErrorKind},
     metrics::{Cause, ErrorAction, Fault, LaneState},
     net::RedirectState,
-    services::ConsumerEnv,
 };
 
 /// Delay before a retry, unless the cause is an outage.

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use super::{
-    control::Control, deliver::tracker::Tracker, fetcher::Fetcher, interruption::Step,
-    read::batch::FetchedBatch, reader::Reader, signals::PAUSE,
+    context::LaneContext, deliver::tracker::Tracker, interruption::Step, read::batch::FetchedBatch,
+    source::Source,
 };
 use crate::{
     base::clock,
+    consumer::partition::PAUSE,
     error::ErrorKind,
     net::{FIRST_WAIT, HistoryId},
 };
@@ -21,42 +22,44 @@ const MAX_STEP: Duration = Duration::from_millis(3500);
 /// A failover interrupts the lane, which has then lost nothing, because nobody has acted on these entries.
 #[cold]
 pub(super) fn wait_for_replicas(
-    reader: &mut impl Reader,
-    fetcher: &mut Fetcher,
+    source: &mut impl Source,
+    cx: &mut LaneContext<'_>,
     batch: &mut FetchedBatch,
-    control: &Control,
 ) -> Step {
+    let control = cx.control;
     // Without `INFO`, only its entries can show that a new connection has reached the same server.
-    if !matches!(fetcher.source(), Some(HistoryId::Known(_))) {
-        control.spec().history.record_read(batch);
+    if !matches!(source.fetcher().server(), Some(HistoryId::Known(_))) {
+        control.history().record_read(batch.index(), batch.bytes());
     }
 
     let started = clock::now();
     loop {
         if control.has_signal(PAUSE) {
-            control.mark_recovered(); // Nothing would end the reported problem during the pause.
+            control.report_recovery(); // Nothing would end the reported problem during the pause.
         }
-        control.poll(|| reader.before_pause(&mut fetcher.io, control))?;
+        control.poll(|| source.before_pause(cx))?;
 
         let time = started.elapsed().clamp(FIRST_WAIT, MAX_STEP);
-        let connected = reader.tracker().connect(&mut fetcher.io, control);
-        let Err(e) = connected.and_then(|()| fetcher.wait_for_replicas(batch, time)) else {
+        let connected = source.tracker().connect(cx);
+        let Err(e) =
+            connected.and_then(|()| source.fetcher().wait_for_replicas(cx.io, batch, time))
+        else {
             break;
         };
         if e.kind() != ErrorKind::NotDurable {
-            control.back_off(&mut fetcher.io, &e, None);
+            control.back_off(cx.io, &e, None);
             continue;
         }
 
-        let confirmed = batch.index().prefix(fetcher.confirmed());
+        let confirmed = batch.index().prefix(source.fetcher().confirmed());
         if confirmed.entries > 0 {
-            reader.shorten_batch(fetcher, batch, confirmed, control);
+            source.shorten_batch(batch, confirmed);
             break;
         }
         control.report_wait(&e);
-        reader.before_pause(&mut fetcher.io, control);
+        source.before_pause(cx);
     }
 
-    control.mark_recovered();
+    control.report_recovery();
     Ok(())
 }

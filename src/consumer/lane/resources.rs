@@ -3,26 +3,25 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    gates::{partition_lock::PartitionLocks, semaphore::Semaphore, skips::Skips},
+    gates::{isolation::IsolationLock, semaphore::Semaphore, skips::Skips},
     handlers::{
         call_thread::on_call_threads,
         kinds::HandlerFactory,
         rebalance_hooks::{RebalanceHooks, RebalanceNotifier},
         span::traced,
     },
-    read::history::ReadHistories,
 };
 use crate::{
     base::fence::Fence,
+    client::{ConsumerEnv, Context},
     config::Delivery,
+    consumer::partition::Partitions,
     error::Error,
     handler::{Action, DecodedTypes, Failure},
     idempotency::Forwarder,
-    message::Message,
-    message::{ArenaPool, SourceId},
+    message::{ArenaPool, Message, SourceId},
     metrics::gap::Gap,
     request::{Replier, ReplierSlot},
-    services::{ConsumerEnv, ConsumerSet, Context, IsolationLock},
     state::TransactionScope,
     wire::RequestHeader,
 };
@@ -67,41 +66,39 @@ pub(crate) struct LaneResources {
     pub(crate) permits: Option<Arc<Semaphore>>,
     /// The number of handler calls per period, for all instances.
     pub(crate) rate_limit: Option<(u32, Duration)>,
-    /// Set for a leased queue.
-    pub(crate) partition_locks: Option<Arc<PartitionLocks>>,
+    /// Whether each call needs the lock of its partition, as in a leased queue.
+    pub(crate) locks_calls: bool,
     pub(crate) isolation: Arc<IsolationLock>,
     pub(crate) skips: Arc<Skips>,
     pub(crate) arenas: ArenaPool,
-    pub(crate) histories: Arc<ReadHistories>,
-    /// The consumers to stop after a failure if there is no `on_fail` hook.
-    pub(crate) consumers: Arc<ConsumerSet>,
+    pub(crate) partitions: Arc<Partitions>,
 }
 
 impl LaneResources {
     pub(crate) fn new(
         context: &Context,
-        env: &Arc<ConsumerEnv>,
+        isolation: &Arc<IsolationLock>,
         factory: HandlerFactory,
         hooks: Hooks,
         fence: Arc<Fence>,
-        histories: Arc<ReadHistories>,
+        partitions: Arc<Partitions>,
         source_id: SourceId,
     ) -> Self {
+        let env = Arc::clone(partitions.env());
         let settings = &env.settings;
         Self {
-            env: Arc::clone(env),
             source_id,
-            factory: on_call_threads(traced(factory, context.trace.clone()), env),
+            factory: on_call_threads(traced(factory, context.trace.clone()), &env),
             hooks,
             fence,
             permits: settings.max_in_flight.map(Semaphore::new).map(Arc::new),
             rate_limit: settings.rate_limit,
-            partition_locks: (settings.delivery == Delivery::LeasedQueue).then(Arc::default),
-            isolation: Arc::clone(&context.isolation),
+            locks_calls: settings.delivery == Delivery::LeasedQueue,
+            isolation: Arc::clone(isolation),
             skips: Arc::default(),
             arenas: ArenaPool::new(env.arena_bytes()),
-            histories,
-            consumers: Arc::clone(&context.consumers),
+            partitions,
+            env,
         }
     }
 
@@ -116,6 +113,6 @@ impl LaneResources {
     }
 
     pub(super) fn rebalance_notifier(&self) -> RebalanceNotifier {
-        RebalanceNotifier::new(self.hooks.rebalance.clone(), self.partition_locks.clone())
+        RebalanceNotifier::new(self.hooks.rebalance.clone(), self.locks_calls)
     }
 }

@@ -1,105 +1,112 @@
 //! The lane loop: fetches, delivers and commits one partition, and recovers from errors.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use super::{
+    context::LaneContext,
     control::Control,
     deliver::{delivery::fetch_payloads, dispatcher::Dispatcher},
-    fetcher::{Confirmation, Fetcher},
     handlers::rebalance_hooks::{RebalanceNotifier, RevokeCause},
     interruption::{Interruption, LaneExit, Step},
     outage::RETRY_DELAY,
     read::{batch::FetchedBatch, io::LaneIo},
-    reader::{Fetched, Reader},
     replica_wait::wait_for_replicas,
     resources::LaneResources,
-    signals::{LOST, may_call},
+    source::{Fetched, Source},
     spec::LaneSpec,
     stream_faults::{explain_wrong_type, report_history_change},
 };
 use crate::{
-    base::{LogThrottle, clock, jittered, log, unwind},
-    config::Durability,
+    base::{IdleBackoff, LogThrottle, clock, jittered, log, unwind},
+    client::MAX_BRIEF_BLOCK,
+    consumer::partition::may_call,
     error::{Error, ErrorKind},
     metrics::{LaneCounter, LaneState},
-    net::STOP,
+    net::{STOP, signals::LOST},
 };
 
-/// Reads one stream. `R` decides what to read, and commits the progress.
-pub(crate) struct Lane<R> {
-    control: Control,
-    fetcher: Fetcher,
+/// The maximum polling delay if the server ignores `BLOCK`. It limits the added latency after an idle period.
+const POLL_CAP: Duration = Duration::from_millis(100);
+
+/// Reads one stream. `S` decides what to read, and commits the progress.
+struct Lane<'a, S> {
+    cx: LaneContext<'a>,
     batch: FetchedBatch,
     dispatcher: Dispatcher,
-    reader: R,
+    source: S,
     rebalance: RebalanceNotifier,
+    idle: IdleBackoff,
 }
 
-impl<R: Reader> Lane<R> {
-    /// Runs a lane on this thread until it is stopped by a signal or its error policy.
-    ///
-    /// After a panic outside the handler, the lane restarts with a new reader. It exits if none is
-    /// available because another lane has taken over.
-    pub(crate) fn run(
-        resources: &Arc<LaneResources>,
-        spec: &LaneSpec,
-        mut make_reader: impl FnMut() -> Option<R>,
-    ) -> LaneExit {
-        let _scope = resources.env.topic_id.enter_handler();
-        let mut log_throttle = LogThrottle::default();
-        let mut run = || {
-            let new = |reader| Self::new(resources, spec, reader);
-            let Some(mut lane) = unwind::catch(|| make_reader().map(new))? else {
-                return Ok(LaneExit::Stopped);
-            };
+/// Runs a lane on this thread until it is stopped by a signal or its error policy.
+///
+/// After a panic outside the handler, the lane restarts with a new source.
+pub(crate) fn run_lane<S: Source>(
+    resources: &Arc<LaneResources>,
+    spec: &LaneSpec,
+    mut new_source: impl FnMut(&LaneContext<'_>) -> S,
+) -> LaneExit {
+    let _scope = resources.env.topic_id.enter_handler();
+    let mut log_throttle = LogThrottle::default();
+    let mut run = || {
+        let control = &Control::new(resources, spec.clone());
+        let io = &mut new_io(control);
+        let cx = LaneContext { control, io };
+        let mut lane = Lane::new(new_source(&cx), cx);
 
-            let end = unwind::catch(|| lane.run_loop());
-            lane.rebalance.revoke(spec, || {
-                if may_call(&resources.fence, &spec.interrupt, LOST) {
-                    RevokeCause::Released
-                } else {
-                    RevokeCause::Lost
-                }
-            });
-
-            // Dropping the handler runs user code. A panic there must not restart the lane.
-            let _ = unwind::catch(|| drop(lane));
-            end
-        };
-
-        loop {
-            let description = match run() {
-                Ok(end) => return end,
-                Err(reason) => format!("the lane panicked: {reason}"),
-            };
-            spec.stats.set_state(LaneState::Refused, &description);
-            log::error_throttled!(
-                log_throttle,
-                "{description} (event=panicked {spec}){suppressed}; the lane restarts"
-            );
-
-            if spec.interrupt.sleep(RETRY_DELAY, STOP) {
-                return LaneExit::Stopped;
+        let end = unwind::catch(|| lane.run_loop());
+        lane.rebalance.revoke(spec, || {
+            if may_call(&resources.fence, &spec.interrupt, LOST) {
+                RevokeCause::Released
+            } else {
+                RevokeCause::Lost
             }
+        });
+
+        // Dropping the source waits for its workers. Dropping the handler runs user code, whose panic must not restart the lane.
+        lane.cx.io.disconnect();
+        let _ = unwind::catch(|| drop(lane));
+        end
+    };
+
+    loop {
+        let description = match unwind::catch(&mut run).flatten() {
+            Ok(end) => return end,
+            Err(reason) => format!("the lane panicked: {reason}"),
+        };
+        spec.stats.set_state(LaneState::Refused, &description);
+        log::error_throttled!(
+            log_throttle,
+            "{description} (event=panicked {spec}){suppressed}; the lane restarts"
+        );
+
+        if spec.interrupt.sleep(RETRY_DELAY, STOP) {
+            return LaneExit::Stopped;
         }
     }
+}
 
-    fn new(resources: &Arc<LaneResources>, spec: &LaneSpec, reader: R) -> Self {
+impl<'a, S: Source> Lane<'a, S> {
+    fn new(source: S, cx: LaneContext<'a>) -> Self {
+        let resources = cx.control.resources();
         let env = &resources.env;
-        let control = Control::new(resources, spec.clone());
         Self {
-            fetcher: new_fetcher(&control, new_io(&control)),
             batch: FetchedBatch::new(env, &resources.arenas),
-            dispatcher: Dispatcher::new(&control),
+            dispatcher: Dispatcher::new(cx.control),
             rebalance: resources.rebalance_notifier(),
-            control,
-            reader,
+            idle: IdleBackoff::new(env.settings.poll_interval.unwrap_or(POLL_CAP)),
+            cx,
+            source,
         }
     }
 
     fn run_loop(&mut self) -> LaneExit {
-        self.control.spec().history.on_lane_start();
-        self.dispatcher.wait_for_first_poll(&self.control);
+        let control = self.cx.control;
+        let spec = control.spec();
+        control
+            .history()
+            .on_lane_start(&spec.interrupt, &spec.stats);
+        self.dispatcher.wait_for_first_poll(control);
         let exit = loop {
             let Err(cause) = self.fetch_and_deliver() else {
                 continue;
@@ -107,65 +114,54 @@ impl<R: Reader> Lane<R> {
 
             if matches!(cause, Interruption::LeaseExpired) {
                 let reason = "the lease may have expired and has not been renewed yet";
-                self.control
-                    .stats()
-                    .set_state(LaneState::LeaseExpired, reason);
+                control.stats().set_state(LaneState::LeaseExpired, reason);
             }
 
-            self.reader
-                .close(&mut self.fetcher.io, &self.batch, &self.control, &cause);
+            self.source.close(&mut self.cx, &self.batch, &cause);
             match cause {
                 Interruption::Exit(exit) => break exit,
                 Interruption::LeaseExpired => {
                     self.rebuild();
-                    self.rebalance
-                        .revoke(self.control.spec(), || RevokeCause::Lost);
-                    self.control.wait_for_lease();
+                    self.rebalance.revoke(spec, || RevokeCause::Lost);
+                    control.wait_for_lease();
                 }
                 Interruption::MarkLost(e) => {
                     self.rebuild();
-                    self.back_off(*e);
+                    self.back_off(*e, None);
                 }
                 // Each attempt starts with a successful read, so `back_off` would never see a lasting failure.
                 Interruption::TransactionFailing(e) => {
                     self.rebuild();
-                    self.control
-                        .report_failure(&self.fetcher.with_default_context(*e));
-                    self.control.sleep(jittered(RETRY_DELAY));
+                    control.report_failure(&self.source.fetcher().with_default_context(*e));
+                    control.sleep(jittered(RETRY_DELAY));
                 }
                 _ => self.rebuild(),
             }
         };
 
-        if self.control.spec().history.divergence().is_some() {
+        if control.history().divergence().is_some() {
             self.rebuild(); // The final commit must not store progress from the old server.
-            self.reader
-                .close_rebuilt(&self.fetcher.io, &self.batch, &self.control);
+            self.source.close_rebuilt(&self.cx, &self.batch);
         }
 
-        let spec = self.control.spec();
-        if let Some(partition) = spec.id.partition() {
-            spec.history
-                .on_lane_exit(partition, &self.control.env().target);
-        }
-
-        self.dispatcher.close(&self.control);
+        control
+            .history()
+            .on_lane_exit(spec.id, &control.env().target);
+        self.dispatcher.close(control);
         exit
     }
 
-    /// Discards the connection, the cursor and the reader's session. The next fetch resumes from the state in Redis.
+    /// Discards the connection and the source's session. The next fetch resumes from the state in Redis.
     /// A [suspended](LaneIo::suspend) connection is kept.
     #[cold]
     fn rebuild(&mut self) {
-        let control = &self.control;
-        let history = &self.control.spec().history;
-        let divergence = history.divergence();
-        self.fetcher.io.disconnect();
-        self.fetcher = new_fetcher(control, self.fetcher.io.take());
-        self.reader
-            .rebuild(&self.batch, control, divergence.map(|d| d.common));
+        let control = self.cx.control;
+        let divergence = control.history().divergence();
+        self.cx.io.disconnect();
+        self.source
+            .rebuild(&self.cx, &self.batch, divergence.map(|d| d.common));
         if let Some(divergence) = divergence {
-            history.accept(divergence);
+            control.history().accept(divergence);
             report_history_change(control, divergence.lost, divergence.common);
         }
 
@@ -176,26 +172,28 @@ impl<R: Reader> Lane<R> {
 
     /// Reads one batch and delivers it. The next read carries its commit.
     fn fetch_and_deliver(&mut self) -> Step {
+        let control = self.cx.control;
         self.poll_signals()?;
         if !self.rebalance.is_assigned() {
-            self.rebalance.assign(self.control.spec());
+            self.rebalance.assign(control.spec());
             self.poll_signals()?;
         }
-
-        let reader = &mut self.reader;
-        let fetcher = &mut self.fetcher;
-        let control = &mut self.control;
-        reader.wait_for_capacity(&mut fetcher.io, control, self.dispatcher.takes_batches())?;
-        if reader.has_replays(control) && !fetcher.io.is_outstanding() {
-            return reader.deliver_replay(&mut self.dispatcher, &mut fetcher.io, control);
+        if !self.source.prepare(&mut self.cx, &mut self.dispatcher)? {
+            return Ok(());
         }
 
         let requested_ms = clock::coarse_ms();
         control.stats().start_read(requested_ms);
-        let fetched = reader.fetch(fetcher, &mut self.batch, control);
-        let was_idle = fetcher.io.is_idle();
-        let is_cancelled = fetcher.io.end_idle();
-        let is_caught_up = matches!(fetched, Ok(Fetched::Empty)) && !reader.has_unprocessed();
+        let fetched = self.source.fetch(&mut self.cx, &mut self.batch);
+        let was_idle = self.cx.io.is_idle();
+        let is_cancelled = self.cx.io.end_idle();
+        let is_caught_up = matches!(
+            fetched,
+            Ok(Fetched::Empty {
+                is_caught_up: true,
+                ..
+            })
+        );
         control.stats().end_read(is_caught_up);
 
         match fetched {
@@ -203,95 +201,110 @@ impl<R: Reader> Lane<R> {
                 if was_idle {
                     control.stats().restart_lag();
                 }
-                control.on_entries();
-                if fetcher.must_wait(&self.batch) {
-                    reader.on_read(fetcher, &mut self.batch, control);
-                    wait_for_replicas(reader, fetcher, &mut self.batch, control)?;
-                    control.spec().history.record_read(&self.batch);
-                } else {
-                    control.spec().history.record_read(&self.batch);
-                    reader.on_read(fetcher, &mut self.batch, control);
-                }
+                control.report_recovery();
+                self.idle.reset();
+                self.accept_read()?;
                 if prefetch {
                     self.prefetch()?;
                 }
                 self.deliver()?;
             }
-            Ok(Fetched::Empty) => {
+            Ok(Fetched::Empty { is_busy, .. }) => {
                 control
                     .stats()
                     .add(LaneCounter::EmptyReads, is_caught_up.into());
-                if reader.has_replays(control) {
-                    control.mark_recovered(); // The lane is not idle, so it must not back off.
-                } else {
-                    control.on_empty_read(fetcher.block_timeout(), requested_ms);
+                control.report_recovery(); // A running lane that is not caught up reports lag.
+                if !is_busy {
+                    self.wait_unless_blocked(requested_ms);
                 }
-                fetcher.randomize_block();
+                self.source.fetcher().randomize_block();
             }
             Err(_) if is_cancelled => {}
             // Proxies close idle connections. If the server is down, the next read reports it.
-            Err(e) if was_idle && e.kind() == ErrorKind::Io => fetcher.io.disconnect(),
+            Err(e) if was_idle && e.kind() == ErrorKind::Io => self.cx.io.disconnect(),
             Err(e) => {
-                reader.on_fetch_error(control, &e);
-                self.back_off(e);
+                let state = self.source.on_fetch_error(control, &e);
+                self.back_off(e, state);
             }
         }
 
         Ok(())
     }
 
-    /// Reports a failed read, and sleeps before the next one.
+    /// Records the entries that were read, and blocks until the replicas have them.
+    #[inline]
+    fn accept_read(&mut self) -> Step {
+        let Self {
+            cx, batch, source, ..
+        } = self;
+        let history = cx.control.history();
+        if source.fetcher().must_wait(batch) {
+            source.on_read(cx, batch);
+            wait_for_replicas(source, cx, batch)?;
+            history.record_read(batch.index(), batch.bytes());
+        } else {
+            history.record_read(batch.index(), batch.bytes());
+            source.on_read(cx, batch);
+        }
+        Ok(())
+    }
+
+    /// Sleeps after an empty read. Some servers ignore `BLOCK` and reply immediately, which would be a busy loop.
+    fn wait_unless_blocked(&mut self, requested_ms: u64) {
+        let has_blocked = self.source.fetcher().block_timeout().is_some_and(|block| {
+            let min_ms = block.min(MAX_BRIEF_BLOCK).as_millis() as u64 / 2;
+            clock::coarse_ms().saturating_sub(requested_ms) >= min_ms
+        });
+        if has_blocked {
+            return self.idle.reset();
+        }
+
+        let wait = self.idle.next_delay();
+        if !wait.is_zero() {
+            self.cx.control.stats().allow_delay(wait);
+            self.cx.control.sleep(wait);
+        }
+    }
+
+    /// Reports a failed read, and sleeps before the next one. `state` overrides the state that the error implies.
     #[cold]
-    fn back_off(&mut self, e: Error) {
-        let e = self.fetcher.with_default_context(e);
-        let io = &mut self.fetcher.io;
-        let control = &self.control;
-        let e = explain_wrong_type(control, io, e);
-        control.back_off(io, &e, self.reader.fetch_error_state());
+    fn back_off(&mut self, e: Error, state: Option<LaneState>) {
+        let e = self.source.fetcher().with_default_context(e);
+        let e = explain_wrong_type(&mut self.cx, e);
+        self.cx.control.back_off(self.cx.io, &e, state);
     }
 
     /// Sends the next read early, unless payload requests would have to queue behind it.
     fn prefetch(&mut self) -> Step {
-        let io = &mut self.fetcher.io;
-        let batch = &mut self.batch;
+        let Self {
+            cx, batch, source, ..
+        } = self;
         if !batch.is_ready() {
-            fetch_payloads(self.reader.tracker(), io, batch, &self.control, 0)?;
+            fetch_payloads(source.tracker(), cx, batch, 0)?;
         }
-        if batch.is_ready() && io.is_connected() {
+        if batch.is_ready() && cx.io.is_connected() {
             // The next receive reports any failure.
-            let _ = self.fetcher.request(true, |_| {});
+            let _ = source.fetcher().request(cx.io, true, |_| {});
         }
         Ok(())
     }
 
-    /// Passes the batch to the worker pool, or else to the handler.
     fn deliver(&mut self) -> Step {
         self.poll_signals()?;
         let filtered = self.batch.index().filtered();
-        self.control
+        self.cx
+            .control
             .stats()
             .add(LaneCounter::Filtered, filtered.into());
-        self.reader
-            .start_batch(&mut self.fetcher, &mut self.batch, &self.control);
-
-        let io = &mut self.fetcher.io;
-        let batch = &mut self.batch;
-        let control = &self.control;
-        if !self.reader.offer_to_workers(io, batch, control)? {
-            self.dispatcher
-                .deliver(self.reader.tracker(), io, batch, control)?;
-        }
-
-        self.reader.end_batch(batch, control);
-        Ok(())
+        self.source
+            .deliver(&mut self.cx, &mut self.batch, &mut self.dispatcher)
     }
 
     /// Checks the signals and the fence, and blocks while the lane is paused.
     #[inline]
     fn poll_signals(&mut self) -> Step {
-        let io = &mut self.fetcher.io;
-        let control = &self.control;
-        control.poll(|| self.reader.before_pause(io, control))
+        let control = self.cx.control;
+        control.poll(|| self.source.before_pause(&mut self.cx))
     }
 }
 
@@ -299,33 +312,9 @@ fn new_io(control: &Control) -> LaneIo {
     let env = &control.resources().env;
     let spec = control.spec();
     let mut target = env.target.for_key(&spec.key).with_history();
-    if let Some(durability) = read_durability(control) {
+    if let Some(durability) = control.read_durability() {
         target = target.for_waits(durability);
     }
     let name = spec.client_name.clone();
     LaneIo::new(env, &target, name, Arc::clone(&spec.interrupt))
-}
-
-fn new_fetcher(control: &Control, io: LaneIo) -> Fetcher {
-    let env = &control.resources().env;
-    let spec = control.spec();
-    let skips = Arc::clone(&control.resources().skips);
-    let confirmation = read_durability(control).map(|durability| {
-        let barrier = env.key_names.barrier(&env.topic, &spec.key);
-        Confirmation::new(
-            durability,
-            &spec.key,
-            barrier.as_bytes(),
-            env.is_work_queue(),
-        )
-    });
-    Fetcher::new(env, io, spec.key.clone(), spec.id.partition(), skips)
-        .with_confirmation(confirmation)
-}
-
-/// Returns what the lane's reads wait for. A retry is a copy of a message that has already waited.
-fn read_durability(control: &Control) -> Option<Durability> {
-    control.spec().id.partition()?;
-    let is_transactional = control.resources().hooks.transactions.is_some();
-    control.env().read_durability(is_transactional)
 }

@@ -5,15 +5,12 @@ use std::{
     sync::{Arc, atomic::AtomicU64},
 };
 
-use super::{
-    read::history::{ReadHistories, ReadHistory},
-    retry_budget::RetryBudget,
-};
+use super::retry_budget::RetryBudget;
 use crate::{
-    health::FailureRate,
+    client::ConsumerEnv,
+    consumer::{observe::FailureRate, partition::Partition},
     metrics::{LaneId, LaneStats},
     net::Interrupt,
-    services::ConsumerEnv,
     wire::client_name,
 };
 
@@ -31,7 +28,7 @@ pub(crate) struct LaneSpec {
     pub(crate) client_name: String,
     pub(crate) interrupt: Arc<Interrupt>,
     pub(crate) stats: Arc<LaneStats>,
-    pub(crate) history: Arc<ReadHistory>,
+    pub(crate) partition: Arc<Partition>,
     /// How many messages were already trimmed when the lane started at the beginning, until a projector reports them.
     pub(crate) missing_history: Arc<AtomicU64>,
     pub(crate) failure_rate: Arc<FailureRate>,
@@ -48,7 +45,8 @@ impl fmt::Display for LaneSpec {
 }
 
 impl LaneSpec {
-    pub(crate) fn new(env: &ConsumerEnv, histories: &ReadHistories, id: LaneId) -> Self {
+    pub(crate) fn new(env: &ConsumerEnv, partition: &Arc<Partition>) -> Self {
+        let id = partition.id;
         let topic = &env.topic;
         let consumer = &env.name;
         let keys = &env.key_names;
@@ -70,7 +68,7 @@ impl LaneSpec {
             client_name: client_name(&["streams-rd", topic, consumer, &name, &env.member]),
             interrupt: Arc::default(),
             stats: Arc::clone(&stats),
-            history: histories.get_or_create(id.number(), key.as_bytes()),
+            partition: Arc::clone(partition),
             missing_history: Arc::default(),
             retry_budget: Arc::new(RetryBudget::new(Arc::clone(&stats))),
             failure_rate: Arc::new(FailureRate::new(stats)),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{control::Control, read::io::LaneIo};
+use super::{context::LaneContext, control::Control};
 use crate::{
     base::log,
     error::{Error, ErrorKind},
@@ -38,7 +38,8 @@ pub(crate) fn report_history_change(
         resumes_after,
     };
 
-    spec.history
+    spec.partition
+        .history
         .tails()
         .record_loss(&spec.topic, partition, position);
     control.report_loss(Loss::Gap(&gap));
@@ -48,7 +49,7 @@ pub(crate) fn report_history_change(
 /// Describes a position that is beyond the `last` ID of the stream.
 pub(crate) fn position_ahead_error(control: &Control, position: StreamId, last: StreamId) -> Error {
     let remedy = if control.env().is_live() {
-        "start a new reader, with other IDs or without `start_after`"
+        "start a new source, with other IDs or without `start_after`"
     } else {
         "run `streamlane status` for a preview of its reset"
     };
@@ -66,15 +67,17 @@ pub(crate) fn position_ahead_error(control: &Control, position: StreamId, last: 
 
 /// Adds the type of the value to a `WRONGTYPE` error, if the lane's stream was replaced.
 #[cold]
-pub(super) fn explain_wrong_type(control: &Control, io: &mut LaneIo, e: Error) -> Error {
-    if !e.is_wrong_type() || io.is_outstanding() {
+pub(super) fn explain_wrong_type(cx: &mut LaneContext<'_>, e: Error) -> Error {
+    let control = cx.control;
+    if !e.is_wrong_type() || cx.io.is_outstanding() {
         return e;
     }
 
-    let found = io
+    let found = cx
+        .io
         .connection("read")
         .and_then(|c| commands::key_type(control.key()).run(c, control.env().settings.read_timeout))
-        .inspect_err(|e| io.disconnect_if_broken(e));
+        .inspect_err(|e| cx.io.disconnect_if_broken(e));
     match found.as_deref() {
         Ok("stream" | "none") | Err(_) => e,
         Ok(found) => control.error_at(control.key(), e).with_message(format!(

@@ -1,7 +1,7 @@
 //! Detects changes of the members and leases between renewals.
 //!
 //! A script that changes the members or frees a lease appends a *wake-up* to a stream, which names the members that must
-//! act (`prelude/wakeup.lua`). One thread waits for the streams of all consumers (`services/wakeups.rs`). A named member
+//! act (`prelude/wakeup.lua`). One thread waits for the streams of all consumers (`wakeups.rs`). A named member
 //! renews at once. The others poll the length and the summary once, and renew if the length has changed or the summary
 //! newly names them.
 //!
@@ -10,14 +10,13 @@
 
 use std::time::{Duration, Instant};
 
-use super::{client::LeaseClient, lease::Lease};
+use super::{client::LeaseClient, lease::Lease, wakeups::Subscription};
 use crate::{
     base::clock,
     net::{
         commands::{self, Pipeline},
         signals::RENEW_NOW,
     },
-    services::Subscription,
     wire::SUMMARY,
 };
 

@@ -13,12 +13,12 @@ use super::{Lease, mailbox::RebalanceListener, renewer::Renewer};
 use crate::{
     background::{ExitSignal, NextStep, Task},
     base::clock,
+    client::STOP_RETRY_DELAY,
     error::{Error, ErrorKind, Result},
     net::{
         PooledConnection, STOP,
         signals::{CLOSING, NOTIFY, RENEW_NOW},
     },
-    services::STOP_RETRY_DELAY,
 };
 
 /// The consumer's side of the assignment task.

@@ -9,13 +9,14 @@ use std::{
     time::Duration,
 };
 
+use super::wakeups::Wakeups;
 use crate::{
     background::TaskPool,
     base::fence::Fence,
+    client::ConsumerEnv,
     consumer::leases::{instance_slot::InstanceSlot, mailbox::Mailbox, rebalance::LeaseTiming},
     error::{Error, Result, ServerErrorKind},
     net::{Connection, commands},
-    services::{ConsumerEnv, Wakeups},
     wire::{LeaseHolder, PRESENCE},
 };
 

@@ -1,12 +1,12 @@
 //! The request that lists the members.
 
 use crate::{
+    client::ConsumerEnv,
     error::Result,
     net::{
         Connection,
         scripts::{NO_ARGS, scripts},
     },
-    services::ConsumerEnv,
     wire::LeaseHolder,
 };
 

@@ -9,12 +9,12 @@ use std::{
 
 use crate::{
     base::{clock, lock::Mutex},
+    client::ConsumerEnv,
     error::Error,
     net::{
         Interrupt, STOP,
         signals::{CLOSING, NOTIFY, RENEW_NOW, WATCH_MEMBERS},
     },
-    services::ConsumerEnv,
     topic::{LeaseState, Ownership},
     wire::LeaseHolder,
 };
@@ -45,7 +45,7 @@ pub(crate) trait RebalanceListener: Send + Sync {
     fn partitions(&self) -> u32;
     /// Starts the lane of a newly assigned partition. Returns `false` on failure.
     fn on_assigned(&self, partition: u32) -> bool;
-    /// Asks the lane to finish and commit, which is then reported through [`Mailbox::mark_releasable`]. Returns
+    /// Asks the lane to finish and commit, which is then reported through [`Mailbox::report_releasable`]. Returns
     /// `false` if there is no lane or final commit to wait for.
     fn on_revoked(&self, partition: u32) -> bool;
     /// Stops the lane of a lost partition without further deliveries or commits.
@@ -127,13 +127,13 @@ impl Mailbox {
     }
 
     /// Reports that a revoked partition's lane has exited and committed.
-    pub(crate) fn mark_releasable(&self, partition: u32) {
+    pub(crate) fn report_releasable(&self, partition: u32) {
         self.releasable.lock().insert(partition);
         self.interrupt.set(NOTIFY);
     }
 
     /// Reports that the lane of an [assigned](RebalanceListener::on_assigned) partition failed to start.
-    pub(crate) fn mark_start_failed(&self, partition: u32) {
+    pub(crate) fn report_start_failure(&self, partition: u32) {
         self.start_failed.lock().insert(partition);
         self.interrupt.set(NOTIFY);
     }

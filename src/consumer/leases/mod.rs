@@ -72,6 +72,8 @@
 //!   - `lease_log`: the log lines.
 //! - `renew`, `release`, `live_members`: one script each, with its request. `prelude/plan.lua` computes the plan.
 //! - `instance_slot`: the range of partitions that a static instance leases.
+//!
+//! `wakeups` wakes the tasks of a client when members or leases change.
 
 mod change_poll;
 mod client;
@@ -95,6 +97,7 @@ mod takeover;
 mod takeover_delay;
 #[cfg(all(test, not(loom)))]
 mod tests;
+mod wakeups;
 
 pub(crate) use self::{
     driver::{AssignmentCallbacks, spawn_renewer},
@@ -102,4 +105,5 @@ pub(crate) use self::{
     lease::Lease,
     live_members::read_live_members,
     mailbox::{ReadFault, RebalanceListener},
+    wakeups::{Subscription, Wakeups},
 };

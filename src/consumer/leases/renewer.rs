@@ -164,7 +164,7 @@ impl Renewer {
         // If the request fails, the next renewal repeats it first.
         for p in &finished {
             self.rebalancer.begin_release(*p);
-            self.mailbox().mark_releasable(*p);
+            self.mailbox().report_releasable(*p);
         }
         self.connect()?;
         self.release()?;
@@ -266,7 +266,7 @@ impl Renewer {
             .extend(sent, lease.ttl(), lease.takeover_timeout());
         for p in &actions.revoked {
             if !lanes.on_revoked(*p) {
-                self.mailbox().mark_releasable(*p);
+                self.mailbox().report_releasable(*p);
             }
         }
 
@@ -397,7 +397,7 @@ impl Renewer {
         for p in &own {
             self.lanes.on_lost(*p);
             self.rebalancer.begin_release(*p);
-            self.mailbox().mark_releasable(*p);
+            self.mailbox().report_releasable(*p);
         }
 
         self.log.stalled(&own);
@@ -424,7 +424,7 @@ impl Renewer {
     /// Releases a partition whose lane failed to start, so that another instance can take it.
     fn on_start_failed(&mut self, partition: u32) {
         self.rebalancer.begin_release(partition);
-        self.mailbox().mark_releasable(partition);
+        self.mailbox().report_releasable(partition);
         self.faults.on_start_failed(partition, clock::now());
     }
 

@@ -7,30 +7,28 @@
 
 use std::{
     ops::Range,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    },
     time::{Duration, Instant},
 };
 
-use super::{
-    store::PositionStore,
-    transactions::{Source, Transactions},
-};
 use crate::{
     base::{clock, log},
+    client::ConsumerEnv,
     config::ResolvedSettings,
-    consumer::lane::{
-        CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Fetcher, Interruption,
-        JoinPolicy, LaneIo, Oversized, RetryMetadata, RetryState, Step, StoredDeadLetter, Tracker,
-        Transacted, TransactionCall, dial_separate, retry,
+    consumer::{
+        lane::{
+            CallPlan, CommitPoint, Control, Dispatcher, FailedMessage, FailureReport, FetchedBatch,
+            Fetcher, Interruption, JoinPolicy, LaneContext, Oversized, RetryMetadata, RetryState,
+            Step, StoredDeadLetter, Tracker, Transacted, TransactionCall, Transactor, Wait,
+            dial_separate, retry,
+        },
+        positions::{PositionStore, ReplaySignal},
+        transactional::{Origin, Transactions},
     },
     error::Result,
     handler::HandlerResult,
     message::{Filter, Index, IndexEntry},
+    metrics::LaneState,
     net::{Connection, commands, scripts::scripts},
-    services::ConsumerEnv,
     wire::{StreamId, decimal, topic::parse_partition},
 };
 
@@ -51,46 +49,6 @@ const MAX_TURN: Duration = Duration::from_secs(1);
 /// Timeout for the last write of an interrupted delivery.
 /// It is short because the write can delay a stop, and a failure is only logged.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Makes all lanes of a consumer scan its retry stream.
-#[derive(Clone, Default)]
-pub(crate) struct ReplaySignal {
-    raised: Arc<AtomicU64>,
-    is_waiting: Arc<AtomicBool>,
-}
-
-impl ReplaySignal {
-    /// Creates a signal that is raised if replays are waiting, because a short run ends before the topic watcher polls.
-    pub(super) fn load(c: &mut Connection, env: &ConsumerEnv) -> Result<Self> {
-        let signal = Self::default();
-        if env.is_live() {
-            return Ok(signal);
-        }
-
-        match commands::xlen(&env.keys.retries).run(c, env.timeout) {
-            Ok(1..) => signal.raise(),
-            Err(e) if e.is_retryable() => return Err(e),
-            // The topic watcher logs a rejection.
-            _ => {}
-        }
-        Ok(signal)
-    }
-
-    pub(crate) fn raise(&self) {
-        self.raised.fetch_add(1, Relaxed);
-    }
-
-    /// Records whether the retry stream has entries.
-    pub(crate) fn set_waiting(&self, is_waiting: bool) {
-        self.is_waiting.store(is_waiting, Relaxed);
-    }
-
-    /// Returns `true` if the signal will be raised again, because any partition still has replays.
-    #[inline]
-    pub(crate) fn is_repeating(&self) -> bool {
-        self.is_waiting.load(Relaxed)
-    }
-}
 
 /// A scan of the retry stream for the entries of one partition.
 #[derive(Default)]
@@ -131,7 +89,7 @@ impl ReplayScan {
     /// Returns `true` if the retry stream may have more entries, and it is their turn.
     #[inline]
     pub(super) fn is_due(&self, signal: &ReplaySignal) -> bool {
-        signal.raised.load(Relaxed) != self.seen && !matches!(self.turn, Turn::ReadIsDue)
+        signal.count() != self.seen && !matches!(self.turn, Turn::ReadIsDue)
     }
 
     /// Call when the lane reads its stream, or has no room for that.
@@ -156,8 +114,7 @@ impl ReplayScan {
         &mut self,
         signal: &ReplaySignal,
         has_queued: bool,
-        io: &mut LaneIo,
-        control: &Control,
+        cx: &mut LaneContext<'_>,
     ) -> Result<(FetchedBatch, Vec<Replay>)> {
         let until = match self.turn {
             Turn::Replays { until } => until,
@@ -167,10 +124,10 @@ impl ReplayScan {
         self.turn = Turn::Replays { until };
 
         // Load before the read, so that a signal during the read causes another step.
-        let raised = signal.raised.load(Relaxed);
+        let raised = signal.count();
         let from = if has_queued { self.cursor } else { self.after };
-        let (batch, last) = read_page(io, control, from)?;
-        let replays = own_replays(&batch, from, control);
+        let (batch, last) = read_page(cx, from)?;
+        let replays = own_replays(&batch, from, cx.control);
 
         if let Some(last) = last {
             self.cursor = last;
@@ -188,12 +145,8 @@ impl ReplayScan {
 
 /// Reads the page after the ID `from`, and returns it with its last ID. An oversized replay of another partition counts
 /// as an empty page that ends with its entry.
-fn read_page(
-    io: &mut LaneIo,
-    control: &Control,
-    from: StreamId,
-) -> Result<(FetchedBatch, Option<StreamId>)> {
-    let e = match Fetcher::read_replays(io, control, from, PAGE_LEN) {
+fn read_page(cx: &mut LaneContext<'_>, from: StreamId) -> Result<(FetchedBatch, Option<StreamId>)> {
+    let e = match Fetcher::read_replays(cx, from, PAGE_LEN) {
         Ok(batch) => {
             let last = batch.index().last();
             return Ok((batch, last));
@@ -202,9 +155,9 @@ fn read_page(
     };
 
     match e.details::<Oversized>() {
-        Some(Oversized { message, entry }) if message.partition != control.partition() => {
-            io.disconnect(); // The rest of the reply is still arriving.
-            let resources = control.resources();
+        Some(Oversized { message, entry }) if message.partition != cx.control.partition() => {
+            cx.io.disconnect(); // The rest of the reply is still arriving.
+            let resources = cx.control.resources();
             Ok((FetchedBatch::new(&resources.env, &resources.arenas), *entry))
         }
         _ => Err(e),
@@ -260,14 +213,14 @@ pub(crate) fn has_replay(
 /// Delivers the replay in `batch`, unless that is empty, and removes its `entry` from the retry stream. No read may be
 /// outstanding.
 pub(super) fn deliver(
-    lane: &mut impl ReplayLane,
+    lane: &mut dyn ReplayLane,
     entry: StreamId,
     attempts: &mut RetryState,
     dispatcher: &mut Dispatcher,
-    io: &mut LaneIo,
+    cx: &mut LaneContext<'_>,
     batch: &mut FetchedBatch,
-    control: &Control,
 ) -> Step {
+    let control = cx.control;
     let mut tracker = ReplayTracker {
         lane,
         entry,
@@ -279,20 +232,20 @@ pub(super) fn deliver(
         .transactions()
         .is_some_and(|t| entry <= t.marks.mark().replay)
     {
-        tracker.update(io, control, "remove")?; // It has taken effect.
+        tracker.update(cx, "remove")?; // It has taken effect.
         return Ok(());
     }
 
-    let Some(count) = decimal::parse(&tracker.update(io, control, "count")?) else {
+    let Some(count) = decimal::parse(&tracker.update(cx, "count")?) else {
         return Ok(()); // A previous owner has just removed it.
     };
 
     tracker.unfinished = u32::try_from(count).unwrap_or(u32::MAX);
     dispatcher.set_replay_id(Some(entry));
-    let result = dispatcher.resume(attempts, &mut tracker, io, batch, control);
+    let result = dispatcher.resume(attempts, &mut tracker, cx, batch);
     dispatcher.set_replay_id(None);
 
-    let result = result.and_then(|()| tracker.update(io, control, "remove").map(drop));
+    let result = result.and_then(|()| tracker.update(cx, "remove").map(drop));
     if !matches!(result, Ok(()) | Err(Interruption::RetryAfter(_))) {
         // A signal may have closed the lane's own connection.
         let operation = if tracker.is_processed {
@@ -302,7 +255,7 @@ pub(super) fn deliver(
         };
         let args = tracker.count_args(false);
         let timeout = FINAL_WRITE_TIMEOUT;
-        let written = dial_separate(control, io, timeout)
+        let written = dial_separate(cx, timeout)
             .and_then(|mut c| tracker.run_script(&mut c, control, operation, &args, timeout));
         if let Err(e) = written {
             log::debug!("cannot update a replayed message: {e} ({control})");
@@ -316,39 +269,37 @@ pub(super) fn deliver(
 pub(super) trait ReplayLane: Tracker {
     fn store(&mut self) -> &PositionStore;
 
-    /// Returns the delay after which a worker tries again if the dead letters are full. A lane waits in place.
-    fn delay_when_full(&self) -> Option<Duration>;
-
     /// Returns `None` unless the handler is transactional.
     fn transactions(&mut self) -> Option<&mut Transactions>;
 }
 
 /// Commits one replayed message, and counts its deliveries for `max_deliveries`.
-struct ReplayTracker<'a, T> {
+struct ReplayTracker<'a> {
     /// Manages the connection.
-    lane: &'a mut T,
+    lane: &'a mut dyn ReplayLane,
     entry: StreamId,
     /// Earlier deliveries that ended without a result.
     unfinished: u32,
     is_processed: bool,
 }
 
-impl<T: ReplayLane> ReplayTracker<'_, T> {
+impl ReplayTracker<'_> {
     fn count_args(&self, is_counted: bool) -> [Vec<u8>; 2] {
         let count = self.unfinished.saturating_add(is_counted.into());
         [self.entry.to_string().into(), count.to_string().into()]
     }
 
     /// Runs an operation of the script that takes only the entry's ID, until it succeeds or is interrupted.
-    fn update(&mut self, io: &mut LaneIo, control: &Control, operation: &str) -> Step<Vec<u8>> {
+    fn update(&mut self, cx: &mut LaneContext<'_>, operation: &str) -> Step<Vec<u8>> {
+        let control = cx.control;
         let args = [self.entry.to_string().into()];
-        let reply = retry(self, io, control, |tracker, io| {
-            let connection = io.connection(OPERATION)?;
+        let reply = retry(self, cx, |tracker, cx| {
+            let connection = cx.io.connection(OPERATION)?;
             let timeout = control.env().timeout;
             tracker.run_script(connection, control, operation, &args, timeout)
         })?;
         if control.has_outage() {
-            control.mark_recovered();
+            control.report_recovery();
         }
         Ok(reply)
     }
@@ -397,9 +348,9 @@ impl<T: ReplayLane> ReplayTracker<'_, T> {
     }
 }
 
-impl<T: ReplayLane> Tracker for ReplayTracker<'_, T> {
-    fn connect(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
-        self.lane.connect(io, control)
+impl Tracker for ReplayTracker<'_> {
+    fn connect(&mut self, cx: &mut LaneContext<'_>) -> Result<()> {
+        self.lane.connect(cx)
     }
 
     fn unfinished(&self, _: &FetchedBatch, _: usize) -> Option<u32> {
@@ -408,16 +359,21 @@ impl<T: ReplayLane> Tracker for ReplayTracker<'_, T> {
 
     fn set_counted(
         &mut self,
-        io: &mut LaneIo,
+        cx: &mut LaneContext<'_>,
         _: &FetchedBatch,
-        control: &Control,
         _: Range<usize>,
         is_counted: bool,
     ) -> Result<()> {
         let args = self.count_args(is_counted);
-        let timeout = control.env().timeout;
-        self.run_script(io.connection(OPERATION)?, control, "count", &args, timeout)
-            .map(drop)
+        let timeout = cx.control.env().timeout;
+        self.run_script(
+            cx.io.connection(OPERATION)?,
+            cx.control,
+            "count",
+            &args,
+            timeout,
+        )
+        .map(drop)
     }
 
     fn plan_call(&self, _: &ResolvedSettings, _: usize) -> CallPlan {
@@ -429,70 +385,98 @@ impl<T: ReplayLane> Tracker for ReplayTracker<'_, T> {
         false
     }
 
-    fn mark_done(&mut self, _: &IndexEntry) {
+    fn record_done(&mut self, _: &IndexEntry) {
         self.is_processed = true;
+    }
+
+    fn transactor(&mut self) -> Option<&mut dyn Transactor> {
+        self.lane.transactions()?;
+        Some(self)
+    }
+
+    fn record_processed(&mut self, batch: &FetchedBatch, end: usize) {
+        self.is_processed |= end == batch.records().len();
+    }
+
+    /// The removal of the entry is its commit.
+    fn commit(&mut self, _: &mut LaneContext<'_>, _: CommitPoint) -> Step {
+        Ok(())
+    }
+
+    fn error_state(&self) -> Option<LaneState> {
+        None
+    }
+
+    fn retry_id(&self, _: usize) -> Option<StreamId> {
+        None
+    }
+
+    fn has_dropped_messages(&self) -> bool {
+        false
+    }
+
+    fn on_failure(&mut self, _: &FetchedBatch, _: &FailureReport<'_>) {}
+
+    fn remove_obsolete(
+        &mut self,
+        _: &mut LaneContext<'_>,
+        _: &mut FetchedBatch,
+        _: Range<usize>,
+    ) -> bool {
+        false
+    }
+
+    fn on_pause(&mut self, cx: &mut LaneContext<'_>) {
+        self.lane.on_pause(cx);
+    }
+
+    fn begin_wait(&mut self, control: &Control, wait: Wait) -> Step<Duration> {
+        self.lane.begin_wait(control, wait)
+    }
+
+    fn try_reject(
+        &mut self,
+        cx: &mut LaneContext<'_>,
+        _: &FetchedBatch,
+        message: &FailedMessage<'_>,
+        _: bool,
+    ) -> Result<Option<StoredDeadLetter>> {
+        let control = cx.control;
+        let mut letter = message.dead_letter(control).after_crashes(self.unfinished);
+        letter.metadata.last = self.entry;
+        let args = letter.script_args();
+
+        let timeout = control.env().timeout;
+        let reply = self.run_script(
+            cx.io.connection(OPERATION)?,
+            control,
+            "dead-letter",
+            &args,
+            timeout,
+        )?;
+        control.env().memory.debit(&args);
+        Ok(StoredDeadLetter::parse(&reply))
+    }
+}
+
+impl Transactor for ReplayTracker<'_> {
+    fn transact(
+        &mut self,
+        range: Range<usize>,
+        call: &mut TransactionCall<'_>,
+        policy: &JoinPolicy<'_>,
+    ) -> (Transacted, HandlerResult) {
+        let transactions = self.lane.transactions().expect("checked by `transactor`");
+        transactions.run(
+            Origin::Replay(self.entry),
+            policy.batch,
+            range,
+            policy.control,
+            call,
+        )
     }
 
     fn has_priority(&mut self) -> bool {
         self.lane.transactions().is_some_and(|t| t.has_priority())
-    }
-
-    fn transact(
-        &mut self,
-        batch: &FetchedBatch,
-        range: Range<usize>,
-        control: &Control,
-        call: &mut TransactionCall<'_>,
-        _: &JoinPolicy<'_>,
-    ) -> (Transacted, HandlerResult) {
-        let transactions = self.lane.transactions().expect("set when the lane starts");
-        transactions.run(Source::Replay(self.entry), batch, range, control, call)
-    }
-
-    fn mark_processed(&mut self, batch: &FetchedBatch, end: usize) {
-        self.is_processed |= end == batch.records().len();
-    }
-
-    fn commit(&mut self, _: &mut LaneIo, _: &Control) -> Step {
-        Ok(())
-    }
-
-    fn wait_for_retry(
-        &mut self,
-        control: &Control,
-        delay: Duration,
-        is_skipped: &dyn Fn() -> bool,
-    ) -> Step {
-        self.lane.wait_for_retry(control, delay, is_skipped)
-    }
-
-    fn reject(
-        &mut self,
-        io: &mut LaneIo,
-        _: &FetchedBatch,
-        control: &Control,
-        message: &FailedMessage<'_>,
-    ) -> Step<Option<StoredDeadLetter>> {
-        let mut letter = message.dead_letter(control).after_crashes(self.unfinished);
-        letter.metadata.last = self.entry;
-        let args = letter.script_args();
-        control.env().memory.debit(&args);
-
-        // The inner error ends the retries, so that a full stream does not occupy a worker.
-        let reply = retry(self, io, control, |tracker, io| {
-            let connection = io.connection(OPERATION)?;
-            let timeout = control.env().timeout;
-            let reply = tracker.run_script(connection, control, "dead-letter", &args, timeout);
-            match (reply, tracker.lane.delay_when_full()) {
-                (Err(e), Some(delay)) if e.server_code() == Some("DEADLETTERSFULL") => {
-                    control.report_failure(&e);
-                    Ok(Err(Interruption::RetryAfter(delay)))
-                }
-                (reply, _) => reply.map(Ok),
-            }
-        })??;
-
-        control.mark_recovered();
-        Ok(StoredDeadLetter::parse(&reply))
     }
 }

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     base::log,
-    consumer::lane::{Control, LaneIo, commit_on_exit},
+    consumer::lane::{LaneContext, commit_on_exit},
     error::{Error, Result},
     net::{
         Connection,
@@ -154,14 +154,16 @@ impl AckSender {
     }
 
     /// Acknowledges the finished jobs on the lane's connection. No read may be outstanding.
-    pub(super) fn flush(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
-        let connection = io.connection("acknowledge")?;
+    pub(super) fn flush(&mut self, cx: &mut LaneContext<'_>) -> Result<()> {
+        let control = cx.control;
+        let connection = cx.io.connection("acknowledge")?;
         self.send_all(connection, control.settings().read_timeout)
             .map_err(|e| control.error_at(control.key(), e))
     }
 
     /// Acknowledges on a new connection, because the stop signal has closed the lane's own.
-    pub(super) fn flush_on_stop(&mut self, io: &LaneIo, control: &Control) {
+    pub(super) fn flush_on_stop(&mut self, cx: &LaneContext<'_>) {
+        let control = cx.control;
         // The stop does not wait for a request of the reclaimer, which may fail.
         self.in_flight.jobs().abort_all_acks();
         let unacked = self.in_flight.jobs().count_done();
@@ -174,7 +176,7 @@ impl AckSender {
             self.in_flight.jobs().abort_all_acks();
             self.send_all(connection, timeout)
         };
-        if let Err(e) = commit_on_exit(control, io, send) {
+        if let Err(e) = commit_on_exit(cx, send) {
             log::warn!(
                 "cannot acknowledge processed messages, they will be redelivered: {e} \
                  (event=final_commit_failed {control} count={unacked})"

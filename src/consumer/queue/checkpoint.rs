@@ -1,6 +1,4 @@
-//! Where a group starts, and the checkpoints from which a lost group is restored.
-
-use std::fmt;
+//! Where a group starts, and the fields that store its checkpoints.
 
 use crate::{
     config::{ResolvedSettings, StartFrom},
@@ -39,63 +37,7 @@ impl GroupStart {
     }
 }
 
-/// A checkpoint of a group's progress on one stream.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct GroupCheckpoint {
-    /// The number of pending entries. Not persisted.
-    pub(super) pending_count: u64,
-    /// The oldest pending entry.
-    pub(super) first_pending: Option<StreamId>,
-    /// The group's last delivered ID.
-    pub(super) delivered: StreamId,
-}
-
-impl GroupCheckpoint {
-    /// Parses the format written by `checkpoint.lua`.
-    pub(super) fn parse(text: &[u8]) -> Option<Self> {
-        let blank = text.iter().position(|b| *b == b' ')?;
-        let pending = &text[..blank];
-        let delivered = &text[blank + 1..];
-        let first_pending = match pending {
-            b"" => None,
-            id => Some(StreamId::parse(id)?),
-        };
-        Some(Self::new(first_pending, StreamId::parse(delivered)?))
-    }
-
-    pub(crate) fn new(first_pending: Option<StreamId>, delivered: StreamId) -> Self {
-        Self {
-            pending_count: 0,
-            first_pending,
-            delivered,
-        }
-    }
-
-    /// Returns the stored form.
-    pub(crate) fn encode(self) -> String {
-        let pending = self.first_pending.map(|id| id.to_string());
-        format!("{} {}", pending.unwrap_or_default(), self.delivered)
-    }
-
-    /// Returns the ID up to which all entries are acknowledged.
-    pub(super) fn acked_up_to(self) -> StreamId {
-        match self.first_pending {
-            Some(first) if first <= self.delivered => first.before(),
-            _ => self.delivered,
-        }
-    }
-}
-
-impl fmt::Display for GroupCheckpoint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.first_pending {
-            Some(first) => write!(f, "first_pending={first} last_delivered={}", self.delivered),
-            None => write!(f, "first_pending=none last_delivered={}", self.delivered),
-        }
-    }
-}
-
-/// Returns the metadata fields for a lane's [checkpoint](GroupCheckpoint) and for the
+/// Returns the metadata fields for a lane's [checkpoint](crate::consumer::partition::GroupCheckpoint) and for the
 /// [ordinal](Ordinal) of its last delivered entry.
 pub(crate) fn checkpoint_fields(lane: LaneId) -> [String; 2] {
     ["group", Ordinal::FIELD].map(|name| field(lane, name))
@@ -117,6 +59,7 @@ fn field(lane: LaneId, name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::consumer::partition::GroupCheckpoint;
 
     #[test]
     fn checkpoint_gives_last_fully_acknowledged_id() {

@@ -12,8 +12,8 @@ use super::{context::GroupContext, retry_router::holding_member};
 use crate::{
     base::{clock, log},
     consumer::lane::{
-        CallPlan, Control, FailedMessage, FailureSummary, FetchedBatch, Fetcher, LaneId, LaneIo,
-        RetryMetadata, counting_threshold, suspicion_threshold,
+        CallPlan, Control, FailedMessage, FailureSummary, FetchedBatch, Fetcher, LaneContext,
+        LaneId, RetryMetadata, counting_threshold, suspicion_threshold,
     },
     error::Result,
     message::IndexEntry,
@@ -117,10 +117,10 @@ impl Deliveries {
     /// Returns `true` if there is such an entry. The rest must then be read again.
     pub(super) fn truncate_at_unknown_count(
         &mut self,
-        io: &mut LaneIo,
+        cx: &mut LaneContext<'_>,
         batch: &mut FetchedBatch,
-        control: &Control,
     ) -> bool {
+        let control = cx.control;
         let find = |id: &StreamId| self.pending_counts.binary_search_by_key(id, |(id, _)| *id);
         let ids = batch.records().iter().map(|record| record.id);
         let unknown: Vec<_> = ids.filter(|id| find(id).is_err()).collect();
@@ -134,12 +134,13 @@ impl Deliveries {
 
         let (_, records) = batch.records_mut();
         records.retain(|record| record.id < first);
-        let restored = io
+        let restored = cx
+            .io
             .connection("set delivery counts")
             .and_then(|c| self.restore_counts(c, control, first, &unknown));
         if let Err(e) = restored {
             log::debug!("cannot update delivery counts: {e} ({control})");
-            io.disconnect_if_broken(&e);
+            cx.io.disconnect_if_broken(&e);
         }
         true
     }
@@ -222,23 +223,20 @@ impl Deliveries {
     /// Counts the delivery of the reread entries whose calls are not counted. Redis has counted those without an earlier
     /// delivery. A failure does not hold up the handler.
     #[cold]
-    pub(super) fn count_reread(
-        &mut self,
-        io: &mut LaneIo,
-        records: &[IndexEntry],
-        control: &Control,
-    ) {
+    pub(super) fn count_reread(&mut self, cx: &mut LaneContext<'_>, records: &[IndexEntry]) {
+        let control = cx.control;
         let uncounted = 1..counting_threshold(control.settings());
         let indexes =
             (0..records.len()).filter(|i| uncounted.contains(&self.info[*i].prior_deliveries));
         let counts: Vec<_> = indexes.map(|i| self.count_of(records, i, true)).collect();
 
-        let stored = io
+        let stored = cx
+            .io
             .connection("set delivery counts")
             .and_then(|c| self.store_counts(c, control, &counts, false));
         if let Err(e) = stored {
             log::debug!("cannot store a delivery count: {e} ({control})");
-            io.disconnect_if_broken(&e);
+            cx.io.disconnect_if_broken(&e);
         }
     }
 
@@ -360,15 +358,16 @@ impl Deliveries {
     pub(super) fn prepare_reread(
         &mut self,
         fetcher: &mut Fetcher,
-        control: &Control,
+        cx: &mut LaneContext<'_>,
         in_flight: &BTreeSet<StreamId>,
     ) -> Result<()> {
+        let control = cx.control;
         let env = control.env();
         let settings = control.settings();
-        let range = fetcher.cursor().next()..=StreamId::MAX;
+        let range = fetcher.cursor.id().next()..=StreamId::MAX;
         let max = settings.batch_size as usize + in_flight.len();
         let request = commands::xpending(control.key(), &env.name, range, max, Some(&env.member));
-        let connection = fetcher.io.connection("list pending entries")?;
+        let connection = cx.io.connection("list pending entries")?;
         let pending = request.run(connection, settings.read_timeout)?;
 
         let is_taken = |entry: &commands::PendingEntry| in_flight.contains(&entry.id);
@@ -398,7 +397,7 @@ impl Deliveries {
             .collect();
 
         self.store_counts(
-            fetcher.io.connection("set delivery counts")?,
+            cx.io.connection("set delivery counts")?,
             control,
             &counts,
             true,
@@ -408,16 +407,15 @@ impl Deliveries {
     /// Counts or uncounts the current delivery of the entries in `range`.
     pub(super) fn set_counted(
         &mut self,
-        io: &mut LaneIo,
+        cx: &mut LaneContext<'_>,
         batch: &FetchedBatch,
-        control: &Control,
         range: Range<usize>,
         is_counted: bool,
     ) -> Result<()> {
         let count = |index| self.count_of(batch.records(), index, is_counted);
         let counts: Vec<_> = range.map(count).collect();
-        let connection = io.connection("set delivery counts")?;
-        self.store_counts(connection, control, &counts, false)
+        let connection = cx.io.connection("set delivery counts")?;
+        self.store_counts(connection, cx.control, &counts, false)
     }
 
     fn count_of(&self, records: &[IndexEntry], index: usize, is_counted: bool) -> PendingUpdate {

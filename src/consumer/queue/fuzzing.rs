@@ -1,7 +1,10 @@
 //! Fuzz checks of the checkpoint of a group.
 
-use super::{checkpoint::GroupCheckpoint, gap_check::CheckpointReply};
-use crate::wire::{StreamId, fuzzing::round_trip};
+use super::gap_check::CheckpointReply;
+use crate::{
+    consumer::partition::GroupCheckpoint,
+    wire::{StreamId, fuzzing::round_trip},
+};
 
 /// Checks that a group which is restored from a checkpoint skips no pending or undelivered job.
 pub(crate) fn value(data: &[u8]) {

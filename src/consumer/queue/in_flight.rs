@@ -20,10 +20,16 @@ use crate::{
         lock::{Mutex, MutexGuard},
         log,
     },
-    consumer::lane::{Gap, LaneId, LaneSpec, PAUSE, ReadHistory, WAKE},
+    client::ConsumerEnv,
+    consumer::{
+        lane::{Gap, LaneId, LaneSpec},
+        partition::{PAUSE, ReadHistory},
+    },
     metrics::{LaneCounter, LaneState, Loss, PartitionTrims, TrimReason, report_loss},
-    net::{STOP, signals::DRAINED},
-    services::ConsumerEnv,
+    net::{
+        STOP,
+        signals::{DRAINED, WAKE},
+    },
     wire::StreamId,
 };
 
@@ -117,7 +123,7 @@ impl InFlight {
     }
 
     pub(super) fn history(&self) -> &ReadHistory {
-        &self.spec.history
+        &self.spec.partition.history
     }
 
     pub(super) fn checkpoints_key(&self) -> &str {
@@ -252,7 +258,7 @@ impl InFlight {
 
     /// Prevents further calls for a job that this member no longer owns.
     pub(super) fn drop_job(&self, job: JobKey) {
-        self.jobs().mark_dropped(job);
+        self.jobs().record_dropped(job);
         self.drops.fetch_add(1, Relaxed);
     }
 
@@ -288,7 +294,7 @@ impl InFlight {
     }
 
     /// Records that the idle time was reset at `at_ms` on the coarse clock.
-    pub(super) fn mark_refreshed(&self, at_ms: u64) {
+    pub(super) fn record_refresh(&self, at_ms: u64) {
         let mut entries = self.entries.lock();
         entries.refreshed_ms = entries.refreshed_ms.max(at_ms);
     }

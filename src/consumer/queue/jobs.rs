@@ -153,7 +153,7 @@ impl JobTable {
 
     /// Records that the job is processed.
     #[inline]
-    pub(super) fn mark_done(&mut self, key: JobKey) {
+    pub(super) fn record_done(&mut self, key: JobKey) {
         let Some(index) = self.find(key) else { return };
         match self.jobs[index].state {
             JobState::Open | JobState::Dropped => self.jobs[index].state = JobState::Done,
@@ -163,7 +163,7 @@ impl JobTable {
     }
 
     /// Records that the job is no longer pending for this member.
-    pub(super) fn mark_dropped(&mut self, key: JobKey) {
+    pub(super) fn record_dropped(&mut self, key: JobKey) {
         if let Some(index) = self.find(key)
             && self.jobs[index].state == JobState::Open
         {
@@ -291,8 +291,8 @@ mod tests {
         let mut table = JobTable::default();
         let read = table.register(ids(&[1, 3, 4]), ids(&[2]));
         let jobs: Vec<_> = ids(&[1, 2, 3, 4]).map(|id| JobKey { id, read }).collect();
-        table.mark_done(jobs[3]);
-        table.mark_done(jobs[0]);
+        table.record_done(jobs[3]);
+        table.record_done(jobs[0]);
 
         let sent = start_ack(&mut table);
         assert_eq!(sent, [jobs[0], jobs[1], jobs[3]]);
@@ -307,7 +307,7 @@ mod tests {
     fn repeated_acknowledgement_counts_each_job_once() {
         let mut table = JobTable::default();
         let jobs = read(&mut table, &[1]);
-        table.mark_done(jobs[0]);
+        table.record_done(jobs[0]);
         let first = start_ack(&mut table);
         table.abort_all_acks();
         let second = start_ack(&mut table);
@@ -322,15 +322,15 @@ mod tests {
     fn result_of_an_earlier_read_does_not_affect_a_reused_id() {
         let mut table = JobTable::default();
         let old = read(&mut table, &[1, 2, 3, 4, 5]);
-        table.mark_done(old[0]);
+        table.record_done(old[0]);
         let sent = start_ack(&mut table);
-        table.mark_done(old[1]);
+        table.record_done(old[1]);
 
         let new = read(&mut table, &[1, 2, 3, 4, 5]);
         assert!(table.take_has_replaced());
         table.confirm_ack(&sent);
-        table.mark_done(old[2]);
-        table.mark_dropped(old[3]);
+        table.record_done(old[2]);
+        table.record_dropped(old[3]);
         table.release(iter::once(old[4]));
 
         assert_eq!(start_ack(&mut table), []);
@@ -342,17 +342,17 @@ mod tests {
     fn no_job_of_another_history_is_acknowledged() {
         let mut table = JobTable::default();
         let jobs = read(&mut table, &[1, 2, 3, 4]);
-        table.mark_done(jobs[0]);
+        table.record_done(jobs[0]);
         let sent = start_ack(&mut table);
-        table.mark_done(jobs[1]);
-        table.mark_dropped(jobs[2]);
+        table.record_done(jobs[1]);
+        table.record_dropped(jobs[2]);
 
         table.invalidate();
         table.abort_ack(&sent);
         assert_eq!(table.keys().collect::<Vec<_>>(), jobs[2..]);
 
-        table.mark_done(jobs[2]);
-        table.mark_done(jobs[3]);
+        table.record_done(jobs[2]);
+        table.record_done(jobs[3]);
         assert!(table.is_empty());
     }
 }

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use super::checkpoint::missed_field;
 use crate::{
     base::{clock, log},
+    client::ConsumerEnv,
     config::ConsumerSettings,
     consumer::{lane::LaneSpec, leases::read_live_members},
     error::{Error, Result},
@@ -13,7 +14,6 @@ use crate::{
         commands::{self, MemberInfo, Work},
         scripts::{EvalMode, scripts},
     },
-    services::ConsumerEnv,
     wire::LeaseHolder,
 };
 

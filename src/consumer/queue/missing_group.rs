@@ -1,7 +1,11 @@
 //! Decides where a missing consumer group is created, and which losses that reveals. Performs no I/O.
 
-use super::checkpoint::{GroupCheckpoint, GroupStart};
-use crate::{consumer::lane::LaneId, net::commands::StreamInfo, wire::StreamId};
+use super::checkpoint::GroupStart;
+use crate::{
+    consumer::{lane::LaneId, partition::GroupCheckpoint},
+    net::commands::StreamInfo,
+    wire::StreamId,
+};
 
 /// The facts about a stream whose group is new or was lost.
 #[derive(Clone, Copy, Debug)]

@@ -18,9 +18,12 @@ use super::{
 };
 use crate::{
     base::{clock, lock::Mutex},
-    consumer::lane::{
-        Control, Dispatcher, FetchedBatch, INTERRUPTS, Interruption, LaneIo, LaneSpec, PAUSE,
-        PoolSender, PooledLane, RetryState, Step, Task, WorkerPool, set_counted, wait_until,
+    consumer::{
+        lane::{
+            Control, Dispatcher, FetchedBatch, Interruption, LaneContext, LaneSpec, LaneWork,
+            PoolSender, PooledLane, RetryState, Step, WorkerPool, set_counted, wait_until,
+        },
+        partition::{INTERRUPTS, PAUSE},
     },
     message::IndexEntry,
     metrics::LaneState,
@@ -86,13 +89,13 @@ impl JobSender {
         let group = Arc::clone(group);
         let shared = Arc::clone(&jobs);
 
-        let new_task = move || JobTask {
+        let new_work = move || QueueWork {
             jobs: Arc::clone(&shared),
             tracker: AckTracker::new(&group, &shared.in_flight),
             read: None,
         };
         Self {
-            workers: PoolSender::new(pool, spec, new_task),
+            workers: PoolSender::new(pool, spec, new_work),
             has_backlog: false,
             jobs,
         }
@@ -148,60 +151,59 @@ impl Drop for JobSender {
 }
 
 /// A worker's side. Each run takes messages from one batch.
-struct JobTask {
+struct QueueWork {
     jobs: Arc<Jobs>,
     tracker: AckTracker,
     /// The read that the worker's arena holds.
     read: Option<u64>,
 }
 
-impl Task for JobTask {
+impl LaneWork for QueueWork {
     fn run(
         &mut self,
         lane: &Arc<PooledLane>,
         dispatcher: &mut Dispatcher,
-        io: &mut LaneIo,
+        cx: &mut LaneContext<'_>,
         batch: &mut FetchedBatch,
-        control: &Control,
     ) {
-        while let Some(mut attempts) = self.take_waiting(lane, batch, control) {
-            let result = dispatcher.resume(&mut attempts, &mut self.tracker, io, batch, control);
+        while let Some(mut attempts) = self.take_waiting(lane, batch, cx.control) {
+            let result = dispatcher.resume(&mut attempts, &mut self.tracker, cx, batch);
             if let Err(Interruption::RetryAfter(_)) = result {
-                self.put_waiting(lane, attempts, batch, control);
+                self.put_waiting(lane, attempts, batch, cx.control);
                 break;
             }
             self.jobs.waiting.lock().finish();
             self.jobs.offer_waiting(lane, &self.jobs.batch.lock());
-            if !self.finish(lane, result, io, batch, control) {
+            if !self.finish(lane, result, cx, batch) {
                 return;
             }
         }
 
-        let result = self.deliver(lane, dispatcher, io, batch, control);
-        self.finish(lane, result, io, batch, control);
+        let result = self.deliver(lane, dispatcher, cx, batch);
+        self.finish(lane, result, cx, batch);
     }
 }
 
-impl JobTask {
+impl QueueWork {
     /// Ends a run, and returns the unprocessed jobs to the lane. Returns `false` if there may be any.
     fn finish(
         &mut self,
         lane: &Arc<PooledLane>,
         result: Step,
-        io: &mut LaneIo,
+        cx: &mut LaneContext<'_>,
         batch: &FetchedBatch,
-        control: &Control,
     ) -> bool {
+        let control = cx.control;
         let is_processed = result.is_ok() && !control.has_stale_ids();
         if let Err(Interruption::Exit(exit)) = result {
             lane.stop(exit);
         }
 
         if is_processed {
-            control.mark_recovered();
+            control.report_recovery();
         } else {
             if !control.has_stale_ids() {
-                self.tracker.return_jobs(io, batch, control);
+                self.tracker.return_jobs(cx, batch);
             }
             self.tracker.discard_jobs();
             self.jobs.in_flight.signal_claimed();
@@ -217,9 +219,8 @@ impl JobTask {
         &mut self,
         lane: &Arc<PooledLane>,
         dispatcher: &mut Dispatcher,
-        io: &mut LaneIo,
+        cx: &mut LaneContext<'_>,
         batch: &mut FetchedBatch,
-        control: &Control,
     ) -> Step {
         let takes_batches = dispatcher.takes_batches();
         if takes_batches {
@@ -229,15 +230,15 @@ impl JobTask {
         let max = if takes_batches { usize::MAX } else { 1 };
         let started = clock::now();
         let mut calls = 0;
-        while self.take(lane, max, batch, control) {
+        while self.take(lane, max, batch, cx.control) {
             self.tracker.frees_worker =
                 batch.records().len() == 1 && self.jobs.waiting.lock().has_room();
             let mut attempts = RetryState::default();
-            let result = dispatcher.resume(&mut attempts, &mut self.tracker, io, batch, control);
+            let result = dispatcher.resume(&mut attempts, &mut self.tracker, cx, batch);
             if let Err(Interruption::RetryAfter(_)) = result {
                 // A stop during the wait must not count as the job's crash.
-                set_counted(&mut self.tracker, io, batch, control, 0..1, false);
-                self.put_waiting(lane, attempts, batch, control);
+                set_counted(&mut self.tracker, cx, batch, 0..1, false);
+                self.put_waiting(lane, attempts, batch, cx.control);
                 return Ok(());
             }
 
@@ -272,7 +273,7 @@ impl JobTask {
                 self.read = Some(batch.read);
                 fetched.copy_reply(&batch.bytes);
                 // The lane cannot start a new generation while it offers a batch.
-                control.set_worker_generation(control.spec().history.generation());
+                control.set_worker_generation(control.history().generation());
             }
 
             fetched.load_records(records);
@@ -340,7 +341,7 @@ impl JobTask {
             bytes,
             record,
             deliveries: self.tracker.deliveries.batch_info().to_vec(),
-            generation: control.worker_generation(),
+            generation: control.generation(),
             attempts,
         };
         self.jobs.waiting.lock().push(job, control);
@@ -349,7 +350,7 @@ impl JobTask {
     }
 }
 
-impl Drop for JobTask {
+impl Drop for QueueWork {
     /// Returns the jobs of a worker that has panicked.
     fn drop(&mut self) {
         if !self.tracker.deliveries.unprocessed().is_empty() {

@@ -13,7 +13,9 @@ use super::{
 use crate::{
     base::{Deadline, clock},
     config::Durability,
-    consumer::lane::{Control, FailedMessage, LaneId, LaneIo, RetryMetadata, StoredDeadLetter},
+    consumer::lane::{
+        Control, FailedMessage, LaneContext, LaneId, LaneIo, RetryMetadata, StoredDeadLetter,
+    },
     error::{Error, ErrorKind, Result},
     net::{
         Connection,
@@ -46,32 +48,31 @@ pub(super) enum RejectResult {
 /// Makes one attempt to reject a message. In a spread topic, the caller must then acknowledge it.
 pub(super) fn send_reject(
     group: &GroupContext,
-    io: &mut LaneIo,
-    control: &Control,
+    cx: &mut LaneContext<'_>,
     message: &FailedMessage<'_>,
     info: &DeliveryInfo,
 ) -> Result<RejectResult> {
-    if !group.is_spread(control.spec().id) {
-        return run_script(group, io, control, message, info);
+    if !group.is_spread(cx.control.spec().id) {
+        return run_script(group, cx, message, info);
     }
 
     let env = &group.env;
     let range = info.entry..=info.entry;
-    let pending = xpending(control.key(), &env.name, range, 1, Some(&env.member));
-    match pending.run(io.connection(OPERATION)?, group.env.timeout) {
+    let pending = xpending(cx.control.key(), &env.name, range, 1, Some(&env.member));
+    match pending.run(cx.io.connection(OPERATION)?, group.env.timeout) {
         Ok(entries) if entries.is_empty() => return Ok(RejectResult::NotOwner),
         Err(e) if is_group_missing(&e) => return Ok(RejectResult::GroupMissing),
         Err(e) => return Err(e),
         Ok(_) => {}
     }
-    let durability = required_durability(group, io.connection(OPERATION)?)?;
+    let durability = required_durability(group, cx.io.connection(OPERATION)?)?;
 
     // Do not store another copy on each attempt while the replicas are missing.
-    wait_until_durable(group, durability, io)?;
-    let result = run_script(group, io, control, message, info)?;
+    wait_until_durable(group, durability, cx.io)?;
+    let result = run_script(group, cx, message, info)?;
 
     // Otherwise a failover could lose the copy and keep the acknowledgement.
-    wait_until_durable(group, durability, io)?;
+    wait_until_durable(group, durability, cx.io)?;
     Ok(result)
 }
 
@@ -101,11 +102,11 @@ fn wait_until_durable(group: &GroupContext, durability: Durability, io: &mut Lan
 
 fn run_script(
     group: &GroupContext,
-    io: &mut LaneIo,
-    control: &Control,
+    cx: &mut LaneContext<'_>,
     message: &FailedMessage<'_>,
     info: &DeliveryInfo,
 ) -> Result<RejectResult> {
+    let control = cx.control;
     let stream = control.key();
     let lane = control.spec().id;
     let (script, keys, args) = match message.retry_after {
@@ -121,7 +122,7 @@ fn run_script(
         ),
     };
 
-    let connection = io.connection(OPERATION)?;
+    let connection = cx.io.connection(OPERATION)?;
     let timeout = control.settings().read_timeout;
     let invoke = |connection: &mut _, reading: Option<&str>| {
         let reply = eval(connection, timeout, |out, mode| {

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     base::clock,
-    consumer::lane::{Control, LaneId, LaneIo, PartitionLocks},
+    consumer::lane::{LaneContext, LaneId},
     error::Result,
     net::commands,
 };
@@ -48,9 +48,7 @@ impl RetryRouter {
     pub(super) fn claim(
         &mut self,
         group: &GroupContext,
-        io: &mut LaneIo,
-        control: &Control,
-        locks: &PartitionLocks,
+        cx: &mut LaneContext<'_>,
         claimed: &mut ClaimedEntries,
     ) -> Result<Duration> {
         if self.has_claimed {
@@ -59,21 +57,21 @@ impl RetryRouter {
         }
 
         // The `XPENDING` below lists all members, and most instances of a large fleet have no partition.
-        if !locks.is_any_available() {
+        if !group.partitions.is_any_available() {
             return Ok(Duration::MAX);
         }
 
-        let connection = io.connection("claim retries")?;
-        let summary = commands::xpending_summary(control.key(), &*group.env.name);
+        let connection = cx.io.connection("claim retries")?;
+        let summary = commands::xpending_summary(cx.control.key(), &*group.env.name);
         let members = summary.run(connection, group.env.timeout)?.members;
         let waiting = members.iter().filter_map(|member| held_partition(member));
-        let available = waiting.filter(|p| locks.is_available(*p));
+        let available = waiting.filter(|p| group.partitions.is_available(*p));
         if let Some(partition) = available.min_by_key(|p| (*p <= self.last, *p)) {
             self.last = partition;
             self.has_claimed = true;
             let source = LaneStream {
                 lane: LaneId::Retry,
-                stream: control.key(),
+                stream: cx.control.key(),
             };
             let from = holding_member(partition);
             claim_pending(connection, group, source, &from, 1, claimed)?;

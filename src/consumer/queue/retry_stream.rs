@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{
     base::{LogThrottle, log},
-    consumer::lane::{Control, LaneIo},
+    consumer::lane::LaneContext,
     error::Result,
     net::commands,
     topic::delay::{DelayQueue, Skip},
@@ -17,13 +17,13 @@ const DEAD_LETTER_FIELDS: &str = "12";
 
 /// Moves due retries into the retry stream. Returns the time until the next one is due.
 pub(super) fn move_due_retries(
-    io: &mut LaneIo,
-    control: &Control,
+    cx: &mut LaneContext<'_>,
     throttle: &mut LogThrottle,
 ) -> Result<Option<Duration>> {
+    let control = cx.control;
     let keys = &control.env().keys;
     let timeout = control.settings().read_timeout;
-    let connection = io.connection("move due retries")?;
+    let connection = cx.io.connection("move due retries")?;
     if control.has_just_caught_up()
         && !commands::exists(&keys.retry_queue).run(connection, timeout)?
     {

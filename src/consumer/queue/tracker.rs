@@ -5,6 +5,7 @@ use std::{
     mem,
     ops::Range,
     sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
 };
 
 use super::{
@@ -19,12 +20,13 @@ use crate::{
     base::log,
     config::ResolvedSettings,
     consumer::lane::{
-        CHECK_INTERVAL, CallPlan, Control, FailedMessage, FetchedBatch, Interruption, LaneId,
-        LaneIo, RETRY_DELAY, Step, StoredDeadLetter, Tracker, connect, dial_separate, retry,
+        CallPlan, CommitPoint, Control, FailedMessage, FailureReport, FetchedBatch, Interruption,
+        LaneContext, LaneId, RETRY_DELAY, Step, StoredDeadLetter, Tracker, Transactor, Wait,
+        connect, dial_separate,
     },
-    error::{Outcome, Result},
+    error::Result,
     message::IndexEntry,
-    metrics::{Cause, ErrorAction, Fault, LaneCounter},
+    metrics::{LaneCounter, LaneState},
     wire::StreamId,
 };
 
@@ -104,7 +106,7 @@ impl AckTracker {
         let finished = self.deliveries.advance(end);
         let mut jobs = self.in_flight.jobs();
         for index in finished {
-            jobs.mark_done(self.job(index));
+            jobs.record_done(self.job(index));
         }
     }
 
@@ -155,16 +157,17 @@ impl AckTracker {
     }
 
     /// Like [`end_batch`](Self::end_batch), but uncounts the deliveries now, on a connection that signals do not close.
-    pub(super) fn return_jobs(&mut self, io: &LaneIo, batch: &FetchedBatch, control: &Control) {
+    pub(super) fn return_jobs(&mut self, cx: &LaneContext<'_>, batch: &FetchedBatch) {
+        let control = cx.control;
         let unprocessed = self.abandon(batch, control);
         let timeout = control.env().timeout;
         if self.deliveries.has_abandoned()
-            && let Err(e) = dial_separate(control, io, timeout)
+            && let Err(e) = dial_separate(cx, timeout)
                 .and_then(|mut c| self.deliveries.store_abandoned(&mut c, control))
         {
             log::debug!("cannot update delivery counts: {e} ({control})");
             // After a failover, the lane stores them once it has accepted the new server.
-            if control.is_worker() || control.spec().history.divergence().is_none() {
+            if control.is_worker() || control.history().divergence().is_none() {
                 self.deliveries.discard();
             }
         }
@@ -181,8 +184,8 @@ impl AckTracker {
 }
 
 impl Tracker for AckTracker {
-    fn connect(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
-        if connect(control, io)? {
+    fn connect(&mut self, cx: &mut LaneContext<'_>) -> Result<()> {
+        if connect(cx)? {
             self.has_reconnected = true;
             self.acks.on_reconnect();
         }
@@ -196,22 +199,21 @@ impl Tracker for AckTracker {
 
     fn set_counted(
         &mut self,
-        io: &mut LaneIo,
+        cx: &mut LaneContext<'_>,
         batch: &FetchedBatch,
-        control: &Control,
         range: Range<usize>,
         is_counted: bool,
     ) -> Result<()> {
-        self.deliveries
-            .set_counted(io, batch, control, range, is_counted)
+        self.deliveries.set_counted(cx, batch, range, is_counted)
     }
 
-    fn wait_for_suspect(&mut self, control: &Control) -> Step {
-        if self.frees_worker {
-            return Err(Interruption::RetryAfter(RETRY_DELAY));
+    fn begin_wait(&mut self, _: &Control, wait: Wait) -> Step<Duration> {
+        match wait {
+            Wait::Suspect | Wait::DeadLetter if self.frees_worker => {
+                Err(Interruption::RetryAfter(RETRY_DELAY))
+            }
+            Wait::Retry(_) | Wait::Suspect | Wait::DeadLetter => Ok(wait.delay()),
         }
-        control.sleep(CHECK_INTERVAL);
-        Ok(())
     }
 
     #[inline]
@@ -240,7 +242,7 @@ impl Tracker for AckTracker {
     }
 
     #[inline]
-    fn mark_done(&mut self, record: &IndexEntry) {
+    fn record_done(&mut self, record: &IndexEntry) {
         let unprocessed = self.deliveries.unprocessed();
         let entries = self.entries[unprocessed.clone()].iter();
         let done = entries.take_while(|(_, nth)| *nth <= record.nth).count();
@@ -248,52 +250,61 @@ impl Tracker for AckTracker {
     }
 
     #[inline]
-    fn mark_processed(&mut self, _: &FetchedBatch, end: usize) {
+    fn record_processed(&mut self, _: &FetchedBatch, end: usize) {
         self.finish_jobs(end);
     }
 
-    /// Does nothing, because the reclaimer acknowledges during a batch.
+    /// The reclaimer acknowledges during a batch.
     #[inline]
-    fn commit(&mut self, _: &mut LaneIo, _: &Control) -> Step {
+    fn commit(&mut self, _: &mut LaneContext<'_>, _: CommitPoint) -> Step {
         Ok(())
     }
 
-    fn reject(
+    /// The reclaimer also acknowledges during a pause.
+    fn on_pause(&mut self, _: &mut LaneContext<'_>) {}
+
+    fn error_state(&self) -> Option<LaneState> {
+        None
+    }
+
+    fn transactor(&mut self) -> Option<&mut dyn Transactor> {
+        None
+    }
+
+    fn on_failure(&mut self, _: &FetchedBatch, _: &FailureReport<'_>) {}
+
+    fn remove_obsolete(
         &mut self,
-        io: &mut LaneIo,
+        _: &mut LaneContext<'_>,
+        _: &mut FetchedBatch,
+        _: Range<usize>,
+    ) -> bool {
+        false
+    }
+
+    fn try_reject(
+        &mut self,
+        cx: &mut LaneContext<'_>,
         batch: &FetchedBatch,
-        control: &Control,
         message: &FailedMessage<'_>,
-    ) -> Step<Option<StoredDeadLetter>> {
-        self.mark_processed(batch, message.index);
-        let info = self.deliveries.info(self.lane, message);
-        let mut maybe_applied = false;
+        may_be_stored: bool,
+    ) -> Result<Option<StoredDeadLetter>> {
+        let control = cx.control;
+        self.record_processed(batch, message.index);
 
         // After a server restart, unsent acknowledgements are valid only if the last entry still exists.
         let must_flush = !control.is_worker()
             && self.group.deletes_from(self.lane)
             && message.index + 1 == batch.records().len();
-        let result = retry(self, io, control, |tracker, io| {
-            if must_flush
-                && let Err(e) = tracker.acks.flush(io, control)
-                && !e.is_connection_reusable()
-            {
-                return Err(e);
-            }
+        if must_flush
+            && let Err(e) = self.acks.flush(cx)
+            && !e.is_connection_reusable()
+        {
+            return Err(e);
+        }
 
-            let result = send_reject(&tracker.group, io, control, message, &info)
-                .inspect_err(|e| maybe_applied |= e.outcome() != Outcome::NotApplied);
-            match result {
-                Err(e) if tracker.frees_worker && Cause::of(&e) == Cause::DeadLetters => Ok(Err(e)),
-                result => result.map(Ok),
-            }
-        })?;
-        let result = result.map_err(|e| {
-            let errors = &control.env().counters.errors;
-            errors.count(ErrorAction::Transport, e.kind().name());
-            control.stats().block(Fault::new(Cause::of(&e), None, e));
-            Interruption::RetryAfter(RETRY_DELAY)
-        })?;
+        let info = self.deliveries.info(self.lane, message);
+        let result = send_reject(&self.group, cx, message, &info)?;
 
         // In a spread topic, the script has only stored the copy.
         let needs_ack = matches!(result, RejectResult::Done(_)) && self.group.is_spread(self.lane);
@@ -302,10 +313,6 @@ impl Tracker for AckTracker {
         } else {
             let rejected = self.deliveries.advance(message.index + 1);
             self.release(rejected);
-        }
-
-        if !matches!(result, RejectResult::GroupMissing) {
-            control.mark_recovered();
         }
 
         match result {
@@ -320,7 +327,7 @@ impl Tracker for AckTracker {
                 }
                 return Ok(stored);
             }
-            RejectResult::NotOwner if maybe_applied => log::info!(
+            RejectResult::NotOwner if may_be_stored => log::info!(
                 "reply lost: the failed message was either stored as a retry or dead letter, or \
                  claimed by another member ({control})"
             ),

@@ -7,7 +7,7 @@ use std::{collections::VecDeque, sync::Arc, time::Instant};
 
 use super::deliveries::DeliveryInfo;
 use crate::{
-    base::{LogThrottle, clock, log},
+    base::clock,
     consumer::lane::{Control, RETRY_DELAY, RetryState},
     message::IndexEntry,
     metrics::{LaneState, LaneStats},
@@ -36,7 +36,6 @@ pub(super) struct WaitingJobs {
     next_try: Instant,
     /// Reports the lane as blocked while a dead letter does not fit.
     stats: Arc<LaneStats>,
-    throttle: LogThrottle,
 }
 
 impl WaitingJobs {
@@ -46,7 +45,6 @@ impl WaitingJobs {
             bytes: 0,
             next_try: clock::now(),
             stats: lane.for_waiting_messages(),
-            throttle: LogThrottle::default(),
         }
     }
 
@@ -62,13 +60,7 @@ impl WaitingJobs {
     /// Adds a job. If it has failed, takes over the fault that its `worker` reports.
     pub(super) fn push(&mut self, job: WaitingJob, worker: &Control) {
         if job.attempts.is_rejected() {
-            let fault = worker.stats().fault();
-            log::error_throttled!(
-                self.throttle,
-                "request failed, retrying: {} (event=read_failed {worker}){suppressed}",
-                fault.reason
-            );
-            self.stats.block(fault);
+            self.stats.block(worker.stats().fault());
         }
 
         self.bytes += job.bytes.len();

@@ -6,12 +6,12 @@ use super::Supervisor;
 use crate::{
     background::{ExitGuard, NextStep, Task},
     base::{clock, log},
-    consumer::{leases::RebalanceListener, ordered::Flusher},
+    client::STOP_RETRY_DELAY,
+    consumer::{leases::RebalanceListener, positions::Flusher},
     net::{
         PooledConnection,
         signals::{CLOSING, LANE_EXITED},
     },
-    services::STOP_RETRY_DELAY,
 };
 
 /// Runs the flusher, including the final commit.

@@ -1,19 +1,25 @@
 //! Starts a consumer's threads, applies rebalances to its lanes and runs the shutdown sequence.
 //!
-//! This file starts threads and handles their exits. `rebalance` and `services` receive the calls of other threads,
-//! `flush_task` commits, and `stop` ends the consumer.
-//!
-//! | The lane of a leased partition | Becomes so when | After its thread exits |
-//! |---|---|---|
-//! | Running | The lease is acquired | The lane keeps the lease and reports why, or a stop releases it |
-//! | Dismissed | The plan revokes the partition | Its position is committed, and the lease is released |
-//! | Lost | The lease is gone, or the handler is stalled | Nothing is committed |
-//! | Deferred | The lease is acquired while the previous lane still runs | It has no thread until that lane exits |
+//! This file starts threads and handles their exits. `lane_set` has the current lanes, each at a point of its `life`, and
+//! `progress` chooses their mode. `rebalance` and `requests` receive the calls of other threads, `flush_task` commits, and
+//! `stop` ends the consumer. `state` reports its status, and `name_guard` keeps its name unique in the process.
 
 mod flush_task;
+mod lane_set;
+mod life;
+mod name_guard;
+mod progress;
 mod rebalance;
-mod services;
+pub(crate) mod requests;
+mod state;
 mod stop;
+
+pub(crate) use self::{
+    lane_set::{LaneHandle, LaneSet},
+    name_guard::NameGuard,
+    progress::Progress,
+    state::ConsumerState,
+};
 
 use std::{
     collections::BTreeSet,
@@ -23,22 +29,17 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
-    thread::JoinHandle,
+    thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
 
-use self::flush_task::FlushTask;
+use self::{flush_task::FlushTask, lane_set::NewLane, life::LastStep};
 use super::{
-    lane::{Lane, LaneExit, LaneId, LaneResources, LaneSpec, WorkerPool, run_worker},
-    lane_set::LaneHandle,
-    name_guard::NameGuard,
-    ordered::{Flusher, PositionTracker, Positions, ReadPosition, run_prober},
-    progress::Progress,
-    queue::{GroupContext, GroupReader, Reclaimer},
-    state::ConsumerState,
+    lane::{LaneExit, LaneId, LaneResources, WorkerPool, run_worker},
+    queue::{GroupContext, Reclaimer},
 };
 use crate::{
-    background::{ExitGuard, ExitSignal, TaskPool, exit_signal},
+    background::{ExitSignal, TaskPool, exit_signal},
     base::{
         clock,
         lock::Mutex,
@@ -46,20 +47,25 @@ use crate::{
         thread::{ThreadRole, spawn},
         unwind,
     },
+    client::STOP_RETRY_DELAY,
     config::{Commit, StartFrom},
-    consumer::leases::{AssignmentCallbacks, spawn_renewer},
+    consumer::{
+        lane::is_call_thread,
+        leases::{AssignmentCallbacks, spawn_renewer},
+        live::run_prober,
+        positions::{Flusher, Positions},
+    },
     error::{Error, ErrorKind, Result},
+    health::liveness_failure,
     metrics::LaneState,
     net::{
         Interrupt,
-        signals::{CLOSING, FLUSH, LANE_EXITED},
+        signals::{CLOSING, FLUSH, LANE_EXITED, WAKE},
     },
-    services::{Context, RunningConsumer, STOP_RETRY_DELAY},
-    wire::Position,
 };
 
 /// Starts and stops a consumer's threads.
-pub(super) struct Supervisor {
+pub(crate) struct Supervisor {
     state: ConsumerState,
     /// Set under `concurrency`.
     workers: Option<Arc<WorkerPool>>,
@@ -76,20 +82,27 @@ pub(super) struct Supervisor {
     /// Unset if positions are not persisted.
     flusher_exit: OnceLock<ExitSignal>,
     assignment_exit: OnceLock<ExitSignal>,
-    /// Newly assigned partitions whose previous lane has not exited yet.
-    deferred: Mutex<BTreeSet<u32>>,
     /// May omit threads that have exited.
     threads: Mutex<Vec<JoinHandle<()>>>,
     tasks: Mutex<Vec<ExitSignal>>,
     /// Whether the consumer failed under `on_error = "fail"`.
     failed: AtomicBool,
+    /// Wakes the service that stores the state of lanes.
+    reporter: Arc<Interrupt>,
+    /// Stops all consumers of the client after such a failure, if there is no `on_fail` hook.
+    stop_all: Box<dyn Fn(Error) + Send + Sync>,
     /// Released only after all threads have exited, so that two consumers with one name never
     /// overlap.
     name_guard: Mutex<Option<NameGuard>>,
 }
 
 impl Supervisor {
-    pub(super) fn new(state: ConsumerState, name_guard: NameGuard) -> Arc<Self> {
+    pub(super) fn new(
+        state: ConsumerState,
+        name_guard: NameGuard,
+        reporter: &Arc<Interrupt>,
+        stop_all: Box<dyn Fn(Error) + Send + Sync>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             workers: state.env.settings.concurrency.map(|_| Arc::default()),
             state,
@@ -100,15 +113,16 @@ impl Supervisor {
             flushed: Arc::default(),
             flusher_exit: OnceLock::new(),
             assignment_exit: OnceLock::new(),
-            deferred: Mutex::default(),
             threads: Mutex::default(),
             tasks: Mutex::default(),
             failed: AtomicBool::new(false),
+            reporter: Arc::clone(reporter),
+            stop_all,
             name_guard: Mutex::new(Some(name_guard)),
         })
     }
 
-    pub(super) fn state(&self) -> &ConsumerState {
+    pub(crate) fn state(&self) -> &ConsumerState {
         &self.state
     }
 
@@ -124,19 +138,12 @@ impl Supervisor {
 
     /// Returns whether the flusher has to commit a partition's position.
     fn has_pending_commit(&self, partition: u32) -> bool {
-        let Progress::Positions(positions) = &self.state.progress else {
-            return false;
-        };
-        let persists = self.flusher_exit.get().is_some() && partition < self.state.table.len();
-
-        // A reset in progress needs no commit, because its marker is stored in Redis.
-        persists
-            && self.state.table.uncommitted(partition).is_some()
-            && !positions.resets.is_in_progress(partition)
+        let partition = self.state.partitions.find(partition);
+        self.flusher_exit.get().is_some() && partition.is_some_and(|p| p.pending_commit().is_some())
     }
 
     fn pending_commits(&self) -> BTreeSet<u32> {
-        let partitions = 0..self.state.table.len();
+        let partitions = 0..self.state.partitions.len();
         partitions.filter(|p| self.has_pending_commit(*p)).collect()
     }
 
@@ -147,28 +154,91 @@ impl Supervisor {
         }
     }
 
-    /// Starts all threads and background tasks. Fails if the client has had more than `earlier_stops` stops.
-    pub(super) fn start(self: &Arc<Self>, context: &Context, earlier_stops: u64) -> Result<()> {
-        let state = &self.state;
-        let timeout = self.state.env.timeout;
-        match &state.progress {
-            Progress::Positions(_) if state.env.settings.commit == Commit::Never => {}
-            Progress::Positions(positions) => self.spawn_flusher(&context.flushers, positions)?,
-            Progress::Group(group) => self.spawn_reclaimer(&context.reclaimers, group)?,
+    /// Starts the task that commits, and the workers.
+    pub(super) fn start_helpers(
+        self: &Arc<Self>,
+        flushers: &Arc<TaskPool>,
+        reclaimers: &Arc<TaskPool>,
+    ) -> Result<()> {
+        match &self.state.progress {
+            Progress::Positions(positions) if self.state.env.settings.commit != Commit::Never => {
+                self.spawn_flusher(flushers, positions)?;
+            }
+            Progress::Positions(_) | Progress::Live(..) => {}
+            Progress::Group(group) => self.spawn_reclaimer(reclaimers, group)?,
         }
+        self.spawn_workers()
+    }
 
-        self.spawn_workers()?;
-        context.register(self);
-        if context.consumers.stops() != earlier_stops {
-            let message = format!("Streams::stop was called during the start ({self})");
-            return Err(Error::new(ErrorKind::Stopped, "start", message));
-        }
-
-        match self.start_lanes(2 * timeout) {
+    /// Starts the assignment task, and the lanes that need no assignment.
+    pub(super) fn start_lanes(self: &Arc<Self>) -> Result<()> {
+        match self.try_start_lanes() {
             // The first lane can stop the consumer before the last one starts. `wait` or `on_fail` reports the cause.
-            Err(e) if e.kind() == ErrorKind::Stopped && state.lanes.resources().is_none() => Ok(()),
+            Err(e) if e.kind() == ErrorKind::Stopped && self.state.lanes.resources().is_none() => {
+                Ok(())
+            }
             started => started,
         }
+    }
+
+    /// Signals all threads to stop. Does not block.
+    pub(crate) fn signal_stop(&self) {
+        stop::signal(self);
+    }
+
+    /// Waits for the signalled threads for the rest of the shutdown timeout. Does not wait if called
+    /// from one of those threads. Returns `true` if the lanes have exited and nothing is left to wait for.
+    pub(crate) fn wait_stopped(&self) -> bool {
+        let me = thread::current().id();
+        let is_own_thread = TaskPool::is_pool_thread()
+            || is_call_thread(&self.state.env)
+            || self.threads.lock().iter().any(|t| t.thread().id() == me);
+        if is_own_thread || self.state.env.target.process().is_forked() {
+            return false;
+        }
+        stop::join(self, self.state.env.begin_stop())
+    }
+
+    /// Returns an error if the stop has timed out, or has abandoned a commit or a lease. Call it after `wait_stopped`.
+    pub(crate) fn shutdown_error(&self) -> Option<Error> {
+        stop::error(self)
+    }
+
+    /// Describes the failures of threads that require a process restart.
+    pub(crate) fn liveness_failures(&self) -> Vec<String> {
+        let env = &self.state.env;
+        let mut failures = Vec::new();
+        let name = format!("{}/{}", env.topic, env.name);
+        for lane in self.state.lanes.all() {
+            // Check this first: a lane sets its final state before it exits.
+            let has_exited = lane.has_exited();
+            failures.extend(liveness_failure(&self.state.status(&lane), has_exited));
+        }
+
+        for (thread, ended) in [
+            ("positions", &self.flusher_exit),
+            ("leases", &self.assignment_exit),
+        ] {
+            let ended = ended.get().is_some_and(|e| e.wait_until(clock::now()));
+            if ended && self.state.lanes.resources().is_some() {
+                failures.push(format!("{name}: {thread}: thread exited unexpectedly"));
+            }
+        }
+
+        let calls = env.counters.abandoned_calls.load(Ordering::Relaxed);
+        if calls >= env.max_abandoned_calls() {
+            failures.push(format!(
+                "{name}: {calls} calls have exceeded handler_timeout and not returned"
+            ));
+        }
+        failures
+    }
+
+    /// Stops the consumer at the request of the application, and waits for it.
+    pub(super) fn stop(&self) {
+        self.state.env.record_stop_call();
+        self.signal_stop();
+        self.wait_stopped();
     }
 
     /// Begins the stop that ends a drain. Its `shutdown_timeout` counts from a later `signal_stop`.
@@ -177,19 +247,18 @@ impl Supervisor {
         stop::signal_without_deadline(self);
     }
 
-    /// Starts the assignment task, and the lanes that need no assignment.
-    fn start_lanes(self: &Arc<Self>, timeout: Duration) -> Result<()> {
+    fn try_start_lanes(self: &Arc<Self>) -> Result<()> {
         let state = &self.state;
         if !state.env.is_live() {
-            self.spawn_assignment(timeout)?;
+            self.spawn_assignment(2 * state.env.timeout)?;
         }
         if state.env.reads_all_partitions() {
-            for partition in 0..state.table.len() {
-                self.start_lane(partition)?;
+            for partition in 0..state.partitions.len() {
+                self.start_lane(partition.into())?;
             }
         }
-        if let Some(group) = state.progress.group() {
-            self.start_group_lane(LaneId::Retry, group)?;
+        if state.progress.group().is_some() {
+            self.start_lane(LaneId::Retry)?;
         }
 
         self.has_started.store(true, Ordering::Release);
@@ -197,12 +266,14 @@ impl Supervisor {
     }
 
     /// Starts the task that commits positions.
-    fn spawn_flusher(self: &Arc<Self>, pool: &Arc<TaskPool>, positions: &Positions) -> Result<()> {
+    fn spawn_flusher(
+        self: &Arc<Self>,
+        pool: &Arc<TaskPool>,
+        positions: &Arc<Positions>,
+    ) -> Result<()> {
         let flusher = Flusher::new(
             &self.state.env,
             positions,
-            Arc::clone(&self.state.table),
-            Arc::clone(&self.state.histories),
             pool.connection(&self.state.env.target, &self.flush_interrupt),
             Arc::clone(&self.flushed),
         );
@@ -218,7 +289,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// See [`Consumer::current_as_of`](super::handle::Consumer::current_as_of).
+    /// See [`Consumer::current_as_of`](crate::Consumer::current_as_of).
     pub(super) fn current_as_of(&self) -> Result<Option<Instant>> {
         let ConsumerState {
             env,
@@ -226,10 +297,7 @@ impl Supervisor {
             progress,
             ..
         } = &self.state;
-        let reader = match progress {
-            Progress::Positions(positions) => positions.live.as_ref(),
-            Progress::Group(_) => None,
-        };
+        let reader = progress.live_reader();
         let Some(reader) = reader.filter(|_| env.settings.start_from == StartFrom::LatestPerKey)
         else {
             let message = "only a live reader of the latest messages has this time; use `StartFrom::LatestPerKey`";
@@ -245,68 +313,26 @@ impl Supervisor {
         })
     }
 
-    /// Starts a lane for a partition. Does not block and may be called from any thread.
+    /// Starts a lane, or defers it until the previous one has exited. Does not block and may be called from any thread.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Stopped`] if the partition already has a running lane or the consumer
-    /// is stopping. Also fails if the thread cannot be spawned.
-    fn start_lane(self: &Arc<Self>, partition: u32) -> Result<()> {
-        let positions = match &self.state.progress {
-            Progress::Positions(positions) => Arc::clone(positions),
-            Progress::Group(group) => {
-                return self.start_group_lane(LaneId::Partition(partition), group);
-            }
-        };
-
-        let Some(mut writer) = self.state.table.writer(partition) else {
-            let description = format!("partition {partition} already has a lane ({self})");
-            return Err(Error::new(ErrorKind::Stopped, "start", description));
-        };
-
-        let start = match self.state.table.load(partition) {
-            Position { version: 0, .. } => positions.start_of(partition),
-            // Resume where the previous lane stopped.
-            Position { id, ordinal, .. } => ReadPosition { id, ordinal },
-        };
-        let (exit_guard, exit) = exit_signal();
-        let (lane, resources) = self.state.lanes.add(LaneId::Partition(partition), exit)?;
-
-        // If positions are persisted, the lane replaces this with the stored position.
-        writer.store_committed(start.id, start.ordinal);
-
-        let pool = self.workers.clone();
-        self.spawn_lane(lane, resources, exit_guard, move |resources, spec| {
-            let factory = PositionTracker::factory(&resources.env, &positions, spec, writer, pool);
-            Lane::run(resources, spec, factory)
-        })
+    /// Returns [`ErrorKind::Stopped`] if the consumer is stopping. Also fails if the thread cannot be spawned.
+    fn start_lane(self: &Arc<Self>, id: LaneId) -> Result<()> {
+        let lane = self.state.lanes.add(id)?;
+        lane.map_or(Ok(()), |lane| self.spawn_lane(lane))
     }
 
-    /// [`start_lane`](Self::start_lane) for the queue modes, including the retry lane.
-    fn start_group_lane(self: &Arc<Self>, id: LaneId, group: &Arc<GroupContext>) -> Result<()> {
-        if self.state.lanes.is_running(id) {
-            let description = format!("partition {id} already has a lane ({self})");
-            return Err(Error::new(ErrorKind::Stopped, "start", description));
+    fn spawn_lane(self: &Arc<Self>, new: NewLane) -> Result<()> {
+        let NewLane {
+            handle: lane,
+            resources,
+            exit_guard,
+        } = new;
+        if self.state.progress.positions().is_some() {
+            lane.spec.partition.prepare_position();
         }
 
-        let (exit_guard, exit) = exit_signal();
-        let (lane, resources) = self.state.lanes.add(id, exit)?;
-        let group = Arc::clone(group);
-        let pool = self.workers.clone();
-
-        self.spawn_lane(lane, resources, exit_guard, move |resources, spec| {
-            let factory = GroupReader::factory(&group, spec, pool.as_ref());
-            Lane::run(resources, spec, factory)
-        })
-    }
-
-    fn spawn_lane(
-        self: &Arc<Self>,
-        lane: Arc<LaneHandle>,
-        resources: Arc<LaneResources>,
-        exit_guard: ExitGuard,
-        run: impl FnOnce(&Arc<LaneResources>, &LaneSpec) -> LaneExit + Send + 'static,
-    ) -> Result<()> {
         let topic = self.state.env.topic.to_string();
         let consumer = self.state.env.name.to_string();
         let role = match lane.spec.id {
@@ -321,7 +347,13 @@ impl Supervisor {
         let this = Arc::clone(self);
         let handle = Arc::clone(&lane);
         let started = self.spawn(role, move || {
-            let end = run(&resources, &lane.spec);
+            let ConsumerState {
+                progress,
+                reservations,
+                ..
+            } = &this.state;
+            let end =
+                progress.run_lane(&resources, &lane.spec, this.workers.as_ref(), reservations);
             let by_worker = this
                 .workers
                 .as_ref()
@@ -392,7 +424,7 @@ impl Supervisor {
     }
 
     /// Returns the partitions that were added to the topic and are not read yet.
-    fn new_partitions(&self) -> Range<u32> {
+    pub(super) fn new_partitions(&self) -> Range<u32> {
         if !self.has_started.load(Ordering::Acquire) {
             return 0..0;
         }
@@ -402,7 +434,7 @@ impl Supervisor {
         let known = if state.env.is_live() {
             state.lanes.len() as u32
         } else {
-            state.table.len()
+            state.partitions.len()
         };
         known..state.topic.readable()
     }
@@ -441,7 +473,7 @@ impl Supervisor {
     /// Stops this consumer and calls its `on_fail` hook, or else stops all consumers.
     fn fail(&self, e: Error, resources: &LaneResources) {
         // The process may exit before the next regular report.
-        resources.consumers.report_now();
+        self.reporter.set(WAKE);
 
         // Several lanes and workers can fail before they see the stop signal.
         let has_failed = self.failed.swap(true, Ordering::Relaxed);
@@ -450,7 +482,7 @@ impl Supervisor {
         }
 
         let Some(hook) = &resources.hooks.on_fail else {
-            resources.consumers.fail(e);
+            (self.stop_all)(e);
             return;
         };
 
@@ -465,62 +497,35 @@ impl Supervisor {
     /// Discards the uncommitted position of a partition that this instance no longer owns, even if
     /// its handler is still running.
     fn discard_uncommitted(&self, partition: u32) {
-        let position = self.state.table.load(partition);
-        self.state.table.mark_committed(partition, position.version);
+        self.state
+            .partitions
+            .get(partition)
+            .position
+            .discard_uncommitted();
     }
 
     /// After a lane exits, releases its partition or starts the next lane for it.
     fn release_or_restart(self: &Arc<Self>, lane: &Arc<LaneHandle>) {
-        let dismissed = self.state.lanes.mark_exited(lane);
         let mailbox = self.state.lease.mailbox();
-        let LaneId::Partition(p) = lane.spec.id else {
-            mailbox.notify();
-            return;
-        };
-
-        // Hold the lock so that a concurrent revocation either sees the new lane or cancels it.
-        let mut deferred = self.deferred.lock();
-        let was_deferred = deferred.remove(&p);
-        let next = if was_deferred {
-            Some(self.start_or_defer(p, &mut deferred))
-        } else {
-            None
-        };
-        drop(deferred);
-
-        if let Some(result) = next {
-            if !self.check_started(p, &result) {
-                mailbox.mark_start_failed(p);
+        let partition = lane.spec.id.number();
+        let (step, next) = self.state.lanes.end(lane);
+        if let Some(next) = next {
+            let started = next.and_then(|next| self.spawn_lane(next));
+            if !self.check_started(partition, &started) {
+                mailbox.report_start_failure(partition);
             }
-        } else if dismissed && !lane.is_lost() {
+        } else if step == LastStep::Release {
             let until = clock::now() + self.state.env.settings.shutdown_timeout;
-            let stored = self.flush_partition(p, until);
+            let stored = self.flush_partition(partition, until);
             // A stop finds the finished partitions itself. Do not release if the lease was reacquired
             // and a new lane exists.
             if (stored || clock::now() >= until) && self.state.lanes.get(lane.spec.id).is_none() {
                 // The next owner redelivers anything that was not committed in time.
-                self.discard_uncommitted(p);
-                mailbox.mark_releasable(p);
+                self.discard_uncommitted(partition);
+                mailbox.report_releasable(partition);
             }
         }
         mailbox.notify();
-    }
-
-    /// Starts a lane for an assigned partition, or defers it until the previous lane exits.
-    fn start_or_defer(
-        self: &Arc<Self>,
-        partition: u32,
-        deferred: &mut BTreeSet<u32>,
-    ) -> Result<()> {
-        if self.start_lane(partition).is_ok() {
-            return Ok(());
-        }
-        if self.state.lanes.is_running(LaneId::Partition(partition)) {
-            deferred.insert(partition);
-            return Ok(());
-        }
-        // The previous lane may have exited between the two checks.
-        self.start_lane(partition)
     }
 
     /// Reports a failed lane start, unless the consumer is stopping. Returns `true` on success.

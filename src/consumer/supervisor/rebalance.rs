@@ -5,15 +5,16 @@ use std::{
     sync::Arc,
 };
 
-use super::Supervisor;
+use super::{Supervisor, life::Dismissal};
 use crate::{
     background::ExitSignal,
     base::clock,
     consumer::{
-        lane::{LOST, LaneId, PAUSE, RESET},
+        lane::LaneId,
         leases::{ReadFault, RebalanceListener},
+        partition::PAUSE,
     },
-    net::{STOP, signals::FLUSH},
+    net::signals::{FLUSH, REBUILD},
 };
 
 impl RebalanceListener for Arc<Supervisor> {
@@ -21,23 +22,20 @@ impl RebalanceListener for Arc<Supervisor> {
         if self.state.env.is_work_queue() {
             0
         } else {
-            self.state.table.len()
+            self.state.partitions.len()
         }
     }
 
     fn on_assigned(&self, partition: u32) -> bool {
-        // Holds the lock so that a lane exiting concurrently is not missed.
-        let result = self.start_or_defer(partition, &mut self.deferred.lock());
+        let result = self.start_lane(partition.into());
         self.check_started(partition, &result)
     }
 
     fn on_revoked(&self, partition: u32) -> bool {
-        self.deferred.lock().remove(&partition);
-
         // A lane from an earlier lease can still be running. It has nothing to commit, and releases nothing.
         let lane = self.state.lanes.get(LaneId::Partition(partition));
         let is_lost = lane.is_some_and(|lane| lane.is_lost());
-        let is_running = self.state.lanes.dismiss(partition, STOP);
+        let is_running = self.state.lanes.dismiss(partition, Dismissal::Revoked);
 
         // A stop commits after its lanes have exited, and then releases their partitions itself.
         let is_stopping = self.state.lanes.resources().is_none();
@@ -45,9 +43,8 @@ impl RebalanceListener for Arc<Supervisor> {
     }
 
     fn on_lost(&self, partition: u32) {
-        self.deferred.lock().remove(&partition);
         self.abandon_commit(partition);
-        self.state.lanes.dismiss(partition, STOP | LOST);
+        self.state.lanes.dismiss(partition, Dismissal::Lost);
         self.discard_uncommitted(partition);
     }
 
@@ -55,7 +52,7 @@ impl RebalanceListener for Arc<Supervisor> {
         // The successor also claims the retries that this lane has read. The next renewal can extend the fence before
         // the lane has seen it expire.
         if let Some(lane) = self.state.lanes.get(LaneId::Retry) {
-            lane.spec.interrupt.set(RESET);
+            lane.spec.interrupt.set(REBUILD);
         }
     }
 
@@ -70,7 +67,14 @@ impl RebalanceListener for Arc<Supervisor> {
         let is_running = |exit: &ExitSignal| !exit.wait_until(clock::now());
         if !stalled.is_empty() && self.flusher_exit.get().is_some_and(is_running) {
             self.flush_interrupt.set(FLUSH);
-            stalled.retain(|p| self.state.table.uncommitted(*p).is_none());
+            stalled.retain(|p| {
+                self.state
+                    .partitions
+                    .get(*p)
+                    .position
+                    .uncommitted()
+                    .is_none()
+            });
         }
 
         if self.state.env.settings.release_stalled {

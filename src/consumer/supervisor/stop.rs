@@ -3,7 +3,7 @@
 //! A stop has one deadline, which `ConsumerEnv::begin_stop` sets. Until then, each commit and release is retried, and
 //! `leases/driver.rs` releases each partition whose lane has exited and committed. The instance leaves after its last
 //! partition, or with one last request at the deadline. The caller only waits, and then computes the report from the
-//! position table and the leases.
+//! positions and the leases.
 //!
 //! A stop does not depend on a hung thread. The flusher commits its position, and the reclaimer acknowledges its
 //! finished jobs. Its lease is renewed until the call returns. A work queue has no leases, so it leaves at the deadline,
@@ -95,8 +95,8 @@ fn join_threads(supervisor: &Supervisor) {
             "consumer stopped ({supervisor} handled={} \
                  skipped={} dead_letters={})",
             totals.handled,
-            totals.skipped,
-            totals.dead_lettered
+            totals.events.skipped,
+            totals.events.dead_lettered
         );
     }
 

@@ -28,6 +28,7 @@ fn context() -> MessageContext {
         partition: 3,
         interrupt: Arc::default(),
         fence: Arc::new(Fence::never_expiring()),
+        generation: crate::message::Generation::default(),
         replay_id: None,
         retry_id: None,
         attempt: AtomicU32::new(1),

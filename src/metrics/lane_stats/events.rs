@@ -24,22 +24,37 @@ pub(crate) struct LaneEvents {
 impl LaneEvents {
     /// Adds the events of a lane and its workers.
     pub(crate) fn plus(self, lane: &LaneStats) -> Self {
-        lane.fold(self, |mut sum, stats| {
+        lane.fold(self, |sum, stats| {
             let count = |counter: LaneCounter| stats.counters[counter as usize].load(Relaxed);
-            sum.skipped += count(LaneCounter::Skipped);
-            sum.dead_lettered += count(LaneCounter::DeadLettered);
-            sum.dead_letters_evicted += count(LaneCounter::DeadLettersEvicted);
-            sum.payload_missing += count(LaneCounter::PayloadMissing);
-            sum.gaps += count(LaneCounter::Gaps);
-            sum.unknown_gaps += count(LaneCounter::UnsizedGaps);
-            sum.lost += count(LaneCounter::Lost);
-
-            let payload_missing_ms = stats.payload_missing_ms.load(Relaxed);
-            sum.payload_missing_ms = sum.payload_missing_ms.max(payload_missing_ms);
-            sum.gap_ms = sum.gap_ms.max(stats.last_gap_ms.load(Relaxed));
-            sum.skipped_ms = sum.skipped_ms.max(stats.skipped_ms.load(Relaxed));
-            sum
+            sum.merge(Self {
+                skipped: count(LaneCounter::Skipped),
+                dead_lettered: count(LaneCounter::DeadLettered),
+                dead_letters_evicted: count(LaneCounter::DeadLettersEvicted),
+                payload_missing: count(LaneCounter::PayloadMissing),
+                gaps: count(LaneCounter::Gaps),
+                unknown_gaps: count(LaneCounter::UnsizedGaps),
+                lost: count(LaneCounter::Lost),
+                gap_ms: stats.last_gap_ms.load(Relaxed),
+                payload_missing_ms: stats.payload_missing_ms.load(Relaxed),
+                skipped_ms: stats.skipped_ms.load(Relaxed),
+            })
         })
+    }
+
+    /// Adds the counts, and keeps the later times.
+    pub(crate) fn merge(self, other: Self) -> Self {
+        Self {
+            skipped: self.skipped + other.skipped,
+            dead_lettered: self.dead_lettered + other.dead_lettered,
+            dead_letters_evicted: self.dead_letters_evicted + other.dead_letters_evicted,
+            payload_missing: self.payload_missing + other.payload_missing,
+            gaps: self.gaps + other.gaps,
+            unknown_gaps: self.unknown_gaps + other.unknown_gaps,
+            lost: self.lost + other.lost,
+            gap_ms: self.gap_ms.max(other.gap_ms),
+            payload_missing_ms: self.payload_missing_ms.max(other.payload_missing_ms),
+            skipped_ms: self.skipped_ms.max(other.skipped_ms),
+        }
     }
 
     pub(crate) fn since_gap(&self) -> Option<Duration> {

@@ -361,7 +361,7 @@ fn interrupt_aborts_call_without_tripping_circuit_breaker() {
         while asked.load(Ordering::SeqCst) == 0 {
             sleep_briefly();
         }
-        interrupt.abort(crate::net::signals::RESET);
+        interrupt.abort(crate::net::signals::REBUILD);
         let e = caller.join().unwrap();
         assert_eq!(
             (e.message(), e.outcome()),

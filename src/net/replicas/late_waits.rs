@@ -6,7 +6,7 @@
 //! - The replica's socket lacks `TCP_NODELAY` on Valkey, and on Redis after a partial resynchronization. A second
 //!   acknowledgement then waits for data from the primary, or for 40 ms.
 //!
-//! The waiting thread writes the barrier, and `services/barrier_connection.rs` opens the connection and reads its replies.
+//! The waiting thread writes the barrier, and `server/barrier_connection.rs` opens the connection and reads its replies.
 
 use std::{
     sync::{Arc, Weak},

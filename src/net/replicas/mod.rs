@@ -9,7 +9,7 @@
 //! - `late_waits` ends a wait whose acknowledgement is held back, at the times that `barrier_schedule` decides.
 //! - `named_server` moves all connections when one name has moved to a promoted replica.
 //!
-//! `services/replica_watch.rs` polls the servers.
+//! `server/replica_watch.rs` polls the servers.
 
 mod barrier_schedule;
 mod late_waits;

@@ -227,29 +227,29 @@ mod tests {
     use std::thread;
 
     use super::*;
-    use crate::net::signals::{RESET, WAKE};
+    use crate::net::signals::{REBUILD, WAKE};
 
     const LONG: Duration = Duration::from_secs(20);
 
     #[test]
     fn bit_set_before_or_during_sleep_ends_it() {
         let interrupt = Arc::new(Interrupt::default());
-        interrupt.set(RESET);
-        assert!(interrupt.sleep(LONG, RESET));
+        interrupt.set(REBUILD);
+        assert!(interrupt.sleep(LONG, REBUILD));
         assert!(!interrupt.sleep(Duration::from_millis(5), STOP));
 
-        interrupt.clear(RESET);
-        assert!(!interrupt.sleep(Duration::from_millis(5), RESET));
+        interrupt.clear(REBUILD);
+        assert!(!interrupt.sleep(Duration::from_millis(5), REBUILD));
 
         for _ in 0..200 {
             let started = clock::now();
             thread::scope(|s| {
-                let sleeper = s.spawn(|| interrupt.sleep(LONG, RESET));
-                interrupt.set(RESET);
+                let sleeper = s.spawn(|| interrupt.sleep(LONG, REBUILD));
+                interrupt.set(REBUILD);
                 assert!(sleeper.join().unwrap());
             });
             assert!(started.elapsed() < LONG);
-            interrupt.clear(RESET);
+            interrupt.clear(REBUILD);
         }
     }
 
@@ -274,7 +274,7 @@ mod tests {
         interrupt.attach(&ours);
         thread::scope(|s| {
             let reader = s.spawn(|| ours.recv(&mut [0; 8], LONG));
-            interrupt.abort(RESET);
+            interrupt.abort(REBUILD);
             let e = reader.join().unwrap().unwrap_err();
             assert_eq!(e.kind(), std::io::ErrorKind::UnexpectedEof);
         });
@@ -285,7 +285,7 @@ mod tests {
         interrupt.attach(&later);
         assert!(later.is_shut_down());
 
-        interrupt.clear(RESET);
+        interrupt.clear(REBUILD);
         assert!(!interrupt.is_aborted());
         let (fresh, _theirs) = Socket::pair();
         let fresh = Arc::new(fresh);
@@ -298,20 +298,20 @@ mod tests {
         let interrupt = Interrupt::default();
         let socket = Arc::new(Socket::pair().0);
         interrupt.attach(&socket);
-        assert!(interrupt.begin_idle(RESET));
+        assert!(interrupt.begin_idle(REBUILD));
 
         interrupt.set(WAKE);
         assert!(!interrupt.end_idle());
-        interrupt.set(RESET);
-        assert!(!interrupt.begin_idle(RESET));
+        interrupt.set(REBUILD);
+        assert!(!interrupt.begin_idle(REBUILD));
 
-        interrupt.set(RESET);
+        interrupt.set(REBUILD);
         assert!(!socket.is_shut_down());
 
-        interrupt.clear(RESET);
-        assert!(interrupt.begin_idle(RESET));
-        interrupt.set(RESET);
-        interrupt.clear(RESET);
+        interrupt.clear(REBUILD);
+        assert!(interrupt.begin_idle(REBUILD));
+        interrupt.set(REBUILD);
+        interrupt.clear(REBUILD);
         assert!(socket.is_shut_down() && interrupt.end_idle() && !interrupt.is_aborted());
     }
 

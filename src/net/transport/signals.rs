@@ -15,9 +15,9 @@ pub(crate) const WAKE: u32 = 1 << 1;
 pub(crate) const LOCAL_PAUSE: u32 = 1 << 2;
 /// Set while an operator has paused the lane.
 pub(crate) const STORED_PAUSE: u32 = 1 << 3;
-/// Set until the lane has rebuilt its reader, after an operator's reset or `Control::interrupt`.
-pub(crate) const RESET: u32 = 1 << 4;
-/// Set with [`RESET`] by an operator's reset. In-flight results are still recorded in memory, because a forward reset
+/// Set until the lane has rebuilt its source, after an operator's reset, a failover or `Control::interrupt`.
+pub(crate) const REBUILD: u32 = 1 << 4;
+/// Set with [`REBUILD`] by an operator's reset. In-flight results are still recorded in memory, because a forward reset
 /// keeps them.
 pub(crate) const BY_OPERATOR: u32 = 1 << 5;
 /// Set with [`STOP`] when this instance lost the partition. In-flight results are discarded.

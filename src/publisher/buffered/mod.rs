@@ -31,8 +31,6 @@ use self::{
     queued_message::BoxedMessage,
     sender::BatchSender,
 };
-pub use self::{receipt::Receipt, report::FlushReport};
-pub(crate) use self::{registry::BufferedRegistry, shutdown::BufferedShutdown};
 use super::{context::PublishContext, record::Record};
 use crate::{
     base::{
@@ -41,11 +39,14 @@ use crate::{
         log,
         thread::{ThreadRole, spawn},
     },
+    client::Context,
     config::BufferedPublisherSettings,
     error::{Error, ErrorKind, Result},
     metrics::PublishCounter,
-    services::Context,
 };
+
+pub use self::{receipt::Receipt, report::FlushReport};
+pub(crate) use self::{registry::BufferedRegistry, shutdown::BufferedShutdown};
 
 /// A publisher that queues messages in memory and sends them in batches from a background thread.
 ///
@@ -465,7 +466,7 @@ mod tests {
         let service = Arc::new(ServiceHandle::new("unused", "test", &target, LONG));
         let topics = Arc::new(ActiveTopics::unreachable());
         let context = PublishContext {
-            durability: Arc::new(crate::services::DurabilityCheck::new(&target, "", |_| true)),
+            durability: Arc::new(crate::server::DurabilityCheck::new(&target, "", |_| true)),
             role: crate::config::AclRole::Publisher,
             scheduler: Arc::clone(&service),
             scheduler_token: "token".into(),
@@ -478,7 +479,7 @@ mod tests {
             counts: Arc::<PublishCounts>::default(),
             topic: topics.open("orders", &TopicSettings::default()),
             topics,
-            setups: crate::services::SetupQueue::new(LONG),
+            setups: crate::client::SetupQueue::new(LONG),
             _watcher: service,
             trace: Tracing::default(),
         };

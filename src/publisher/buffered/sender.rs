@@ -28,7 +28,7 @@ use crate::{
         recovery::{RoutedResult, SendResult, resolve},
         topic_connection::{Timeouts, TopicConnection},
     },
-    services::is_server_refusal,
+    server::is_server_refusal,
     trace::OpenSpan,
 };
 

@@ -16,10 +16,10 @@ use crate::{
         Deadline, clock,
         sync::{Mutex, MutexGuard},
     },
+    client::background_setup_deadline,
     error::{Error, ErrorKind, Outcome, Result},
     net::{Interrupt, STOP},
     publisher::PooledBuffer,
-    services::background_setup_deadline,
     wire::ReplyEntry,
 };
 

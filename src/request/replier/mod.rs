@@ -17,13 +17,13 @@ use super::{
 };
 use crate::{
     base::{LogThrottle, lock::Mutex, log},
+    client::ConsumerEnv,
     error::{Error, ErrorKind, Outcome, Result},
     handler::{Action, Failure, HandlerResult},
     message::Message,
     metrics::{LaneId, ReplyCounts},
     net::RunId,
     publisher::{PooledBuffer, Record},
-    services::ConsumerEnv,
     trace::{Traceparent, Tracing},
     wire::{Entry, FIRST_ID, REQUEST_HEADER, ReplyEntry, ReplyStatus, RequestHeader, StreamId},
 };

@@ -41,7 +41,7 @@ impl Transactional<'_> {
             .time_call(message.id(), time_left, || to_reply(handle(transaction)));
         let (status, record) = result?;
 
-        // The fence would refuse a late request too, but together with the other messages of its transaction.
+        // The guard would refuse a late request too, but together with the other messages of its transaction.
         let now = self.0.backend.now(message.id(), Duration::MAX)?;
         let deadline_us = now.deadline_us(&request, first_id(message, &request));
         let deadline_us = deadline_us.filter(|deadline_us| now.latest_us < *deadline_us);

@@ -19,21 +19,21 @@ use crate::{
 };
 
 scripts! {
-    FENCE_INDEX = "fence_index", "allow-oom", [map, work, "prelude/head", "prelude/index"];
+    GROW_INDEX = "grow_index", "allow-oom", [map, work, "prelude/head", "prelude/index"];
 }
 
 /// Runs the first two steps, in pipelines.
-pub(in crate::topic) fn fence_indexes(
+pub(in crate::topic) fn grow_indexes(
     c: &mut Connection,
     topic: TopicRef<'_>,
     from: u32,
     to: u32,
     deadline: Deadline,
 ) -> Result<()> {
-    let mut fence = |partitions: std::ops::Range<u32>, floor: &str| {
+    let mut grow = |partitions: std::ops::Range<u32>, floor: &str| {
         let request = |p| {
             let keys = (topic.stream(p), topic.latest_index(p));
-            commands::script_with_mode::<String>(&FENCE_INDEX, EvalMode::Eval, keys, (to, floor))
+            commands::script_with_mode::<String>(&GROW_INDEX, EvalMode::Eval, keys, (to, floor))
         };
         commands::run_all(c, partitions.map(request), deadline)
     };
@@ -41,11 +41,11 @@ pub(in crate::topic) fn fence_indexes(
     // A transaction cannot be refused during `EXEC`. It watches the first new index instead, so that one changes first.
     let mut last = StreamId::MIN;
     for partitions in [from..to, 0..from] {
-        for id in fence(partitions, "")? {
+        for id in grow(partitions, "")? {
             last = last.max(id.parse()?);
         }
     }
-    fence(0..to, &last.ms().saturating_add(1).to_string())?;
+    grow(0..to, &last.ms().saturating_add(1).to_string())?;
     Ok(())
 }
 
@@ -59,7 +59,7 @@ pub(super) fn complete_growth(
     let record = read_metadata(topic.keys, topic.name).run(c, deadline)?;
     let is_incomplete = |from: &u32| *from < to && to <= MAX_PARTITIONS && record.keeps_latest();
     if let Some(from) = record.partitions.filter(is_incomplete) {
-        fence_indexes(c, topic, from, to, deadline)?;
+        grow_indexes(c, topic, from, to, deadline)?;
         raise_partitions(c, topic, to, deadline)?;
     }
     Ok(())

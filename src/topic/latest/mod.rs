@@ -33,7 +33,7 @@ mod upkeep;
 
 use std::time::Duration;
 
-pub(super) use self::growth::fence_indexes;
+pub(super) use self::growth::grow_indexes;
 #[cfg(feature = "admin")]
 pub(crate) use self::{
     index_scan::LISTING,

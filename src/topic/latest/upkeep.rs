@@ -46,7 +46,7 @@ pub(crate) struct Upkeep {
     /// seen the setting still trim their streams.
     starting: Vec<u32>,
     /// The highest partition count in an index.
-    fenced_count: u32,
+    indexed_count: u32,
 }
 
 impl Upkeep {
@@ -91,8 +91,8 @@ impl Upkeep {
             }
         }
 
-        if self.fenced_count > topic.known.partitions.unwrap_or(0) {
-            complete_growth(c, topic, self.fenced_count, Deadline::after(timeout))?;
+        if self.indexed_count > topic.known.partitions.unwrap_or(0) {
+            complete_growth(c, topic, self.indexed_count, Deadline::after(timeout))?;
         }
         let freed = free_deletions(c, topic, self.partitions, &found, timeout);
         first_error.and(freed).map_err(add_context)
@@ -172,7 +172,7 @@ impl Upkeep {
 
     fn record(&mut self, partition: u32, page: PageSize, progress: &Progress) {
         let &(has_more, is_starting, count, ..) = progress;
-        self.fenced_count = self.fenced_count.max(count);
+        self.indexed_count = self.indexed_count.max(count);
         if has_more {
             self.pending.push_back((partition, page));
         } else if is_starting {

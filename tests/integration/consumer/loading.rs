@@ -24,6 +24,32 @@ fn load(builder: ConsumerBuilder) -> (Result<(), ErrorKind>, Vec<String>, Vec<Ga
     (result.map_err(|e| e.kind()), seen.all(), gaps.all())
 }
 
+/// The lane waits for the running calls when it pauses.
+#[test]
+fn later_call_does_not_delay_the_load_of_a_paused_reader() {
+    let server = server();
+    let streams = open(&server.url(), "t", 1);
+    let publisher = streams.publisher("t").unwrap();
+    publisher.publish("a", "T", "old").unwrap();
+
+    let [old, later] = [(); 2].map(|()| HandlerGate::default());
+    let gates = [old.clone(), later.clone()];
+    let reader = from_beginning(&streams)
+        .concurrency(2)
+        .handler(move |m| gates[usize::from(m.body() != b"old")].enter(m))
+        .start()
+        .unwrap();
+    publisher.publish("b", "T", "later").unwrap();
+    old.wait_for(0);
+    later.wait_for(0);
+
+    reader.pause();
+    thread::sleep(3 * SHORT); // The status shows a pause before the lane has seen it.
+    old.open();
+    reader.wait_until_loaded(WAIT_TIMEOUT / 2).unwrap();
+    later.open();
+}
+
 #[test]
 fn trimmed_history_is_a_gap_and_an_incomplete_load() {
     for kept in [10, 4, 0] {

@@ -156,15 +156,16 @@ fn planned_failover_cancels_the_running_call(mode: Mode) {
 
     let (attempts, errors) = (Seen::default(), Seen::default());
     let (calls, cancellations) = (attempts.clone(), errors.clone());
-    let builder = mode.set_handler(mode.builder(&streams, TOPIC), move |m| {
+    let handler = move |m: &Message<'_>| {
         calls.push(m.attempt());
         if calls.len() == 1 {
             testing::eventually(WAIT_TIMEOUT, || m.check_cancelled().is_err());
         }
         Ok(m.check_cancelled()
             .inspect_err(|e| cancellations.push(e.to_string()))?)
-    });
-    let consumer = builder.start().unwrap();
+    };
+    let builder = mode.builder(&streams, TOPIC);
+    let instance = Instance::start(mode, streams, builder, handler).unwrap();
 
     attempts.wait_for(1);
     run_command(&old, &["FAILOVER"]);
@@ -175,11 +176,12 @@ fn planned_failover_cancels_the_running_call(mode: Mode) {
         is_committed(&new, mode.delivery, TOPIC, 0, id)
     });
     assert_eq!(attempts.all(), [1, 1]);
-    assert!(consumer.partitions().iter().all(|p| p.failures == 0));
+    assert_eq!(instance.total(|p| p.failures), 0);
 }
+
 in_modes!(
     planned_failover_cancels_the_running_call:
-    ordered, keyed, batch, transactional, work_queue, leased_queue, pool, pool_timed, batch_queue
+    ordered, keyed, batch, transactional, work_queue, leased_queue, pool, pool_timed, batch_queue, polling, polling_queue
 );
 
 fn new_connections_cancel_no_call(mode: Mode) {

@@ -12,14 +12,13 @@ use super::{
 };
 use crate::{
     base::clock,
-    consumer::lane::{
-        control::Control,
-        gates::{
-            partition_lock::PartitionLock,
-            semaphore::{Permit, Semaphore},
+    consumer::{
+        lane::{
+            control::Control,
+            gates::semaphore::{Permit, Semaphore},
+            interruption::Step,
         },
-        interruption::Step,
-        signals::{INTERRUPTS, PAUSE, may_call_at},
+        partition::{CallLock, INTERRUPTS, PAUSE, may_call_at},
     },
     message::{BodyLocation, Message},
     metrics::{DURATION_BOUNDS, LaneId},
@@ -44,7 +43,7 @@ pub(super) struct Gates {
     /// Set under a rate limit.
     tokens: Option<Tokens>,
     /// In a leased queue: the lock of the current partition.
-    partition_lock: Option<Arc<PartitionLock>>,
+    call_lock: Option<Arc<CallLock>>,
     /// Whether the settings make every call wait for a token, a lock or a permit.
     has_limits: bool,
 }
@@ -55,16 +54,16 @@ impl Gates {
         let rate_limit = resources.rate_limit;
         Self {
             tokens: rate_limit.map(|(calls, period)| Tokens::new(calls, period)),
-            partition_lock: None,
+            call_lock: None,
             has_limits: rate_limit.is_some()
-                || resources.partition_locks.is_some()
+                || resources.locks_calls
                 || resources.permits.is_some(),
         }
     }
 
     pub(super) fn start_batch(&mut self, control: &Control) {
-        if let Some(locks) = &control.resources().partition_locks {
-            self.partition_lock = locks.get(control.partition());
+        if control.resources().locks_calls {
+            self.call_lock = control.spec().partition.calls.get();
         }
     }
 
@@ -109,7 +108,7 @@ impl Gates {
             }};
         }
 
-        let control = d.control;
+        let control = d.cx.control;
         let mut suspicion = Suspicion::None;
         if applies!(d.tracker.unfinished(d.batch, d.next).is_some()) {
             suspicion = crashes::assess(d, &mut attempts.resumed)?;
@@ -130,7 +129,7 @@ impl Gates {
             && !is_skipped_request(d, caller)
         {
             d.stop_timer();
-            tokens.take(d.tracker, d.io, d.control)?;
+            tokens.take(d.tracker, &mut d.cx)?;
 
             // Under overload, the oldest request always expires during the wait, and would waste every token.
             if is_skipped_request(d, caller) {
@@ -175,7 +174,7 @@ impl Gates {
         mut ticket: Ticket<'a>,
         suspicion: Suspicion,
     ) -> Step<Admit<'a>> {
-        let control = d.control;
+        let control = d.cx.control;
         match suspicion {
             Suspicion::Refused(unfinished) => return Ok(Admit::Refuse(unfinished)),
             Suspicion::Suspect(unfinished) => {
@@ -188,7 +187,7 @@ impl Gates {
             Suspicion::Counted | Suspicion::None => {}
         }
 
-        if let Some(lock) = &self.partition_lock {
+        if let Some(lock) = &self.call_lock {
             match lock.acquire(|| d.stop_timer()) {
                 Some(guard) => ticket.partition = Some(guard),
                 None if control.spec().id == LaneId::Retry => return Ok(Admit::Leave),
@@ -207,8 +206,8 @@ impl Gates {
         }
 
         // A retry also obeys the signals of its partition, which must be read after the fence too.
-        let lock = self.partition_lock.as_deref();
-        let may_deliver = control.may_deliver() && lock.is_none_or(PartitionLock::is_available);
+        let lock = self.call_lock.as_deref();
+        let may_deliver = control.may_deliver() && lock.is_none_or(CallLock::is_available);
         if !may_deliver || control.has_stale_ids() || d.tracker.has_dropped_messages() {
             ticket.release(d);
             d.stop_timer();
@@ -226,14 +225,17 @@ impl Gates {
             return true;
         };
 
-        if let Some(locks) = &control.resources().partition_locks
-            && control.spec().id == LaneId::Retry
-        {
-            let Some(lock) = locks.get(partition).filter(|lock| lock.is_available()) else {
+        let resources = control.resources();
+        if resources.locks_calls && control.spec().id == LaneId::Retry {
+            let lock = resources
+                .partitions
+                .find(partition)
+                .and_then(|p| p.calls.get());
+            let Some(lock) = lock.filter(|lock| lock.is_available()) else {
                 return false;
             };
             caller.context.interrupt = Arc::clone(lock.interrupt()); // Revoking the partition cancels the call.
-            self.partition_lock = Some(lock);
+            self.call_lock = Some(lock);
         }
 
         caller.select_partition(partition);
@@ -252,13 +254,13 @@ fn is_running(control: &Control, now_ms: u64) -> bool {
 /// never end.
 fn is_skipped_request(d: &Delivery<'_, impl Tracker>, caller: &Caller) -> bool {
     let message = Message::new(d.batch.bytes(), &d.remaining()[0], &caller.context);
-    let replier = d.control.resources().replier();
+    let replier = d.cx.control.resources().replier();
     replier.is_some_and(|replier| replier.will_skip(&message))
 }
 
 /// If an operator has asked to skip a message of the planned call, returns the number of messages before it.
 fn find_skipped(d: &Delivery<'_, impl Tracker>, plan: CallPlan) -> Option<usize> {
-    let skips = &d.control.resources().skips;
+    let skips = &d.cx.control.resources().skips;
     let len = d.remaining().len().min(plan.max_messages);
     skips.find(d.message_ref(d.next).partition, &d.remaining()[..len])
 }
@@ -277,7 +279,7 @@ fn acquire_permit(
     let since = clock::now();
     let permit = permits.acquire(interrupt, INTERRUPTS | PAUSE);
     let waited = since.elapsed().as_nanos() as u64;
-    let histogram = &d.control.env().counters.permit_wait;
+    let histogram = &d.cx.control.env().counters.permit_wait;
     histogram.record_shared(&DURATION_BOUNDS, waited);
     permit
 }

@@ -11,20 +11,20 @@ use std::ops::Range;
 
 use super::{
     delivery::Delivery,
-    tracker::{Tracker, retry},
-};
-use crate::consumer::lane::{
-    control::Control,
-    interruption::Step,
-    read::{batch::FetchedBatch, io::LaneIo},
+    tracker::{CommitPoint, Tracker, Wait, retry},
 };
 use crate::{
     base::log,
     config::ResolvedSettings,
+    consumer::lane::{
+        context::LaneContext,
+        gates::isolation::{Isolation, IsolationGuard},
+        interruption::Step,
+        read::batch::FetchedBatch,
+    },
     error::{Error, ErrorKind},
     handler::Failure,
     net::{commands, scripts::write_despite_oom},
-    services::{Isolation, IsolationGuard},
     wire::StreamId,
 };
 
@@ -73,7 +73,7 @@ pub(super) fn assess(
         return Ok(Suspicion::None);
     };
     d.stop_timer();
-    let env = d.control.env();
+    let env = d.cx.control.env();
     if unfinished < suspicion_threshold(&env.settings) {
         return Ok(Suspicion::Counted);
     }
@@ -100,10 +100,13 @@ pub(super) fn isolate(
 ) -> Step<Option<IsolationGuard>> {
     loop {
         d.check_signals()?;
-        match d.control.resources().isolation.poll(unfinished) {
+        match d.cx.control.resources().isolation.poll(unfinished) {
             Isolation::Acquired(guard) => return Ok(Some(guard)),
             Isolation::TimedOut => return Ok(None),
-            Isolation::Waiting => d.tracker.wait_for_suspect(d.control)?,
+            Isolation::Waiting => {
+                d.tracker.commit(&mut d.cx, CommitPoint::BeforeWait)?;
+                d.wait(Wait::Suspect, |_| false)?;
+            }
         }
     }
 }
@@ -116,14 +119,7 @@ pub(super) fn count_call(d: &mut Delivery<'_, impl Tracker>, max_messages: usize
     let alike = others.take_while(|&index| d.tracker.unfinished(d.batch, index) == first);
     let len = 1 + alike.count();
 
-    set_counted(
-        d.tracker,
-        d.io,
-        d.batch,
-        d.control,
-        d.next..d.next + len,
-        true,
-    );
+    set_counted(d.tracker, &mut d.cx, d.batch, d.next..d.next + len, true);
     len
 }
 
@@ -131,50 +127,43 @@ pub(super) fn count_call(d: &mut Delivery<'_, impl Tracker>, max_messages: usize
 #[cold]
 #[inline(never)]
 pub(super) fn uncount_call(d: &mut Delivery<'_, impl Tracker>, len: usize) {
-    set_counted(
-        d.tracker,
-        d.io,
-        d.batch,
-        d.control,
-        d.next..d.next + len,
-        false,
-    );
+    set_counted(d.tracker, &mut d.cx, d.batch, d.next..d.next + len, false);
 }
 
 /// Counts or uncounts the delivery of the messages in `range`. A failure does not hold up the handler.
 #[cold]
 pub(crate) fn set_counted(
     tracker: &mut impl Tracker,
-    io: &mut LaneIo,
+    cx: &mut LaneContext<'_>,
     batch: &FetchedBatch,
-    control: &Control,
     range: Range<usize>,
     is_counted: bool,
 ) {
-    io.cancel_read();
+    let control = cx.control;
+    cx.io.cancel_read();
     if control.is_worker() {
-        io.disconnect_if_closed();
+        cx.io.disconnect_if_closed();
     }
 
     // Even without a connection, the tracker must record that a call has ended.
-    let connected = tracker.connect(io, control);
-    let stored = tracker.set_counted(io, batch, control, range, is_counted);
+    let connected = tracker.connect(cx);
+    let stored = tracker.set_counted(cx, batch, range, is_counted);
     if let Err(e) = connected.and(stored) {
         log::debug!("cannot store a delivery count: {e} ({control})");
-        io.disconnect_if_broken(&e);
+        cx.io.disconnect_if_broken(&e);
     }
 }
 
 /// Records that the next message is refused and holds its partition, so that an operator can resume it. Returns the
 /// instructions for that, to append to the error.
 pub(super) fn store_refusal(d: &mut Delivery<'_, impl Tracker>) -> Step<String> {
-    let env = d.control.env();
+    let env = d.cx.control.env();
     let key = &env.keys.pauses;
     let message = d.message_ref(d.next);
     let write = [message.store_refusal(key).into_cmd()];
-    retry(d.tracker, d.io, d.control, |_, io| {
+    retry(d.tracker, &mut d.cx, |_, cx| {
         write_despite_oom(
-            io.connection("deliver")?,
+            cx.io.connection("deliver")?,
             key.as_bytes(),
             &write,
             env.timeout,

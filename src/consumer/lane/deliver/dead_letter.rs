@@ -1,5 +1,5 @@
-//! Builds dead letters. `ordered/store`, `ordered/replays` and `queue/reject` write them, each with its own
-//! script. The `XADD` is in `prelude/dead_letter.lua`.
+//! Builds dead letters. `Delivery::reject` stores them, with the script of its tracker. The `XADD` is in
+//! `prelude/dead_letter.lua`.
 
 use std::time::{Duration, Instant};
 

@@ -12,9 +12,7 @@ use super::{
 };
 use crate::{
     consumer::lane::{
-        control::Control,
-        interruption::Step,
-        read::{batch::FetchedBatch, io::LaneIo},
+        context::LaneContext, control::Control, interruption::Step, read::batch::FetchedBatch,
     },
     wire::StreamId,
 };
@@ -67,16 +65,15 @@ impl Dispatcher {
     pub(crate) fn deliver(
         &mut self,
         tracker: &mut impl Tracker,
-        io: &mut LaneIo,
+        cx: &mut LaneContext<'_>,
         batch: &mut FetchedBatch,
-        control: &Control,
     ) -> Step {
         let mut attempts = RetryState::default();
-        let result = self.resume(&mut attempts, tracker, io, batch, control);
+        let result = self.resume(&mut attempts, tracker, cx, batch);
         if result.is_ok() && attempts.calls > 0 {
-            attempts.reset(control);
+            attempts.reset(cx.control);
         }
-        attempts.clear_note(control);
+        attempts.clear_note(cx.control);
         result
     }
 
@@ -85,30 +82,30 @@ impl Dispatcher {
         &mut self,
         attempts: &mut RetryState,
         tracker: &mut impl Tracker,
-        io: &mut LaneIo,
+        cx: &mut LaneContext<'_>,
         batch: &mut FetchedBatch,
-        control: &Control,
     ) -> Step {
+        let control = cx.control;
         let _acknowledgements = control.resources().replier().map(|replier| {
             self.caller.context.is_in_burst = batch.records().len() > 1;
             replier.start_burst()
         });
         if batch.records().is_empty() {
-            tracker.mark_processed(batch, 0); // All entries were filtered out.
+            tracker.record_processed(batch, 0); // All entries were filtered out.
         }
 
         let Self { gates, caller, log } = self;
         let d = &mut Delivery {
             tracker,
-            io,
+            cx: cx.reborrow(),
             batch,
-            control,
             log,
             timer: HandlerTimer::default(),
             next: 0,
             split_end: 0,
         };
         gates.start_batch(control);
+        caller.context.generation.number = control.generation();
         caller.context.register_outputs();
         attempts.resume_rejection(d, &mut caller.context)?;
 

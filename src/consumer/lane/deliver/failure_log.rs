@@ -8,12 +8,13 @@ use std::{
 };
 
 use super::dead_letter::{FailedMessage, StoredDeadLetter};
-use crate::{base::lock::Mutex, consumer::lane::control::Control};
 use crate::{
-    base::{LogThrottle, Suppressed, log, unwind},
+    base::{LogThrottle, Suppressed, lock::Mutex, log, unwind},
+    consumer::lane::control::Control,
+    error::Error,
     handler::{Failure, NextAction},
     message::{IndexEntry, MAX_LOGGED_TYPE_BYTES},
-    metrics::{ErrorAction, LaneCounter},
+    metrics::{Cause, ErrorAction, Fault, LaneCounter},
     wire::DeadLetterReason,
 };
 
@@ -29,6 +30,7 @@ pub(crate) struct FailureLog {
     dropped: LogThrottle,
     eviction: LogThrottle,
     recovery: LogThrottle,
+    no_room: LogThrottle,
 }
 
 impl FailureLog {
@@ -182,6 +184,19 @@ impl FailureLog {
             message.failures.error,
             message.record.id,
             logged_type(&message.record, bytes)
+        );
+    }
+
+    /// Reports a worker's message whose dead letter does not fit, and which waits without that worker.
+    pub(super) fn report_no_room(&mut self, control: &Control, e: &Error) {
+        let errors = &control.env().counters.errors;
+        errors.count(ErrorAction::Transport, e.kind().name());
+        control
+            .stats()
+            .block(Fault::new(Cause::DeadLetters, None, e));
+        log::error_throttled!(
+            self.no_room,
+            "request failed, retrying: {e} (event=read_failed {control}){suppressed}"
         );
     }
 

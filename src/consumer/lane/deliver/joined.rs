@@ -10,13 +10,10 @@ use super::{
     failure_log::{SharedFailureLog, record_failure},
 };
 use crate::{
-    consumer::lane::{
-        control::Control,
-        read::batch::FetchedBatch,
-        signals::{LOST, RESET},
-    },
+    consumer::lane::{control::Control, read::batch::FetchedBatch},
     handler::{Failure, FailureDecision},
     message::{Message, MessageContext},
+    net::signals::{LOST, REBUILD},
 };
 
 /// The attempts of a transaction's first message.
@@ -43,8 +40,8 @@ pub(crate) struct FinalFailure {
 
 /// Applies the error policy during a transaction.
 pub(crate) struct JoinPolicy<'a> {
-    pub(super) batch: &'a FetchedBatch,
-    pub(super) control: &'a Control,
+    pub(crate) batch: &'a FetchedBatch,
+    pub(crate) control: &'a Control,
     pub(super) context: &'a MessageContext,
     pub(super) log: &'a SharedFailureLog,
     /// The index of the transaction's first message.
@@ -62,7 +59,8 @@ impl JoinPolicy<'_> {
         let Self {
             control, context, ..
         } = *self;
-        if control.has_signal(RESET | LOST) || context.is_interrupted() || context.was_suspended() {
+        if control.has_signal(REBUILD | LOST) || context.is_interrupted() || context.was_suspended()
+        {
             return Err(failure);
         }
 
@@ -135,7 +133,7 @@ impl JoinPolicy<'_> {
             {
                 log.report_dead_letter(control, bytes, &message, stored, attempt);
             }
-            control.mark_recovered();
+            control.report_recovery();
         }
     }
 }

@@ -5,14 +5,17 @@ use std::sync::Arc;
 use super::{dispatcher::Dispatcher, failure_log::SharedFailureLog, tracker::Tracker};
 use crate::{
     consumer::lane::{
+        context::LaneContext,
         control::Control,
         read::{batch::FetchedBatch, io::LaneIo},
         resources::LaneResources,
         spec::LaneSpec,
     },
+    message::IndexEntry,
     metrics::LaneId,
+    net::STOP,
+    wire::StreamId,
 };
-use crate::{message::IndexEntry, net::STOP, wire::StreamId};
 
 /// A dispatcher and a batch, which run on the caller's thread.
 pub(crate) struct OfflineLane {
@@ -27,7 +30,7 @@ impl OfflineLane {
     /// Calls the hooks and the handler factory, as a starting lane does.
     pub(crate) fn new(resources: &Arc<LaneResources>, id: LaneId) -> Self {
         let env = &resources.env;
-        let control = Control::new(resources, LaneSpec::new(env, &resources.histories, id));
+        let control = Control::new(resources, LaneSpec::new(env, resources.partitions.get(id)));
         let dispatcher = Dispatcher::for_worker(&control, SharedFailureLog::default());
         resources.rebalance_notifier().assign(control.spec());
         let mut batch = FetchedBatch::new(env, &resources.arenas);
@@ -61,10 +64,12 @@ impl OfflineLane {
     /// Delivers the loaded messages. Returns `false` if the lane has stopped.
     pub(crate) fn deliver(&mut self, tracker: &mut impl Tracker) -> bool {
         self.control.spec().interrupt.clear(STOP);
-        let io = &mut self.io;
-        let batch = &mut self.batch;
+        let cx = &mut LaneContext {
+            control: &self.control,
+            io: &mut self.io,
+        };
         self.dispatcher
-            .deliver(tracker, io, batch, &self.control)
+            .deliver(tracker, cx, &mut self.batch)
             .is_ok()
     }
 }

@@ -5,14 +5,12 @@
 
 use std::time::{Duration, Instant};
 
-use super::tracker::{Tracker, poll_signals, retry};
+use super::tracker::{CommitPoint, Tracker, poll_signals, retry};
 use crate::{
     base::clock,
-    consumer::lane::{
-        control::Control,
-        interruption::Step,
-        read::io::LaneIo,
-        signals::{INTERRUPTS, PAUSE},
+    consumer::{
+        lane::{context::LaneContext, interruption::Step},
+        partition::{INTERRUPTS, PAUSE},
     },
     error::{Error, ErrorKind, Result},
     net::scripts::{eval, scripts},
@@ -57,19 +55,15 @@ impl Tokens {
 
     /// Blocks until a token is valid, and uses it. The caller must then check the signals and the fence.
     #[inline(never)]
-    pub(crate) fn take(
-        &mut self,
-        tracker: &mut impl Tracker,
-        io: &mut LaneIo,
-        control: &Control,
-    ) -> Step {
+    pub(crate) fn take(&mut self, tracker: &mut impl Tracker, cx: &mut LaneContext<'_>) -> Step {
+        let control = cx.control;
         loop {
-            poll_signals(tracker, io, control)?; // A token can expire during a pause.
+            poll_signals(tracker, cx)?; // A token can expire during a pause.
             control.leave_if_paused()?;
             let now = clock::now();
             let from = self.valid_from;
             let delay = if self.left == 0 || now >= from + LIFETIME {
-                self.request(tracker, io, control)?
+                self.request(tracker, cx)?
             } else if now < from {
                 clock::until(from)
             } else {
@@ -81,7 +75,7 @@ impl Tokens {
                 control
                     .stats()
                     .record_rate_limit_wait(clock::ceil_ms(delay));
-                tracker.commit(io, control)?; // No read will carry the commit of earlier messages.
+                tracker.commit(cx, CommitPoint::BeforeWait)?;
                 control.spec().interrupt.sleep(delay, INTERRUPTS | PAUSE);
             }
         }
@@ -93,12 +87,8 @@ impl Tokens {
     }
 
     /// Requests tokens. Returns the delay before the next request if none were granted.
-    fn request(
-        &mut self,
-        tracker: &mut impl Tracker,
-        io: &mut LaneIo,
-        control: &Control,
-    ) -> Step<Duration> {
+    fn request(&mut self, tracker: &mut impl Tracker, cx: &mut LaneContext<'_>) -> Step<Duration> {
+        let control = cx.control;
         // Request more only if they will be used, because other instances cannot have them.
         let is_busy = self.left == 0 && self.valid_from.elapsed() < LIFETIME / 4;
         let count = if is_busy {
@@ -111,13 +101,13 @@ impl Tokens {
             .min((MAX_GRANT.as_secs_f64() / self.slot) as u32)
             .max(1);
 
-        let wait = retry(tracker, io, control, |_, io| {
+        let wait = retry(tracker, cx, |_, cx| {
             let key = control.env().keys.rate_limit.as_bytes();
-            self.reserve(io, control, count)
+            self.reserve(cx, count)
                 .map_err(|e| control.error_at(key, e.with_operation(OPERATION)))
         })?;
         if control.has_outage() {
-            control.mark_recovered();
+            control.report_recovery();
         }
 
         if let Some(excess) = wait.checked_sub(MAX_RESERVATION).filter(|d| !d.is_zero()) {
@@ -134,12 +124,12 @@ impl Tokens {
     }
 
     /// Runs the script, and returns the time until the first free slot.
-    fn reserve(&self, io: &mut LaneIo, control: &Control, count: u32) -> Result<Duration> {
+    fn reserve(&self, cx: &mut LaneContext<'_>, count: u32) -> Result<Duration> {
         let length = |count| Duration::from_secs_f64(self.slot * f64::from(count));
         // Reservations cannot cause a longer wait than the last accepted one plus its grant.
         let max_wait = MAX_RESERVATION + length(1).max(MAX_GRANT);
-        let env = control.env();
-        let connection = io.connection(OPERATION)?;
+        let env = cx.control.env();
+        let connection = cx.io.connection(OPERATION)?;
         let reply = eval(connection, env.timeout, |out, mode| {
             TAKE_TOKENS.begin(out, mode, 1, 3);
             resp::arg(out, env.keys.rate_limit.as_bytes());

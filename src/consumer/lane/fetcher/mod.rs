@@ -1,18 +1,19 @@
 //! Sends `XREAD` or `XREADGROUP`, and receives the reply into a batch.
 //!
-//! `request` encodes the commands, and `confirmation` adds those that wait for the replicas.
+//! `request` encodes the commands, and `confirmation` adds those that wait for the replicas. The `cursor` says where
+//! the next read starts.
 
 mod confirmation;
+mod cursor;
 mod request;
 
 use std::{sync::Arc, time::Duration};
 
 use smallvec::SmallVec;
 
-pub(super) use self::confirmation::Confirmation;
-use self::request::RequestPrefix;
+use self::{confirmation::Confirmation, request::RequestPrefix};
 use super::{
-    control::Control,
+    context::LaneContext,
     gates::skips::Skips,
     read::{
         batch::FetchedBatch,
@@ -24,11 +25,12 @@ use super::{
 };
 use crate::{
     base::{clock, log},
+    client::{ConsumerEnv, MAX_BRIEF_BLOCK},
     config::Commit,
+    consumer::partition::ReadPosition,
     error::{Error, ErrorKind, Outcome, Result},
     message::{ParseProgress, UnpackOptions},
-    net::HistoryId,
-    services::{ConsumerEnv, MAX_BRIEF_BLOCK},
+    net::{HistoryId, Target},
     topic::MessageRef,
     wire::{
         MAX_ID_BYTES, StreamId,
@@ -36,8 +38,10 @@ use crate::{
     },
 };
 
+pub(crate) use self::cursor::Cursor;
+
 /// Room for a read and the commands that precede it. A gap check includes the source of its scripts.
-const REQUEST_BYTES: usize = 4096;
+pub(crate) const REQUEST_BYTES: usize = 4096;
 
 /// Replies to the commands pipelined before a read.
 type PipelinedReplies = SmallVec<ByteRange, 2>;
@@ -70,8 +74,9 @@ const MAX_JITTER_MS: u64 = 100;
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct Fetcher {
-    pub(crate) io: LaneIo,
     env: Arc<ConsumerEnv>,
+    /// The server of the lane, which errors name.
+    target: Arc<Target>,
     key: Box<[u8]>,
     /// `None` for a retry stream, whose entries name their partition.
     partition: Option<u32>,
@@ -89,8 +94,7 @@ pub(crate) struct Fetcher {
     block_jitter: Duration,
     out: Vec<u8>,
     fetch_size: FetchSize,
-    /// The last id read.
-    cursor: StreamId,
+    pub(crate) cursor: Cursor,
     /// The `COUNT` of the last request.
     requested: u32,
     /// Whether the commands pipelined before the last read succeeded.
@@ -106,15 +110,37 @@ pub(crate) struct Fetcher {
 }
 
 impl Fetcher {
-    pub(super) fn new(
+    /// Creates the fetcher of a lane's stream.
+    pub(crate) fn for_lane(cx: &LaneContext<'_>) -> Self {
+        let resources = cx.control.resources();
+        let env = &resources.env;
+        let spec = cx.control.spec();
+        let confirmation = cx.control.read_durability().map(|durability| {
+            let barrier = env.key_names.barrier(&env.topic, &spec.key);
+            Confirmation::new(
+                durability,
+                &spec.key,
+                barrier.as_bytes(),
+                env.is_work_queue(),
+            )
+        });
+
+        let skips = Arc::clone(&resources.skips);
+        Self {
+            confirmation: confirmation.map(Box::new),
+            ..Self::new(env, cx.io, spec.key.clone(), spec.id.partition(), skips)
+        }
+    }
+
+    fn new(
         env: &Arc<ConsumerEnv>,
-        io: LaneIo,
+        io: &LaneIo,
         key: Box<[u8]>,
         partition: Option<u32>,
         skips: Arc<Skips>,
     ) -> Self {
         Self {
-            io,
+            target: Arc::clone(io.target()),
             env: Arc::clone(env),
             key,
             partition,
@@ -127,7 +153,7 @@ impl Fetcher {
             max_block: Duration::MAX,
             block_jitter: Duration::ZERO,
             out: Vec::with_capacity(REQUEST_BYTES),
-            cursor: StreamId::MIN,
+            cursor: Cursor::default(),
             requested: 0,
             has_committed: false,
             confirmation: None,
@@ -137,41 +163,27 @@ impl Fetcher {
         }
     }
 
-    pub(super) fn with_confirmation(self, confirmation: Option<Confirmation>) -> Self {
-        Self {
-            confirmation: confirmation.map(Box::new),
-            ..self
-        }
-    }
-
     /// Reads up to `count` entries of the retry stream of an ordered consumer, on a lane's connection. Does not block.
     pub(crate) fn read_replays(
-        io: &mut LaneIo,
-        control: &Control,
+        cx: &mut LaneContext<'_>,
         after: StreamId,
         count: u32,
     ) -> Result<FetchedBatch> {
-        let env = &control.resources().env;
-        let arenas = &control.resources().arenas;
-        let mut batch = FetchedBatch::new(env, arenas);
+        let resources = cx.control.resources();
+        let env = &resources.env;
+        let mut batch = FetchedBatch::new(env, &resources.arenas);
         let key = env.keys.retries.as_bytes().into();
-        let skips = Arc::clone(&control.resources().skips);
         let mut fetcher = Self {
-            cursor: after,
             max_count: count,
             max_block: Duration::ZERO,
             unpacks: false,
-            ..Self::new(env, io.take(), key, None, skips)
+            ..Self::new(env, cx.io, key, None, Arc::clone(&resources.skips))
         };
-        let read = fetcher
-            .request(true, |_| {})
-            .and_then(|()| fetcher.receive(&mut batch, 0, None, |_, _| Ok(())));
-        *io = fetcher.io;
-        read.map(|_| batch)
-    }
 
-    pub(crate) fn cursor(&self) -> StreamId {
-        self.cursor
+        fetcher.move_to(after);
+        fetcher.request(cx.io, true, |_| {})?;
+        fetcher.receive(cx.io, &mut batch, 0, None, |_, _| Ok(()))?;
+        Ok(batch)
     }
 
     /// Returns `true` if the commands pipelined before the last read succeeded.
@@ -179,24 +191,23 @@ impl Fetcher {
         self.has_committed
     }
 
-    /// Sets the cursor. No read may be outstanding.
+    /// Moves a cursor that has no ordinal. No read may be outstanding.
     pub(crate) fn move_to(&mut self, id: StreamId) {
-        debug_assert!(!self.io.is_outstanding());
-        self.cursor = id;
+        self.cursor.move_to(ReadPosition { id, ordinal: None });
     }
 
-    /// Rereads this member's pending entries from the start, then continues with new entries.
+    /// Rereads this member's pending entries from the start, then continues with new entries. No read may be
+    /// outstanding.
     pub(crate) fn reread_pending(&mut self) {
-        debug_assert!(!self.io.is_outstanding());
         self.reading_pending = true;
-        self.cursor = StreamId::MIN;
+        self.move_to(StreamId::MIN);
     }
 
     /// Makes the next read of pending entries return nothing, which ends the reread. That read is
     /// still needed: on Redis 7.0, it adds an idle member to the group.
     pub(crate) fn end_reread(&mut self) {
         // Redis would interpret the maximum ID as `>`.
-        self.cursor = StreamId::MAX.before();
+        self.move_to(StreamId::MAX.before());
     }
 
     pub(crate) fn is_reading_pending(&self) -> bool {
@@ -246,14 +257,19 @@ impl Fetcher {
     /// Sends a read, preceded in the same write by the commands that `before` encodes.
     ///
     /// A `brief` read blocks for at most [`MAX_BRIEF_BLOCK`]. After any other, call [`LaneIo::end_idle`].
-    pub(crate) fn request(&mut self, brief: bool, before: impl FnOnce(&mut Vec<u8>)) -> Result<()> {
-        debug_assert!(!self.io.is_outstanding());
+    pub(crate) fn request(
+        &mut self,
+        io: &mut LaneIo,
+        brief: bool,
+        before: impl FnOnce(&mut Vec<u8>),
+    ) -> Result<()> {
+        debug_assert!(!io.is_outstanding());
         let count = self.next_count();
         let block = self
             .block_timeout()
             .filter(|_| !self.reading_pending && !self.max_block.is_zero());
         let block = block.map(|block| {
-            let is_idle = !brief && block > MAX_BRIEF_BLOCK && self.io.begin_idle();
+            let is_idle = !brief && block > MAX_BRIEF_BLOCK && io.begin_idle();
             let max = if is_idle { block } else { MAX_BRIEF_BLOCK };
             // BLOCK 0 would wait forever.
             clock::ceil_ms(block.min(max)).max(1)
@@ -267,10 +283,13 @@ impl Fetcher {
         if self.env.group().is_some() && !self.reading_pending {
             resp::arg(&mut self.out, b">");
         } else {
-            resp::arg(&mut self.out, self.cursor.encode(&mut [0; MAX_ID_BYTES]));
+            resp::arg(
+                &mut self.out,
+                self.cursor.id().encode(&mut [0; MAX_ID_BYTES]),
+            );
         }
 
-        let connection = self.io.connection("read")?;
+        let connection = io.connection("read")?;
         let mut wait = None;
         let trailing = match &mut self.confirmation {
             Some(confirmation) if confirmation.is_needed(connection) && !self.reading_pending => {
@@ -288,7 +307,7 @@ impl Fetcher {
         }
         sent.map_err(|e| self.with_context(e))?;
         self.requested = count;
-        self.io.set_outstanding(true);
+        io.set_outstanding(true);
         Ok(())
     }
 
@@ -303,6 +322,7 @@ impl Fetcher {
     /// The caller must disconnect after any error other than a server error reply.
     pub(crate) fn receive(
         &mut self,
+        io: &mut LaneIo,
         batch: &mut FetchedBatch,
         before: usize,
         error_key: Option<&[u8]>,
@@ -310,7 +330,7 @@ impl Fetcher {
     ) -> Result<FetchResult> {
         batch.clear();
         self.has_committed = false;
-        let (at, replies) = self.skip_replies(batch, before, error_key)?;
+        let (at, replies) = self.skip_replies(io, batch, before, error_key)?;
         for (nth, text) in replies.iter().enumerate() {
             accept(nth, text.of(batch.arena.received()))?;
         }
@@ -322,7 +342,7 @@ impl Fetcher {
         let after = if self.env.group().is_some() && !self.reading_pending {
             StreamId::MIN
         } else {
-            self.cursor
+            self.cursor.id()
         };
         let mut began = None;
         let end = loop {
@@ -333,28 +353,28 @@ impl Fetcher {
             match progress {
                 ParseProgress::Complete(end) => break end,
                 ParseProgress::ErrorReply(text) => {
-                    self.end_reply(batch, text.at as usize + text.len as usize + 2)?;
+                    self.end_reply(io, batch, text.at as usize + text.len as usize + 2)?;
                     let e = Error::server("read", text.of(batch.arena.received()));
                     return Err(self.with_context(e));
                 }
                 ParseProgress::Partial(need) => {
                     let must_truncate = self.reserve_or_truncate(batch, need)?;
                     if must_truncate {
-                        return Ok(self.truncate_reply(batch, "is too large"));
+                        return Ok(self.truncate_reply(io, batch, "is too large"));
                     }
-                    if batch.index.read() > 0 && self.io.is_late(began) {
+                    if batch.index.read() > 0 && io.is_late(began) {
                         self.fetch_size.halve();
-                        return Ok(self.truncate_reply(batch, "is too slow"));
+                        return Ok(self.truncate_reply(io, batch, "is too slow"));
                     }
                     if batch.arena.received().len() > at {
                         began.get_or_insert_with(clock::now);
                     }
-                    self.fill(batch, at)?;
+                    self.fill(io, batch, at)?;
                 }
             }
         };
 
-        self.end_reply(batch, end)?;
+        self.end_reply(io, batch, end)?;
         self.lost_connection = false;
         let read = batch.index.read();
         let used = self.unpack(batch);
@@ -363,7 +383,7 @@ impl Fetcher {
 
         let fetched = match batch.index.last() {
             Some(last) => {
-                self.cursor = last;
+                self.cursor.advance(last, batch.index.read());
                 FetchResult::Entries {
                     full: read >= self.requested,
                 }
@@ -377,13 +397,13 @@ impl Fetcher {
 
     /// Ends the read, whose reply has ended at offset `end`.
     #[inline]
-    fn end_reply(&mut self, batch: &mut FetchedBatch, end: usize) -> Result<()> {
+    fn end_reply(&mut self, io: &mut LaneIo, batch: &mut FetchedBatch, end: usize) -> Result<()> {
         if !self.has_trailing && end < batch.arena.received().len() {
             return Err(self.protocol_error("more than one reply"));
         }
 
-        self.io.set_outstanding(false);
-        self.confirm(batch, end);
+        io.set_outstanding(false);
+        self.confirm(io, batch, end);
         Ok(())
     }
 
@@ -395,7 +415,7 @@ impl Fetcher {
         }
 
         let options = UnpackOptions {
-            cursor: self.cursor,
+            cursor: self.cursor.id(),
             filter: &self.env.filter,
             max_messages: match self.env.settings.commit {
                 Commit::Batch => self.env.settings.batch_size,
@@ -407,20 +427,20 @@ impl Fetcher {
     }
 
     /// Receives more bytes of the reply that starts at offset `at`.
-    fn fill(&mut self, batch: &mut FetchedBatch, at: usize) -> Result<()> {
+    fn fill(&mut self, io: &mut LaneIo, batch: &mut FetchedBatch, at: usize) -> Result<()> {
         let partial = batch.arena.received().len() > at;
-        let timeout = if self.io.is_idle() {
+        let timeout = if io.is_idle() {
             self.env.idle_timeout()
         } else {
             self.env.reply_timeout()
         };
-        match self.io.receive(&mut batch.arena, partial, timeout) {
+        match io.receive(&mut batch.arena, partial, timeout) {
             Ok(()) => Ok(()),
             Err(e) => {
                 // Servers close connections that exceed the output buffer limit, usually before
                 // sending anything, so request fewer entries. A false guess only costs a few
                 // smaller reads. An idle read was more likely cancelled.
-                if e.kind() == ErrorKind::Io && !self.io.is_idle() {
+                if e.kind() == ErrorKind::Io && !io.is_idle() {
                     let again = std::mem::replace(&mut self.lost_connection, true);
                     let is_reduced = self.fetch_size.halve();
                     if !is_reduced && (partial || again) {
@@ -493,7 +513,7 @@ impl Fetcher {
         let subject = match (message, entry) {
             (Some(message), _) => format!("message {}", message.id),
             (None, Some((id, ..))) => format!("entry {id}"),
-            (None, None) => format!("the entry after {}", self.cursor),
+            (None, None) => format!("the entry after {}", self.cursor.id()),
         };
         let description = format!(
             "{subject} is {size} bytes or more, {}",
@@ -508,7 +528,12 @@ impl Fetcher {
     }
 
     /// Keeps the complete entries and closes the connection to discard the rest.
-    fn truncate_reply(&mut self, batch: &mut FetchedBatch, reason: &str) -> FetchResult {
+    fn truncate_reply(
+        &mut self,
+        io: &mut LaneIo,
+        batch: &mut FetchedBatch,
+        reason: &str,
+    ) -> FetchResult {
         let read = batch.index.read();
         let bytes = batch.index.at();
         log::debug!(
@@ -518,11 +543,13 @@ impl Fetcher {
         );
 
         self.fetch_size.update(read, bytes);
-        self.note_unconfirmed();
+        self.note_unconfirmed(io);
         self.unpack(batch);
-        self.cursor = batch.index.last().unwrap_or(self.cursor);
+        if let Some(last) = batch.index.last() {
+            self.cursor.advance(last, batch.index.read());
+        }
         batch.finish_reply();
-        self.io.disconnect();
+        io.disconnect();
 
         self.record_read(FetchResult::Entries { full: true }, batch);
         FetchResult::Entries { full: false }
@@ -531,6 +558,7 @@ impl Fetcher {
     /// Receives `n` scalar replies. Returns their end offset and contents.
     fn skip_replies(
         &mut self,
+        io: &mut LaneIo,
         batch: &mut FetchedBatch,
         n: usize,
         key: Option<&[u8]>,
@@ -558,7 +586,7 @@ impl Fetcher {
                     Err(resp::ParseError::Invalid(reason)) => {
                         return Err(self.protocol_error(reason));
                     }
-                    Err(resp::ParseError::Incomplete(_)) => self.fill(batch, at)?,
+                    Err(resp::ParseError::Incomplete(_)) => self.fill(io, batch, at)?,
                 }
             }
         }
@@ -572,9 +600,9 @@ impl Fetcher {
                     Some(_) => "acknowledge",
                     None => "store position",
                 };
-                self.io.connection(operation)?.on_error_reply(text);
+                io.connection(operation)?.on_error_reply(text);
                 let e = Error::server(operation, text).with_key(key.unwrap_or(&self.key));
-                Err(self.io.target().add_context(e))
+                Err(self.target.add_context(e))
             }
         }
     }
@@ -595,7 +623,7 @@ impl Fetcher {
     /// Adds operation, key and endpoint. Reads are always reported as `NotApplied`.
     fn with_context(&self, e: Error) -> Error {
         let e = e.with_operation("read").with_outcome(Outcome::NotApplied);
-        self.io.target().add_context(e.with_key(&self.key))
+        self.target.add_context(e.with_key(&self.key))
     }
 
     /// Reports a connection failure between two reads as a failed read, unless `e` names a key.
@@ -624,7 +652,7 @@ impl Fetcher {
     }
 
     /// Returns the server of a read that [must wait](Self::must_wait).
-    pub(super) fn source(&self) -> Option<HistoryId> {
+    pub(super) fn server(&self) -> Option<HistoryId> {
         self.unconfirmed?.server
     }
 
@@ -635,12 +663,17 @@ impl Fetcher {
     }
 
     /// Waits for up to `time` until the replicas have `batch`. See [`Confirmation::wait`].
-    pub(super) fn wait_for_replicas(&mut self, batch: &FetchedBatch, time: Duration) -> Result<()> {
+    pub(super) fn wait_for_replicas(
+        &mut self,
+        io: &mut LaneIo,
+        batch: &FetchedBatch,
+        time: Duration,
+    ) -> Result<()> {
         let (Some(confirmation), Some(last)) = (&mut self.confirmation, batch.index.last()) else {
             return Ok(());
         };
 
-        let connection = self.io.connection("read")?;
+        let connection = io.connection("read")?;
         if !confirmation.is_needed(connection) {
             return Ok(());
         }
@@ -648,7 +681,7 @@ impl Fetcher {
         waited.map_err(|e| match e.kind() {
             // The original names the timeout of this part. Health adds the whole duration.
             ErrorKind::NotDurable => {
-                let in_sync = self.io.open_connection().and_then(|c| c.replicas());
+                let in_sync = io.open_connection().and_then(|c| c.replicas());
                 let delay = in_sync.and_then(|set| set.describe_delay());
                 let delay = delay.map_or_default(|delay| format!(" ({delay})"));
                 let reason = format!("the replicas have not confirmed message {last}{delay}; check `INFO replication`");
@@ -662,17 +695,22 @@ impl Fetcher {
     ///
     /// A failure only closes the connection. A queue must still register the entries, or their delivery would count.
     #[inline]
-    fn confirm(&mut self, batch: &mut FetchedBatch, end: usize) {
-        let is_broken = self.has_trailing && self.receive_trailing(batch, end).is_err();
-        self.note_unconfirmed();
+    fn confirm(&mut self, io: &mut LaneIo, batch: &mut FetchedBatch, end: usize) {
+        let is_broken = self.has_trailing && self.receive_trailing(io, batch, end).is_err();
+        self.note_unconfirmed(io);
         if is_broken {
-            self.io.disconnect();
+            io.disconnect();
         }
     }
 
     #[inline(never)]
-    fn receive_trailing(&mut self, batch: &mut FetchedBatch, end: usize) -> Result<()> {
-        let connection = self.io.connection("read")?;
+    fn receive_trailing(
+        &mut self,
+        io: &mut LaneIo,
+        batch: &mut FetchedBatch,
+        end: usize,
+    ) -> Result<()> {
+        let connection = io.connection("read")?;
         connection.end_raw_reply(&batch.arena.received()[end..]);
         batch.arena.truncate(end);
 
@@ -688,8 +726,8 @@ impl Fetcher {
 
     /// Records how far the server of the last read has confirmed its entries, before that connection can be closed.
     #[inline]
-    fn note_unconfirmed(&mut self) {
-        self.unconfirmed = match (&mut self.confirmation, self.io.open_connection()) {
+    fn note_unconfirmed(&mut self, io: &LaneIo) {
+        self.unconfirmed = match (&mut self.confirmation, io.open_connection()) {
             (Some(confirmation), Some(c)) if confirmation.is_needed(c) => Some(Unconfirmed {
                 server: c.history_id(),
                 confirmed: confirmation.confirmed(c),
@@ -705,7 +743,7 @@ impl Fetcher {
             && !self.reading_pending
             && let Some(confirmation) = &mut self.confirmation
         {
-            confirmation.on_read(fetched, batch.index.read(), self.cursor);
+            confirmation.on_read(fetched, batch.index.read(), self.cursor.id());
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Encodes `XREAD` and `XREADGROUP`.
 
-use crate::{services::ConsumerEnv, wire::resp};
+use crate::{client::ConsumerEnv, wire::resp};
 
 /// A cached read request without its last argument, the stream ID.
 #[derive(Debug, Default)]

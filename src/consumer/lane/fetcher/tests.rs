@@ -66,6 +66,7 @@ fn settings() -> ConsumerSettings {
 /// A fetcher and the batch that it fills.
 struct Rig {
     fetcher: Fetcher,
+    io: LaneIo,
     batch: FetchedBatch,
 }
 
@@ -81,7 +82,8 @@ fn limited_fetcher(stub: &Stub, settings: ConsumerSettings, max_entry_bytes: usi
     let io = LaneIo::new(&env, &env.target, "fetcher".into(), Arc::default());
 
     Rig {
-        fetcher: Fetcher::new(&env, io, b"s"[..].into(), Some(0), Arc::default()),
+        fetcher: Fetcher::new(&env, &io, b"s"[..].into(), Some(0), Arc::default()),
+        io,
         batch: FetchedBatch::new(&env, &ArenaPool::new(env.arena_bytes())),
     }
 }
@@ -90,7 +92,9 @@ impl Rig {
     /// Receives the replies to `before` pipelined commands and to the read.
     fn receive(&mut self, before: usize) -> Result<FetchResult> {
         self.fetcher
-            .receive(&mut self.batch, before, Some(b"p"), |_, _| Ok(()))
+            .receive(&mut self.io, &mut self.batch, before, Some(b"p"), |_, _| {
+                Ok(())
+            })
     }
 
     fn fetch_payloads(&mut self, start: usize) -> Result<()> {
@@ -99,18 +103,20 @@ impl Rig {
             partition: 0,
             is_skipped: false,
         };
-        self.batch
-            .fetch_payloads(&mut self.fetcher.io, b"re:x:{t}:", first)
+        self.batch.fetch_payloads(&mut self.io, b"re:x:{t}:", first)
     }
 }
 
 /// Reads once and, like a lane, disconnects on error.
 fn read_once(r: &mut Rig) -> Result<FetchResult> {
-    if !r.fetcher.io.is_connected() {
-        r.fetcher.io.connect()?;
+    if !r.io.is_connected() {
+        r.io.connect()?;
     }
-    let fetched = r.fetcher.request(false, |_| {}).and_then(|()| r.receive(0));
-    fetched.inspect_err(|_| r.fetcher.io.disconnect())
+    let fetched = r
+        .fetcher
+        .request(&mut r.io, false, |_| {})
+        .and_then(|()| r.receive(0));
+    fetched.inspect_err(|_| r.io.disconnect())
 }
 
 fn ids(r: &Rig) -> Vec<u64> {
@@ -139,10 +145,10 @@ fn oversized_reply_is_truncated_after_last_complete_entry() {
     );
     let first = ids(&r);
     assert!((2..16).contains(&first.len()), "{first:?}");
-    assert_eq!(r.fetcher.cursor().ms(), first.len() as u64);
+    assert_eq!(r.fetcher.cursor.id().ms(), first.len() as u64);
     assert!(r.batch.records().iter().all(|r| r.body.len == 100_000));
     assert!(
-        !r.fetcher.io.is_connected() && !r.fetcher.io.is_outstanding(),
+        !r.io.is_connected() && !r.io.is_outstanding(),
         "the rest of the reply must be discarded"
     );
 
@@ -168,7 +174,7 @@ fn arena_grows_for_large_entry_and_shrinks_later() {
     let mut r = fetcher(&stub, settings());
     read_once(&mut r).unwrap();
     assert_eq!(
-        (ids(&r), r.fetcher.io.is_connected()),
+        (ids(&r), r.io.is_connected()),
         (vec![1], false),
         "complete entries must be returned first"
     );
@@ -240,7 +246,7 @@ fn oversized_entry_error_names_its_id() {
         ] {
             assert!(text.contains(part), "{part} in {text}");
         }
-        assert_eq!(r.fetcher.cursor(), StreamId::new(5, 0));
+        assert_eq!(r.fetcher.cursor.id(), StreamId::new(5, 0));
     }
 }
 
@@ -303,15 +309,19 @@ fn error_reply_keeps_connection_unless_extra_data_follows() {
     })
     .unwrap();
     let mut r = fetcher(&stub, settings());
-    r.fetcher.io.connect().unwrap();
+    r.io.connect().unwrap();
 
-    let request = |r: &mut Rig| r.fetcher.request(false, |_| {}).and_then(|()| r.receive(0));
+    let request = |r: &mut Rig| {
+        r.fetcher
+            .request(&mut r.io, false, |_| {})
+            .and_then(|()| r.receive(0))
+    };
     let e = request(&mut r).unwrap_err();
     assert_eq!(
         (e.kind(), e.server_code(), e.key()),
         (ErrorKind::Server, Some("LOADING"), Some("s"))
     );
-    assert!(!r.fetcher.io.is_outstanding());
+    assert!(!r.io.is_outstanding());
     assert_eq!(request(&mut r).unwrap(), FetchResult::Empty);
 
     for _ in 0..2 {
@@ -327,30 +337,27 @@ fn error_reply_keeps_connection_unless_extra_data_follows() {
 fn pipelined_replies_are_received_before_read_reply() {
     let stub = serving(vec![entry(1, 10)]);
     let mut r = fetcher(&stub, settings());
-    r.fetcher.io.connect().unwrap();
+    r.io.connect().unwrap();
     let mut before = Vec::new();
     resp::encode_command(&mut before, &[b"PING"]);
     resp::encode_command(&mut before, &[b"CLIENT", b"ID"]);
     r.fetcher
-        .request(false, |out| out.extend_from_slice(&before))
+        .request(&mut r.io, false, |out| out.extend_from_slice(&before))
         .unwrap();
     r.receive(2).unwrap();
     assert_eq!(ids(&r), [1]);
 
     resp::encode_command(&mut before, &[b"UNHEARD-OF"]);
     r.fetcher
-        .request(false, |out| out.extend_from_slice(&before))
+        .request(&mut r.io, false, |out| out.extend_from_slice(&before))
         .unwrap();
     let e = r.receive(3).unwrap_err();
     assert!(
         e.kind() == ErrorKind::Server && e.to_string().contains("UNHEARD-OF"),
         "{e}"
     );
-    assert!(
-        r.fetcher.io.is_outstanding(),
-        "the read must still be outstanding"
-    );
-    assert_eq!(r.fetcher.cursor(), StreamId::new(1, 0));
+    assert!(r.io.is_outstanding(), "the read must still be outstanding");
+    assert_eq!(r.fetcher.cursor.id(), StreamId::new(1, 0));
 }
 
 /// Time spent in `BLOCK` must not count against the partial reply timeout.
@@ -368,12 +375,12 @@ fn pipelined_read_gets_full_block_timeout() {
         .read_timeout(Duration::from_millis(200));
     let mut r = fetcher(&stub, slow.batch_bytes(4 * MB as u32));
     r.batch.arena = Arena::with_capacity(64 * 1024); // Forces several receives.
-    r.fetcher.io.connect().unwrap();
+    r.io.connect().unwrap();
 
     let mut before = Vec::new();
     resp::encode_command(&mut before, &[b"PING"]);
     r.fetcher
-        .request(false, |out| out.extend_from_slice(&before))
+        .request(&mut r.io, false, |out| out.extend_from_slice(&before))
         .unwrap();
     r.receive(1).unwrap();
     assert_eq!(ids(&r), [1, 2]);
@@ -397,7 +404,7 @@ fn missing_or_truncated_reply_error_names_key() {
     for kind in [ErrorKind::Timeout, ErrorKind::Io] {
         let e = read_once(&mut r).unwrap_err();
         assert_eq!((e.kind(), e.key()), (kind, Some("s")), "{e}");
-        assert_eq!(r.fetcher.cursor(), StreamId::MIN);
+        assert_eq!(r.fetcher.cursor.id(), StreamId::MIN);
     }
 }
 
@@ -544,8 +551,8 @@ fn invalid_payload_reply_fails_and_can_be_retried() {
     while let Err(e) = r.fetch_payloads(0) {
         assert!(e.to_string().contains("external payload"), "{e}");
         if !e.is_connection_reusable() {
-            r.fetcher.io.disconnect();
-            r.fetcher.io.connect().unwrap();
+            r.io.disconnect();
+            r.io.connect().unwrap();
         }
         failed.push(e.kind());
     }

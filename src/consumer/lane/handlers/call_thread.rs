@@ -20,10 +20,10 @@ use crate::{
         thread::{ThreadRole, spawn},
         unwind,
     },
+    client::ConsumerEnv,
     handler::{Action, Failure, HandlerResult},
     message::{Batch, Cancellation, Message},
     metrics::LaneStats,
-    services::ConsumerEnv,
 };
 
 /// Unlike crossbeam's, the standard channels do not yield before they sleep.

@@ -21,7 +21,7 @@ use crate::{
         lock::{Condvar, Mutex},
         log, unwind,
     },
-    consumer::lane::signals::may_call,
+    consumer::partition::may_call,
     handler::Failure,
     message::{Arena, Batch, Cancellation, IndexEntry, MessageContext},
     net::STOP,
@@ -297,6 +297,7 @@ impl Lender {
         }
 
         loan.context.start_call(context.attempt.load(Relaxed));
+        loan.context.generation.number = context.generation.number;
         loan.context.replay_id = context.replay_id;
         loan.context.outputs.clone_from(&context.outputs);
         records.clone_into(&mut loan.records);

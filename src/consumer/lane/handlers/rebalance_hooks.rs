@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::{
     base::{clock, log, unwind},
-    consumer::lane::{gates::partition_lock::PartitionLocks, spec::LaneSpec},
+    consumer::lane::spec::LaneSpec,
 };
 
 /// Why an instance stopped reading a partition. See
@@ -30,16 +30,16 @@ pub(crate) struct RebalanceHooks {
 /// health checks report a hook that hangs.
 pub(crate) struct RebalanceNotifier {
     hooks: RebalanceHooks,
-    /// Keeps retries between the two hooks.
-    partition_locks: Option<Arc<PartitionLocks>>,
+    /// Whether the partition's call lock keeps its retries between the two hooks.
+    locks_calls: bool,
     is_assigned: bool,
 }
 
 impl RebalanceNotifier {
-    pub(crate) fn new(hooks: RebalanceHooks, partition_locks: Option<Arc<PartitionLocks>>) -> Self {
+    pub(crate) fn new(hooks: RebalanceHooks, locks_calls: bool) -> Self {
         Self {
             hooks,
-            partition_locks,
+            locks_calls,
             is_assigned: false,
         }
     }
@@ -58,21 +58,15 @@ impl RebalanceNotifier {
             hook(partition);
             spec.stats.end_call();
         }
-        if let Some(locks) = &self.partition_locks
-            && let Some(partition) = spec.id.partition()
-        {
-            locks.assign(partition, &spec.interrupt);
+        if self.locks_calls && spec.id.partition().is_some() {
+            spec.partition.calls.assign(&spec.interrupt);
         }
         self.is_assigned = true;
     }
 
     /// Waits for a running retry before it asks for the `cause`, because the partition can be lost meanwhile.
     pub(crate) fn revoke(&mut self, spec: &LaneSpec, cause: impl FnOnce() -> RevokeCause) {
-        if let Some(locks) = &self.partition_locks
-            && let Some(partition) = spec.id.partition()
-        {
-            locks.revoke(partition);
-        }
+        spec.partition.calls.revoke();
 
         let was_assigned = std::mem::take(&mut self.is_assigned);
         if was_assigned

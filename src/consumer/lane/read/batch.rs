@@ -7,9 +7,9 @@ use super::{
     payloads::{FirstMessage, Payloads},
 };
 use crate::{
+    client::ConsumerEnv,
     error::{Outcome, Result},
     message::{Arena, ArenaPool, Index, IndexEntry, Prefix},
-    services::ConsumerEnv,
     wire::StreamId,
 };
 

@@ -7,11 +7,11 @@ use std::{
 
 use crate::{
     base::Deadline,
-    consumer::lane::signals::{PAUSE, WAKE},
+    client::ConsumerEnv,
+    consumer::partition::PAUSE,
     error::{Error, ErrorKind, Result},
     message::Arena,
-    net::{Connection, DialTicket, Interrupt, Target, commands},
-    services::ConsumerEnv,
+    net::{Connection, DialTicket, Interrupt, Target, commands, signals::WAKE},
 };
 
 /// After this multiple of `read_timeout`, the complete entries of a partial reply are delivered and the rest is requested again.
@@ -48,15 +48,6 @@ impl LaneIo {
         } else {
             Arc::clone(target)
         };
-        Self::unconnected(env, target, client_name, interrupt)
-    }
-
-    fn unconnected(
-        env: &Arc<ConsumerEnv>,
-        target: Arc<Target>,
-        client_name: String,
-        interrupt: Arc<Interrupt>,
-    ) -> Self {
         Self {
             env: Arc::clone(env),
             target,
@@ -69,15 +60,7 @@ impl LaneIo {
         }
     }
 
-    /// Moves the connection to a new value.
-    pub(crate) fn take(&mut self) -> Self {
-        let target = Arc::clone(&self.target);
-        let interrupt = Arc::clone(&self.interrupt);
-        let unconnected = Self::unconnected(&self.env, target, self.client_name.clone(), interrupt);
-        std::mem::replace(self, unconnected)
-    }
-
-    pub(crate) fn target(&self) -> &Target {
+    pub(crate) fn target(&self) -> &Arc<Target> {
         &self.target
     }
 

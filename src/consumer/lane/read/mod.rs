@@ -7,12 +7,9 @@
 //! - `batch`: the reply in the arena, with its index.
 //! - `payloads`: fetches externally stored bodies into the batch.
 //! - `retry_metadata`: the leading fields of an entry in the retry stream.
-//! - `history`: checks after a reconnect that the server has the entries that were read. `comparison` has its rules.
 
 pub(super) mod batch;
-mod comparison;
 pub(super) mod fetch_size;
-pub(super) mod history;
 pub(super) mod io;
 pub(super) mod payloads;
 pub(super) mod retry_metadata;

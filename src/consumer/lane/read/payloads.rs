@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use super::io::LaneIo;
 use crate::{
+    client::ConsumerEnv,
     error::{Error, ErrorKind, Result},
     message::{Arena, Index},
     net::Connection,
-    services::ConsumerEnv,
     topic::MessageRef,
     wire::{
         PayloadRef, StreamId,

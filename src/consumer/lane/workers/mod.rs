@@ -3,7 +3,7 @@
 //! - `pool`: assigns idle workers to the lanes that offer messages.
 //! - `worker`: the loop of one thread, which has a dispatcher for each lane.
 //!
-//! A lane's `Task` selects the messages for a worker. `ordered::concurrent` implements it with order per key, and
+//! A lane's `LaneWork` selects the messages for a worker. `ordered::workers` implements it with order per key, and
 //! `queue::pool` without order.
 
 pub(super) mod pool;

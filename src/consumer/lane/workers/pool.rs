@@ -1,7 +1,7 @@
 //! Assigns a consumer's worker threads (`concurrency`) to the lanes that have messages for them.
 //!
 //! A lane keeps its messages, and only *offers* them here. An idle worker checks out the first lane whose offer is
-//! due, and runs that lane's [`Task`], which takes the messages.
+//! due, and runs that lane's [`LaneWork`], which takes the messages.
 //!
 //! Lock order: a lane's messages, then the pool.
 
@@ -20,13 +20,16 @@ use crate::{
         lock::{Condvar, Mutex},
         unwind,
     },
-    consumer::lane::{
-        control::Control,
-        deliver::{dispatcher::Dispatcher, failure_log::SharedFailureLog},
-        interruption::LaneExit,
-        read::{batch::FetchedBatch, io::LaneIo},
-        signals::CHECK_INTERVAL,
-        spec::LaneSpec,
+    consumer::{
+        lane::{
+            context::LaneContext,
+            control::Control,
+            deliver::{dispatcher::Dispatcher, failure_log::SharedFailureLog},
+            interruption::LaneExit,
+            read::batch::FetchedBatch,
+            spec::LaneSpec,
+        },
+        partition::CHECK_INTERVAL,
     },
     error::Error,
     metrics::{Cause, Fault, LaneId},
@@ -34,15 +37,14 @@ use crate::{
 };
 
 /// Processes the messages of one lane on one worker.
-pub(crate) trait Task {
+pub(crate) trait LaneWork {
     /// Takes messages from the lane, if it still has any, and delivers them.
     fn run(
         &mut self,
         lane: &Arc<PooledLane>,
         dispatcher: &mut Dispatcher,
-        io: &mut LaneIo,
+        cx: &mut LaneContext<'_>,
         batch: &mut FetchedBatch,
-        control: &Control,
     );
 }
 
@@ -154,7 +156,7 @@ pub(crate) struct PooledLane {
     pool: Arc<WorkerPool>,
     pub(crate) spec: LaneSpec,
     pub(crate) failure_log: SharedFailureLog,
-    pub(crate) new_task: Box<dyn Fn() -> Box<dyn Task> + Send + Sync>,
+    pub(crate) new_work: Box<dyn Fn() -> Box<dyn LaneWork> + Send + Sync>,
     /// The number of workers with a [`Checkout`] of this lane. Only changed under the pool's lock.
     checkouts: AtomicUsize,
 }
@@ -218,10 +220,10 @@ pub(crate) struct PoolSender {
 }
 
 impl PoolSender {
-    pub(crate) fn new<T: Task + 'static>(
+    pub(crate) fn new<T: LaneWork + 'static>(
         pool: &Arc<WorkerPool>,
         spec: &LaneSpec,
-        new_task: impl Fn() -> T + Send + Sync + 'static,
+        new_work: impl Fn() -> T + Send + Sync + 'static,
     ) -> Self {
         pool.state.lock().lanes += 1;
         Self {
@@ -229,7 +231,7 @@ impl PoolSender {
                 pool: Arc::clone(pool),
                 spec: spec.clone(),
                 failure_log: SharedFailureLog::default(),
-                new_task: Box::new(move || Box::new(new_task())),
+                new_work: Box::new(move || Box::new(new_work())),
                 checkouts: AtomicUsize::new(0),
             }),
             has_reservation: false,

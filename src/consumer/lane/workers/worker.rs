@@ -1,20 +1,21 @@
 //! A worker thread: delivers messages for the lanes of a [`WorkerPool`].
 //!
-//! A worker has a connection, and a dispatcher for each lane, but no reader.
+//! A worker has a connection, and a dispatcher for each lane, but no source.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::pool::{PooledLane, Task, WorkerPool};
-use crate::consumer::lane::{
-    control::Control,
-    deliver::dispatcher::Dispatcher,
-    outage::RETRY_DELAY,
-    read::{batch::FetchedBatch, io::LaneIo},
-    resources::LaneResources,
-    spec::LaneSpec,
-};
+use super::pool::{LaneWork, PooledLane, WorkerPool};
 use crate::{
     base::{LogThrottle, log, unwind},
+    consumer::lane::{
+        context::LaneContext,
+        control::Control,
+        deliver::dispatcher::Dispatcher,
+        outage::RETRY_DELAY,
+        read::{batch::FetchedBatch, io::LaneIo},
+        resources::LaneResources,
+        spec::LaneSpec,
+    },
     error::Error,
     metrics::LaneState,
     net::STOP,
@@ -49,13 +50,13 @@ pub(crate) fn run_worker(
                 worker.dispatcher.close(&worker.control);
                 *worker = new(); // The partition has a new lane.
             }
-            worker.task.run(
-                &lane,
-                &mut worker.dispatcher,
-                &mut io,
-                &mut batch,
-                &worker.control,
-            );
+            let cx = &mut LaneContext {
+                control: &worker.control,
+                io: &mut io,
+            };
+            worker
+                .work
+                .run(&lane, &mut worker.dispatcher, cx, &mut batch);
         });
         if spec.interrupt.bits() & STOP != 0
             && let Some(e) = pool.failure(spec.id)
@@ -93,7 +94,7 @@ struct LaneWorker {
     lane: Arc<PooledLane>,
     control: Control,
     dispatcher: Dispatcher,
-    task: Box<dyn Task>,
+    work: Box<dyn LaneWork>,
 }
 
 impl LaneWorker {
@@ -107,7 +108,7 @@ impl LaneWorker {
         Self {
             lane: Arc::clone(lane),
             dispatcher: Dispatcher::for_worker(&control, Arc::clone(&lane.failure_log)),
-            task: (lane.new_task)(),
+            work: (lane.new_work)(),
             control,
         }
     }

@@ -14,9 +14,9 @@ use std::{
 use super::*;
 use crate::{
     background::TaskPool,
+    client::ConsumerEnv,
     config::ConsumerSettings,
-    consumer::leases::{AssignmentCallbacks, mailbox::ReadFault, spawn_renewer},
-    services::{ConsumerEnv, Wakeups},
+    consumer::leases::{AssignmentCallbacks, mailbox::ReadFault, spawn_renewer, wakeups::Wakeups},
     testing::{Direction, Fault, PrivateServer, Relay, eventually},
     wire::InstanceId,
 };
@@ -298,7 +298,7 @@ fn failed_deferred_lane_start_is_retried() {
         let [a] = &leases;
         s.spawn(|| run(a, &lanes));
         assert!(eventually(TIMEOUT, || owned(a).len() == 4));
-        a.mailbox().mark_start_failed(3);
+        a.mailbox().report_start_failure(3);
         assert!(eventually(TIMEOUT, || owned(a) == [0, 1, 2]));
         assert!(eventually(TIMEOUT, || owned(a).len() == 4));
     });

@@ -1,4 +1,4 @@
--- The last ARGV is a reading of the server's memory: `<used> <maxmemory>`, or empty. See services/memory_reading.rs.
+-- The last ARGV is a reading of the server's memory: `<used> <maxmemory>`, or empty. See client/memory_reading.rs.
 
 -- Returns the reply that makes the caller repeat the script with a reading.
 local function request_reading() return redis.error_reply('NEEDSREADING the memory of the server is unknown') end

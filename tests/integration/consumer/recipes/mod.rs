@@ -19,7 +19,7 @@ use crate::support::*;
 
 #[test]
 fn guide_shows_the_tested_code() {
-    let polling = include_str!("../../../../src/consumer/polling.md");
+    let polling = include_str!("../../../../src/consumer/api/polling.md");
     for code in [include_str!("frames.rs"), include_str!("short_job.rs")] {
         assert!(polling.contains(&format!("```rust\n{code}```")), "{code}");
     }
