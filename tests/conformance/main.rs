@@ -108,6 +108,8 @@ exceptions! {
         "docs/publishing.md", "Dedupe IDs, delayed messages and `claim_check_above`.";
     OWN_STREAMS: |m| m.has_external_bodies || m.keeps_latest || m.drops_oldest || m.layout.is_spread(),
         "config/validate.rs", "with stream_keys; remove it";
+    STREAMS_IN_OTHER_SLOTS: |m| m.is_transactional && m.layout.is_cluster(),
+        "state/batch.rs", "a transactional handler on a cluster needs all partitions";
     WORKER_TAKES_A_BATCH: |m| m.has_pool && m.has_batch_handler && m.is_queue(),
         "docs/work-queues.md", "With a batch handler, a worker takes a whole batch, whose jobs then wait for each other.";
     NO_OTHER_WRITERS: |m| m.is_packed,
@@ -213,8 +215,8 @@ promises! {
     delivery::failed_message_between_filtered_ones_is_retried;
     delivery::external_payload_reaches_every_attempt_and_the_dead_letter except NO_CLAIM_CHECK, NO_EXTERNAL_VALUES;
     delivery::missing_payload_fails_without_a_call_or_retry except NO_CLAIM_CHECK, NO_EXTERNAL_VALUES;
-    delivery::fields_of_an_existing_stream_are_mapped except NO_OTHER_WRITERS, OWN_STREAMS;
-    delivery::entry_without_the_body_field_is_not_skipped except NO_OTHER_WRITERS, OWN_STREAMS;
+    delivery::fields_of_an_existing_stream_are_mapped except NO_OTHER_WRITERS, OWN_STREAMS, STREAMS_IN_OTHER_SLOTS;
+    delivery::entry_without_the_body_field_is_not_skipped except NO_OTHER_WRITERS, OWN_STREAMS, STREAMS_IN_OTHER_SLOTS;
     delivery::instances_share_the_messages_without_duplicates except NEEDS_SERVER;
     delivery::other_instance_takes_over_from_a_stopped_one except NEEDS_SERVER;
     delivery::recorded_partition_count_wins_at_start_and_after_growth except NEEDS_SERVER;
