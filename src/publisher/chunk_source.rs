@@ -6,7 +6,7 @@ use super::{
     chunk::CHUNK_BYTES,
     encoder::Encoder,
     pipeline::Pipeline,
-    recovery::RoutedResult,
+    send_result::RoutedResult,
     topic_connection::{Timeouts, TopicConnection},
 };
 use crate::{base::Deadline, error::Error, trace::OpenSpan};

@@ -16,6 +16,7 @@ use super::{
     durability::missing_replicas,
     encoder::{Encoder, parse_xadd_reply},
     multiplexer::{Multiplexer, Transport},
+    search::Server,
     shared_search::SharedSearch,
     topic_connection::{check_waits, requires_reconnect},
 };
@@ -149,8 +150,11 @@ impl PublisherConnections {
         }
 
         let transport = XaddTransport {
+            server: Server {
+                node: is_in_cluster.then(|| connection.address().clone()),
+                history: connection.history_id(),
+            },
             connection: Duplex::new(connection),
-            is_in_cluster,
             step: WaitStep::replicas(durability),
             wait: Mutex::new(Wait::new(WaitStep::replicas(durability))),
             search: SharedSearch::new(self.pool(durability)),
@@ -220,7 +224,7 @@ impl TopicRoutes {
 /// Carries the `XADD` commands of all topics on one server.
 pub(super) struct XaddTransport {
     connection: Duplex,
-    is_in_cluster: bool,
+    pub(super) server: Server,
     /// The step of `wait`, which each call reads without the lock.
     step: WaitStep,
     /// Follows each group of writes. The length of its parts does not depend on the callers' timeouts.
@@ -281,7 +285,7 @@ impl Transport for XaddTransport {
         let should_close = id.as_ref().is_err_and(|e| {
             // The node may still serve the slots of other topics.
             let is_slot_error = matches!(e.server_code(), Some("MOVED" | "CLUSTERDOWN"));
-            requires_reconnect(e) && !(self.is_in_cluster && is_slot_error)
+            requires_reconnect(e) && !(self.server.node.is_some() && is_slot_error)
         });
         (id, should_close)
     }

@@ -13,10 +13,11 @@ use super::{
     marker::Dedupe,
     pipeline::Pipeline,
     record::Record,
-    recovery::{LATE_REQUEST_WAIT, count_possible_duplicate},
+    recovery::count_possible_duplicate,
     search::{OldConnection, Search},
-    topic_connection::{FirstWait, TopicConnection, release_if_large},
-    topic_writer::{TopicWriter, error_of, reply_deadline},
+    send_result::LATE_REQUEST_WAIT,
+    topic_connection::{FirstWait, Timeouts, TopicConnection, release_if_large},
+    topic_writer::{TopicWriter, error_of},
 };
 use crate::{
     base::{Deadline, random},
@@ -86,7 +87,7 @@ impl DelayCall {
         let mut wait = FirstWait::default();
         let reply = with_eval_fallback(|mode| {
             let encode = |out: &mut Vec<u8>| encode(out, marker, mode);
-            let by = reply_deadline(bytes, deadline);
+            let by = Timeouts::of_call(bytes, deadline).reply;
             let reply = pipeline.run_one(connection, by, deadline, encode, |reply| {
                 let reply = ScriptReply::parse(encoder, reply)?;
                 Ok((parse(reply)?, reply.is_repeated))
@@ -125,7 +126,7 @@ impl DelayCall {
             connection: connection.connection_mut()?,
             encoder,
             partition,
-            reply_deadline: &|| self.deadline.for_attempt(),
+            timeouts: &|| Timeouts::of_call(0, self.deadline),
         };
         let closed = search.close(error.details::<ClientId>(), *late_until);
         let old = closed.inspect_err(|e| connection.on_error(e))?;

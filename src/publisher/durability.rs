@@ -11,7 +11,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     net::{
         Connection, Refusal, ReplicaSet, Replicas, Wait, WaitCommand, WaitReply, WaitStep,
-        commands, encode_barrier,
+        WriteSocket, commands, encode_barrier,
         scripts::{NO_ARGS, scripts},
     },
     wire::StreamId,
@@ -192,10 +192,19 @@ pub(crate) fn exchange_write(
     c.read_replies(n, deadline.io_timeout())
 }
 
+/// A write that makes a wait also cover the earlier writes of other connections.
+#[derive(Clone, Copy)]
+pub(crate) struct Barrier<'a> {
+    /// An otherwise unused key in the slot of `covered`. It expires soon.
+    pub(crate) key: &'a [u8],
+    /// The key that has those writes.
+    pub(crate) covered: &'a [u8],
+}
+
 /// One wait, on the connection that made the writes.
 pub(crate) struct DurableWait<'a> {
     durability: Durability,
-    pub(super) connection: &'a mut Connection,
+    connection: &'a mut Connection,
 }
 
 impl<'a> DurableWait<'a> {
@@ -228,16 +237,30 @@ impl<'a> DurableWait<'a> {
         Ok(())
     }
 
-    /// Writes the short-lived `key`, so that the wait also covers earlier writes of other connections to `stream`.
+    /// Waits for this connection's writes, and with a `barrier` for those that it covers. `first` is the reply to a wait
+    /// that has followed the writes.
+    pub(crate) fn confirm(
+        &mut self,
+        mut first: Option<WaitReply>,
+        barrier: Option<Barrier<'_>>,
+        deadline: Deadline,
+    ) -> Result<()> {
+        if let Some(barrier) = barrier {
+            first = None; // It does not cover the barrier.
+            self.write_barrier(barrier, deadline)?;
+        }
+        self.run_until(first, deadline, deadline)
+    }
+
+    /// Returns the socket whose wait then covers the barrier.
     ///
     /// Redis waits only up to the last write of the calling connection. Without this, a retry that
     /// finds its dedupe marker would be confirmed immediately.
-    pub(crate) fn write_barrier(
+    pub(super) fn write_barrier(
         &mut self,
-        key: &[u8],
-        stream: &[u8],
+        Barrier { key, covered }: Barrier<'_>,
         deadline: Deadline,
-    ) -> Result<()> {
+    ) -> Result<WriteSocket> {
         let encode = |out: &mut Vec<u8>| encode_barrier(out, key);
         let written = match self.connection.request(reply_timeout(deadline), encode) {
             Err(e) if e.server_error_kind() == Some(ServerErrorKind::OutOfMemory) => {
@@ -246,15 +269,13 @@ impl<'a> DurableWait<'a> {
             reply => reply.map(drop),
         };
         if let Err(e) = written {
-            return self.skip_barrier(e, stream, deadline);
+            self.skip_barrier(e, covered, deadline)?;
+        } else if self.connection.is_in_cluster() {
+            // While a slot migrates, a new key is created on the importing node, and the covered one may not have moved
+            // yet. This then fails with `TRYAGAIN`.
+            commands::exists((covered, key)).run(self.connection, reply_timeout(deadline))?;
         }
-
-        // While a slot migrates, a new key is created on the importing node, and the stream may not have moved yet.
-        // This then fails with `TRYAGAIN`.
-        if self.connection.is_in_cluster() {
-            commands::exists((stream, key)).run(self.connection, reply_timeout(deadline))?;
-        }
-        Ok(())
+        Ok(self.connection.write_socket())
     }
 
     /// Continues without a barrier that the server has refused with `e`, unless the settings ask for a wait.

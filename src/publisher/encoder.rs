@@ -13,6 +13,7 @@ use smallvec::SmallVec;
 use super::{
     claim_check::{ClaimCheck, ExternalPayload},
     context::PublishContext,
+    durability::Barrier,
     record::Record,
     routing::{check_latest, named_partition_error, route},
 };
@@ -355,9 +356,12 @@ impl Encoder {
         resp::arg_joined(out, self.markers[partition as usize].as_bytes(), id);
     }
 
-    /// Returns an unused key in the partition's slot: the marker of the invalid empty dedupe ID.
-    pub(super) fn barrier_key(&self, partition: u32) -> &[u8] {
-        self.markers[partition as usize].as_bytes()
+    /// Its key is the marker of the invalid empty dedupe ID.
+    pub(super) fn barrier(&self, partition: u32) -> Barrier<'_> {
+        Barrier {
+            key: self.markers[partition as usize].as_bytes(),
+            covered: self.stream(partition),
+        }
     }
 
     pub(crate) fn claim_check(&self) -> &ClaimCheck {
@@ -690,6 +694,13 @@ impl Encoder {
     #[inline]
     pub(crate) fn count_stored(&self, partition: u32) {
         self.count_entry(partition, 1);
+    }
+
+    /// Like [`Self::count_stored`], and adds the ID to the current span.
+    #[inline]
+    pub(super) fn record_stored(&self, partition: u32, id: StreamId) {
+        self.count_stored(partition);
+        self.context.trace.record_stored(partition, id);
     }
 
     #[inline]

@@ -16,7 +16,8 @@
 // the `connections`. Blocking calls that are not multiplexed use a `topic_writer`. It and the buffered
 // sender are each a `chunk_source`. They fill each `chunk`, run it in a `pipeline` on a `topic_connection`, and use
 // `recovery` before they resend.
-// `recovery` runs a `search`. The callers of a multiplexer run one together, in `shared_search`.
+// `recovery` runs a `search`, and `send_result` decides what it shows. The callers of a multiplexer run one together, in
+// `shared_search`.
 // `call_slots` limits the concurrent calls of a handle.
 // Input: `record` and `body`, validated by `context` and `marker`. `routing` selects the
 // partition.
@@ -52,6 +53,7 @@ pub(crate) mod record;
 mod recovery;
 pub(crate) mod routing;
 mod search;
+mod send_result;
 pub(crate) mod shared;
 mod shared_search;
 mod topic_connection;
@@ -70,12 +72,13 @@ pub(crate) use self::{
     context::{EncodeBuffers, PublishContext},
     delay_changes::{DelayChange, QueueUpdate},
     durability::{
-        DurableWait, encode_first_wait, exchange_write, needs_wait, not_durable, replicas_of_node,
+        Barrier, DurableWait, encode_first_wait, exchange_write, needs_wait, not_durable,
+        replicas_of_node,
     },
     encoder::{APPEND, APPEND_ARGS, Encoder, encode_script_entry, protocol_error},
     marker::{check_marker, check_ttl},
     record::Record,
-    recovery::MIN_SERVER_LIMIT,
+    send_result::MIN_SERVER_LIMIT,
     shared::Publisher,
     topic_connection::{FORWARD, release_if_large, requires_reconnect},
     topic_writer::error_of,

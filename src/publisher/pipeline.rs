@@ -17,7 +17,7 @@ use super::{
     dedupe::{self, PUBLISH_DEDUPED, PublishAck},
     encoder::{Encoder, ScriptCall, protocol_error},
     packer::Slot,
-    recovery::{Doubt, RoutedResult, SendResult},
+    send_result::{Doubt, RoutedResult, SendResult},
     topic_connection::{
         FirstWait, Timeouts, TopicConnection, release_if_large, requires_reconnect,
     },
@@ -634,7 +634,7 @@ impl Pipeline {
         results.extend(self.messages.iter().map(|(partition, slot)| {
             let slot = match slot {
                 Ok(slot) => slot,
-                Err(e) => return RoutedResult::new(*partition, SendResult::Unsent(e.clone())),
+                Err(e) => return RoutedResult::unsent(*partition, e.clone()),
             };
             let command = &self.commands[slot.command];
 
@@ -647,7 +647,7 @@ impl Pipeline {
             let result = match (ack, &command.error) {
                 (Some(ack), None) => SendResult::Stored(ack),
                 (None, Some(e)) if e.outcome() == Outcome::NotApplied => {
-                    SendResult::Unsent(e.clone())
+                    SendResult::Unsent(e.clone(), None)
                 }
                 (ack, Some(e)) => SendResult::InDoubt(Box::new(Doubt {
                     distance: command.place.distance + later,

@@ -1,13 +1,19 @@
-//! The requests of a [recovery](super::recovery): closing a failed connection, and searching a partition for tokens.
+//! The requests of a [recovery](super::recovery): closing a failed connection, searching for tokens, and waiting for what
+//! was found.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::encoder::Encoder;
+use super::{
+    durability::{DurableWait, needs_wait},
+    encoder::Encoder,
+    topic_connection::Timeouts,
+};
 use crate::{
     base::Deadline,
+    config::Address,
     error::{Error, Result},
     net::{
-        ClientId, Connection, Interrupt,
+        ClientId, Connection, HistoryId, Interrupt, WriteSocket,
         commands::{self, Pipeline, Request, if_available},
         scripts::scripts,
     },
@@ -20,11 +26,49 @@ scripts! {
 }
 
 /// The state of a failed connection on the server.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum OldConnection {
     Closed,
     /// The server can still execute its requests.
     MayBeOpen,
+}
+
+/// The server that has a partition, as far as it is known without a request.
+#[derive(Clone, Default, Debug)]
+pub(super) struct Server {
+    /// `None` outside a cluster.
+    pub(super) node: Option<Address>,
+    /// `None` if the handshake has not read it, or was with another cluster node.
+    pub(super) history: Option<HistoryId>,
+}
+
+impl Server {
+    /// Returns the server to which `connection` sends the commands for a partition.
+    pub(super) fn of(connection: &Connection, encoder: &Encoder, partition: u32) -> Self {
+        let target = encoder.target(partition);
+        let is_home = target.is_served_by(connection.address());
+        Self {
+            node: target.cluster_node(),
+            history: connection.history_id().filter(|_| is_home),
+        }
+    }
+
+    /// Returns `true` only if the server is known to hold the same writes.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        self.history.is_some() && self.history == other.history
+    }
+
+    /// Returns `true` only if a failover or restart is known to lie between the two.
+    pub(super) fn has_changed_from(&self, earlier: &Self) -> bool {
+        let histories = self.history.zip(earlier.history);
+        self.node != earlier.node
+            || histories.is_some_and(|(later, earlier)| later.has_changed_from(earlier))
+    }
+
+    /// Returns `true` only if `client` is known to have written to this server, with no failover or restart since.
+    pub(super) fn has_served(&self, client: &ClientId) -> bool {
+        self.history.is_some() && self.history == client.history
+    }
 }
 
 /// A message to search for.
@@ -36,10 +80,10 @@ pub(super) struct Wanted {
 }
 
 /// The result of a search. The default is a certain miss.
-#[derive(Default)]
+#[derive(Default, Debug)]
 pub(super) struct Findings {
     /// By token, the ID of its entry and then those of the preceding messages.
-    ids: BTreeMap<u64, Vec<StreamId>>,
+    pub(super) ids: BTreeMap<u64, Vec<StreamId>>,
     /// The reason why a miss proves nothing.
     pub(super) incomplete: Option<String>,
 }
@@ -47,7 +91,7 @@ pub(super) struct Findings {
 impl Findings {
     pub(super) fn id_of(&self, message: Wanted) -> Option<StreamId> {
         let ids = self.ids.get(&message.stamp.token)?;
-        Some(ids[message.distance as usize])
+        ids.get(message.distance as usize).copied()
     }
 }
 
@@ -57,10 +101,19 @@ pub(super) struct Search<'a> {
     pub(super) encoder: &'a Encoder,
     pub(super) partition: u32,
     /// Called for each request.
-    pub(super) reply_deadline: &'a dyn Fn() -> Deadline,
+    pub(super) timeouts: &'a dyn Fn() -> Timeouts,
 }
 
 impl Search<'_> {
+    pub(super) fn server(&self) -> Server {
+        Server::of(self.connection, self.encoder, self.partition)
+    }
+
+    /// Returns whether successive requests for the partition can reach different cluster nodes.
+    pub(super) fn can_change_node(&self) -> bool {
+        !self.connection.needs_idle_home()
+    }
+
     /// Returns `true` if one round trip proves that no message of `wanted` is stored or can still arrive, which is usual
     /// after a restart. `lost` is the failure of their connection. Otherwise [`close`](Self::close) and
     /// [`find`](Self::find) must decide.
@@ -104,20 +157,70 @@ impl Search<'_> {
             return Ok(OldConnection::Closed);
         }
 
-        let limit = (self.reply_deadline)().remaining() / 2;
+        let limit = (self.timeouts)().reply.remaining() / 2;
         Interrupt::default().pause(late_until.remaining().min(limit));
         Ok(OldConnection::MayBeOpen)
     }
 
-    /// Searches for messages, which may be stored in any order.
+    /// Searches for messages, which may be stored in any order and in any partition. Omits those of other cluster nodes.
     pub(super) fn find(&mut self, wanted: &[Wanted]) -> Result<Findings> {
-        match self.scan(wanted) {
-            Err(e) if e.is_permanent_rejection() && !e.is_node_failure() => Ok(Findings {
-                ids: BTreeMap::new(),
-                incomplete: Some(e.reason().to_string()),
-            }),
-            result => result,
+        let node = self.encoder.target(self.partition);
+        let mut findings = Findings::default();
+        let mut rest = wanted.to_vec();
+        while let Some(partition) = rest.first().map(|message| message.stamp.partition) {
+            let wanted: Vec<_> = rest
+                .extract_if(.., |message| message.stamp.partition == partition)
+                .collect();
+            if !self.encoder.target(partition).same_node(&node) {
+                continue;
+            }
+
+            match self.scan(partition, &wanted, &mut findings) {
+                Err(e) if e.is_permanent_rejection() && !e.is_node_failure() => {
+                    findings.incomplete = Some(e.reason().to_string());
+                }
+                result => result?,
+            }
         }
+        Ok(findings)
+    }
+
+    /// Returns the socket of the barrier, or `None` if no wait is needed. `WAIT` only covers the writes up to the last
+    /// one of its connection.
+    pub(super) fn write_barrier(&mut self) -> Result<Option<WriteSocket>> {
+        let durability = self.encoder.context().topic.settings.durability();
+        if !needs_wait(durability, self.connection) {
+            return Ok(None);
+        }
+
+        let (barrier, by) = (
+            self.encoder.barrier(self.partition),
+            (self.timeouts)().reply,
+        );
+        DurableWait::new(durability, self.connection)
+            .write_barrier(barrier, by)
+            .map(Some)
+    }
+
+    /// Waits until all that the server has is as durable as the topic requires. Writes a barrier unless it has a `socket`.
+    pub(super) fn wait_until_durable(&mut self, socket: &mut Option<WriteSocket>) -> Result<()> {
+        // In a cluster, only the search may have reached the node and its replicas.
+        if socket.is_none() {
+            *socket = self.write_barrier()?;
+        }
+        if socket.is_none() {
+            self.connection.forget_writes();
+            return Ok(());
+        }
+
+        let durability = self.encoder.context().topic.settings.durability();
+        let timeouts = (self.timeouts)();
+        let waited = DurableWait::new(durability, self.connection).run_until(
+            None,
+            timeouts.start_wait(),
+            timeouts.call,
+        );
+        waited.map_err(|e| e.with_endpoint(self.connection.endpoint()))
     }
 
     /// Runs commands without a key on the server of the partition.
@@ -126,7 +229,7 @@ impl Search<'_> {
         run: impl FnOnce(&mut Connection, Deadline) -> Result<T>,
     ) -> Result<T> {
         self.encoder.target(self.partition).adopt(self.connection);
-        let result = run(self.connection, (self.reply_deadline)());
+        let result = run(self.connection, (self.timeouts)().reply);
         self.encoder.context().target.adopt(self.connection);
         result
     }
@@ -141,7 +244,7 @@ impl Search<'_> {
         })
     }
 
-    fn scan(&mut self, wanted: &[Wanted]) -> Result<Findings> {
+    fn scan(&mut self, partition: u32, wanted: &[Wanted], findings: &mut Findings) -> Result<()> {
         let mut distances = BTreeMap::<u64, u32>::new();
         for message in wanted {
             let distance = distances.entry(message.stamp.token).or_default();
@@ -151,26 +254,29 @@ impl Search<'_> {
         let now_ms =
             self.on_server(|connection, by| if_available(commands::time().run(connection, by)))?;
         let bound = bound(wanted, now_ms);
-        let stream = self.encoder.stream(self.partition);
+        let stream = self.encoder.stream(partition);
 
-        let mut ids = BTreeMap::new();
         let mut from = bound;
         // The first reply sets the end, so that later entries do not extend the search.
         let mut end = None;
         loop {
-            let by = (self.reply_deadline)();
+            let by = (self.timeouts)().reply;
             let page = find_tokens(stream, bound, from, end, wanted).run(self.connection, by)??;
             for (token, id) in page.found {
-                if let Some(distance) = distances.get(&token) {
-                    ids.insert(token, self.ids_up_to(stream, id, *distance)?);
+                if let Some(distance) = distances.remove(&token) {
+                    findings
+                        .ids
+                        .insert(token, self.ids_up_to(stream, id, distance)?);
                 }
             }
 
             from = page.searched;
-            if from >= page.end || ids.len() == distances.len() {
-                let reason = "entries that may include it were already deleted";
-                let incomplete = page.has_deletions.then(|| reason.to_owned());
-                return Ok(Findings { ids, incomplete });
+            if from >= page.end || distances.is_empty() {
+                if page.has_deletions && !distances.is_empty() {
+                    findings.incomplete =
+                        Some("entries that may include it were already deleted".into());
+                }
+                return Ok(());
             }
             end = Some(page.end);
         }
@@ -185,7 +291,7 @@ impl Search<'_> {
             // A transaction can span several milliseconds on Redis 7.0.
             if id.is_time_boundary() {
                 let request = commands::last_id_up_to(stream, id);
-                let by = (self.reply_deadline)();
+                let by = (self.timeouts)().reply;
                 id = request.run(self.connection, by)?.unwrap_or(id);
             }
             ids.push(id);

@@ -21,9 +21,9 @@ use super::{
     encoder::Encoder,
     multiplexer::Waiter,
     record::Record,
-    recovery::{RoutedResult, SendResult},
+    send_result::{Doubt, RoutedResult, SendResult},
     topic_connection::TopicConnection,
-    topic_writer::{TopicWriter, error_of, merge_errors},
+    topic_writer::{TopicWriter, error_of},
 };
 use crate::{
     base::{Deadline, lock::Mutex},
@@ -232,7 +232,7 @@ impl Publisher {
             return writer.publish(record, deadline);
         }
 
-        let publish = || match shared.attempt(record, deadline) {
+        let publish = || match shared.attempt(record, None, deadline) {
             RoutedResult {
                 result: SendResult::Stored(ack),
                 ..
@@ -480,17 +480,24 @@ impl PublisherShared {
         Ok(())
     }
 
-    /// Sends a message once on the multiplexed connection, and searches for it if the reply is lost.
+    /// Sends a message once on the multiplexed connection, and searches for it if the reply is lost. `missed` is from the
+    /// earlier attempts.
     #[inline]
-    fn attempt(&self, record: &Record<'_>, deadline: Deadline) -> RoutedResult {
-        CallState::with_local(|state| self.try_publish(record, state, deadline))
-            .unwrap_or_else(|e| RoutedResult::new(0, SendResult::Unsent(e)))
+    fn attempt(
+        &self,
+        record: &Record<'_>,
+        missed: Option<&Doubt>,
+        deadline: Deadline,
+    ) -> RoutedResult {
+        CallState::with_local(|state| self.try_publish(record, missed, state, deadline))
+            .unwrap_or_else(|e| RoutedResult::unsent(0, e))
     }
 
     /// The steps of [`Self::attempt`]. An error means that nothing was sent.
     fn try_publish(
         &self,
         record: &Record<'_>,
+        missed: Option<&Doubt>,
         state: &mut CallState,
         deadline: Deadline,
     ) -> Result<RoutedResult> {
@@ -517,6 +524,12 @@ impl PublisherShared {
                 )?,
             };
 
+            let transport = multiplexer.transport();
+            if missed.is_some_and(|doubt| doubt.needs_search(|_| transport.server.clone())) {
+                // The call continues with a writer, which searches and resends on one connection.
+                return Err(encoder.add_context(server_changed(), partition));
+            }
+
             let stamp = encoder.tail(partition).stamp();
             state.command.clear();
             encoder.append_inline(
@@ -526,7 +539,6 @@ impl PublisherShared {
                 Some(stamp.token),
                 mode,
             );
-            encoder.debit(partition, state.command.len());
 
             let id = multiplexer.call(&state.waiter, &state.command, deadline);
             if !matches!(id, Some(Ok(_))) && multiplexer.is_closed() {
@@ -544,20 +556,25 @@ impl PublisherShared {
                 continue;
             }
 
-            let transport = multiplexer.transport();
+            encoder.debit(partition, state.command.len());
             transport.log_refusal();
-            let result = match id {
-                Ok(id) => SendResult::of_write(encoder, stamp, Ok(id), None),
+            return Ok(match id {
+                Ok(id) => {
+                    encoder.record_stored(partition, id);
+                    encoder.record_durable(partition, id);
+                    self.context.counts.count_confirmation(true);
+                    RoutedResult::new(partition, SendResult::Stored(PublishAck::new(id)))
+                }
                 Err(e) => {
                     let reuse = |c| self.connections.offer(node, &self.context, c, deadline);
-                    state.resolve_failure(transport, encoder, stamp, e, &reuse, deadline)
+                    let failure = FailedSend {
+                        stamp,
+                        error: e,
+                        missed,
+                    };
+                    state.resolve_failure(transport, encoder, failure, &reuse, deadline)
                 }
-            };
-            if let SendResult::Stored(ack) = &result {
-                encoder.record_durable(partition, ack.id);
-                self.context.counts.count_confirmation(true);
-            }
-            return Ok(RoutedResult::new(partition, result));
+            });
         }
     }
 
@@ -597,7 +614,7 @@ impl PublisherShared {
     ) -> Result<PublishAck> {
         let mut retries = RedirectState::default();
         let mut has_reconnected = false;
-        while let SendResult::Unsent(e) = &failed.result
+        while let SendResult::Unsent(e, missed) = &failed.result
             && e.is_outage()
             && !deadline.remaining().is_zero()
         {
@@ -610,7 +627,7 @@ impl PublisherShared {
             let is_rejected = e.kind() == ErrorKind::Server;
             let needs_connection = !is_rejected || !e.is_connection_reusable();
             if needs_routing || (needs_connection && has_reconnected) {
-                return self.resend_with_writer(e.clone(), failed.partition, record, deadline);
+                return self.resend_with_writer(failed, !is_rejected, record, deadline);
             }
             has_reconnected |= needs_connection;
 
@@ -618,10 +635,8 @@ impl PublisherShared {
                 break;
             }
 
-            let mut next = self.attempt(record, deadline);
-            if let SendResult::Unsent(later) = &mut next.result {
-                *later = merge_errors(e.clone(), later.clone(), deadline);
-            }
+            let mut next = self.attempt(record, missed.as_deref(), deadline);
+            next.result.follow(&failed.result, deadline);
             failed = next;
         }
 
@@ -632,17 +647,16 @@ impl PublisherShared {
     #[cold]
     fn resend_with_writer(
         &self,
-        e: Error,
-        partition: u32,
+        failed: RoutedResult,
+        is_connection_lost: bool,
         record: &Record<'_>,
         deadline: Deadline,
     ) -> Result<PublishAck> {
-        let is_connection_lost = e.kind() != ErrorKind::Server;
         self.recovering.fetch_add(1, Ordering::Relaxed);
         let writer = self.side_writer(deadline);
         self.recovering.fetch_sub(1, Ordering::Relaxed);
         let Ok(mut writer) = writer else {
-            return Err(e);
+            return failed.result.into_result();
         };
 
         // The callers of a failed connection share a new one, because an older one has probably failed too.
@@ -652,7 +666,6 @@ impl PublisherShared {
                 .disconnect_if_idle_since(deadline.started_ms());
         }
 
-        let failed = RoutedResult::new(partition, SendResult::Unsent(e));
         let ack = writer.recover_one(failed, record, deadline);
         if is_connection_lost && self.recovering.load(Ordering::Relaxed) == 0 {
             // It replaces the failed connection, instead of sitting in the pool.
@@ -713,11 +726,14 @@ impl CallState {
         &self,
         transport: &XaddTransport,
         encoder: &Encoder,
-        stamp: Stamp,
-        mut e: Error,
+        FailedSend {
+            stamp,
+            error: mut e,
+            missed,
+        }: FailedSend<'_>,
         reuse: &dyn Fn(Connection),
         deadline: Deadline,
-    ) -> SendResult {
+    ) -> RoutedResult {
         let unconfirmed = self.waiter.take_unconfirmed();
         let is_behind_wait = e.kind() == ErrorKind::NotDurable;
         if is_behind_wait {
@@ -730,15 +746,42 @@ impl CallState {
             e = e.into_slow_transfer();
         }
 
-        let result = match SendResult::of_write(encoder, stamp, Err(e), unconfirmed) {
-            SendResult::InDoubt(doubt) => transport.search.resolve(encoder, doubt, reuse, deadline),
-            known => known,
-        };
-        if is_behind_wait || matches!(&result, SendResult::InDoubt(doubt) if doubt.ack.is_some()) {
-            encoder.context().counts.count_confirmation(false);
+        if let Some(id) = unconfirmed {
+            encoder.record_stored(stamp.partition, id);
         }
-        result
+        let e = encoder.add_context(e, stamp.partition);
+        let mut result = SendResult::of_failure(e, |e| Doubt {
+            ack: unconfirmed.map(PublishAck::new),
+            ..Doubt::new(stamp, e)
+        });
+        result.follow_miss(missed);
+
+        let routed = match result {
+            SendResult::InDoubt(doubt) => transport.search.resolve(encoder, doubt, reuse, deadline),
+            known => RoutedResult::new(stamp.partition, known),
+        };
+        let counts = &encoder.context().counts;
+        match &routed.result {
+            SendResult::Stored(_) => counts.count_confirmation(true),
+            SendResult::InDoubt(doubt) if doubt.ack.is_some() => counts.count_confirmation(false),
+            _ if is_behind_wait => counts.count_confirmation(false),
+            _ => {}
+        }
+        routed
     }
+}
+
+/// A multiplexed write that has failed.
+struct FailedSend<'a> {
+    stamp: Stamp,
+    error: Error,
+    /// From the earlier attempts.
+    missed: Option<&'a Doubt>,
+}
+
+#[cold]
+fn server_changed() -> Error {
+    Error::new(ErrorKind::Io, "publish", "the primary has changed again")
 }
 
 impl fmt::Debug for Publisher {

@@ -5,17 +5,15 @@
 //! read its findings. If it fails or runs out of time, the next caller searches. The connection of a search then
 //! carries the resends.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
     call_slots::{CallSlot, CallSlots},
-    durability::{DurableWait, needs_wait},
     encoder::Encoder,
-    recovery::{Doubt, SendResult},
-    search::{Findings, OldConnection, Search, Wanted},
+    recovery::{conclude, inquire},
+    search::Search,
+    send_result::{Doubt, Evidence, RoutedResult, SendResult},
+    topic_connection::Timeouts,
 };
 use crate::{
     base::{Deadline, clock, lock::Mutex},
@@ -32,7 +30,7 @@ pub(super) struct SharedSearch {
 
 #[derive(Default)]
 struct PartitionSearch {
-    wanted: Mutex<Vec<Wanted>>,
+    doubts: Mutex<Vec<Doubt>>,
     /// Held by the caller that searches.
     turn: CallSlots<Turn>,
 }
@@ -48,9 +46,9 @@ struct Turn {
 impl CallSlot for Turn {}
 
 struct CompletedSearch {
-    tokens: BTreeSet<u64>,
-    findings: Findings,
-    old: OldConnection,
+    /// The last sends of the messages that it covers.
+    tokens: Vec<u64>,
+    evidence: Evidence,
 }
 
 impl SharedSearch {
@@ -70,34 +68,52 @@ impl SharedSearch {
         mut doubt: Box<Doubt>,
         reuse: &dyn Fn(Connection),
         deadline: Deadline,
-    ) -> SendResult {
+    ) -> RoutedResult {
         // After a caller's own timeout, the connection is still in use.
-        if deadline.remaining().is_zero() {
-            return SendResult::InDoubt(doubt);
+        if !deadline.remaining().is_zero() {
+            let stream = encoder.stream(doubt.stamp.partition);
+            let partition = Arc::clone(self.by_stream.lock().entry(stream.into()).or_default());
+            partition.doubts.lock().push(Doubt::clone(&doubt));
+
+            let mut unconfirmed = None;
+            match partition.wait_for_search(
+                &self.pool,
+                encoder,
+                &doubt,
+                &mut unconfirmed,
+                reuse,
+                deadline,
+            ) {
+                Ok(search) => return conclude(encoder, &doubt, &search.evidence),
+                Err(e) => {
+                    // The caller's error then has the ID.
+                    if let Some(evidence) = unconfirmed
+                        && let SendResult::InDoubt(found) =
+                            conclude(encoder, &doubt, &evidence).result
+                    {
+                        doubt = found;
+                    }
+                    doubt.cause = Some(e);
+                }
+            }
         }
-
-        let stream = encoder.stream(doubt.stamp.partition);
-        let partition = Arc::clone(self.by_stream.lock().entry(stream.into()).or_default());
-        partition.wanted.lock().push(doubt.wanted());
-
-        partition
-            .resolve(&self.pool, encoder, &mut doubt, reuse, deadline)
-            .unwrap_or_else(|e| {
-                doubt.cause = Some(e);
-                SendResult::InDoubt(doubt)
-            })
+        RoutedResult::new(doubt.stamp.partition, SendResult::InDoubt(doubt))
     }
 }
 
 impl PartitionSearch {
-    fn resolve(
+    /// Returns a search that covers `doubt`, and runs it unless another caller has. Sets `unconfirmed` if a search has
+    /// found the message, but its wait has failed.
+    fn wait_for_search(
         &self,
         pool: &Pool,
         encoder: &Encoder,
-        doubt: &mut Doubt,
+        doubt: &Doubt,
+        unconfirmed: &mut Option<Evidence>,
         reuse: &dyn Fn(Connection),
         deadline: Deadline,
-    ) -> Result<SendResult> {
+    ) -> Result<Arc<CompletedSearch>> {
+        let partition = doubt.stamp.partition;
         let mut turn = self
             .turn
             .acquire_after("the search of another caller", deadline)?;
@@ -106,20 +122,26 @@ impl PartitionSearch {
             if let Some(search) =
                 completed.find(|search| search.tokens.contains(&doubt.stamp.token))
             {
-                // Deciding can call a logger or trace hook, which must not delay the other callers.
-                let search = Arc::clone(search);
-                drop(turn);
-                return Ok(doubt.decide(encoder, &search.findings, search.old));
+                return Ok(Arc::clone(search));
             }
 
-            match self.search(&mut turn.dialer, pool, encoder, doubt, reuse, deadline) {
-                Ok(search) => turn.completed.push(Arc::new(search)),
-                Err(e) => {
-                    let e = encoder.add_context(e, doubt.stamp.partition);
-                    if !e.is_retryable() || !turn.retries.back_off(&e, deadline) {
-                        return Err(e);
+            let e = match self.search(&mut turn.dialer, pool, encoder, partition, reuse, deadline) {
+                Err(e) => e,
+                Ok(search) => {
+                    let Some(Err(e)) = search.evidence.wait.clone() else {
+                        turn.completed.push(Arc::new(search));
+                        continue;
+                    };
+                    if search.evidence.locate(doubt).is_some() {
+                        *unconfirmed = Some(search.evidence);
                     }
+                    e
                 }
+            };
+
+            let e = encoder.add_context(e, partition);
+            if !e.is_retryable() || !turn.retries.back_off(&e, deadline) {
+                return Err(e);
             }
         }
     }
@@ -129,64 +151,34 @@ impl PartitionSearch {
         dialer: &mut Dialer,
         pool: &Pool,
         encoder: &Encoder,
-        doubt: &mut Doubt,
+        partition: u32,
         reuse: &dyn Fn(Connection),
         deadline: Deadline,
     ) -> Result<CompletedSearch> {
         // Use a new connection, because the idle ones have probably failed too.
-        let context = encoder.context();
-        let partition = doubt.stamp.partition;
         let target = encoder.target(partition);
-        let mut connection = context.dial(dialer, &target, Some(pool), None, deadline)?;
+        let mut connection = encoder
+            .context()
+            .dial(dialer, &target, Some(pool), None, deadline)?;
 
         let mut search = Search {
             connection: &mut connection,
             encoder,
             partition,
-            reply_deadline: &|| deadline.for_attempt(),
+            timeouts: &|| Timeouts::of_call(0, deadline),
         };
-        let mut wanted = self.wanted.lock().clone();
-        let (old, findings) = if search.proves_miss(&doubt.error, &wanted)? {
-            (OldConnection::Closed, Findings::default())
-        } else {
-            let old = search.close(doubt.error.details(), doubt.late_until)?;
-            wanted.clone_from(&self.wanted.lock());
-            (old, search.find(&wanted)?)
-        };
+        let (evidence, doubts) =
+            inquire(&mut search, &mut Vec::new(), &|| self.doubts.lock().clone())?;
 
-        let durability = context.topic.settings.durability();
-        let has_found = wanted.iter().any(|w| findings.id_of(*w).is_some());
-        if has_found && needs_wait(durability, &connection) {
-            let mut wait = DurableWait::new(durability, &mut connection);
-            let waited = wait
-                .write_barrier(
-                    encoder.barrier_key(partition),
-                    encoder.stream(partition),
-                    deadline,
-                )
-                .and_then(|()| wait.run(deadline));
-
-            // The caller's error then has the ID.
-            if waited.is_err()
-                && findings.id_of(doubt.wanted()).is_some()
-                && let SendResult::Stored(ack) = doubt.decide(encoder, &findings, old)
-            {
-                doubt.ack = Some(ack);
-            }
-            waited?;
-        }
-
-        if target.refusal().is_some() {
+        match evidence.wait {
+            Some(Err(_)) => {}
             // The resends may get no other connection.
-            pool.put(connection, clock::coarse_ms());
-        } else {
-            reuse(connection);
+            _ if target.refusal().is_some() => pool.put(connection, clock::coarse_ms()),
+            _ => reuse(connection),
         }
-
         Ok(CompletedSearch {
-            tokens: wanted.iter().map(|message| message.stamp.token).collect(),
-            findings,
-            old,
+            tokens: doubts.iter().map(|doubt| doubt.stamp.token).collect(),
+            evidence,
         })
     }
 }

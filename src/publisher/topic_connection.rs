@@ -3,10 +3,12 @@
 use std::{sync::Arc, thread, time::Duration};
 
 use super::{
+    chunk::CHUNK_BYTES,
     context::PublishContext,
     dedupe::PUBLISH_DEDUPED,
     durability::{DurableWait, encode_first_wait, needs_wait},
     encoder::{APPEND, Encoder, PUBLISH_PACKED},
+    search::Server,
 };
 use crate::{
     base::{Deadline, clock},
@@ -61,6 +63,20 @@ pub(super) struct Timeouts {
 }
 
 impl Timeouts {
+    /// Returns the limits for sending `bytes` of messages in a blocking call. Large ones may need all its time.
+    #[inline]
+    pub(super) fn of_call(bytes: usize, deadline: Deadline) -> Self {
+        Self {
+            reply: if bytes > 2 * CHUNK_BYTES {
+                deadline
+            } else {
+                deadline.for_attempt()
+            },
+            call: deadline,
+            max_wait: Duration::MAX,
+        }
+    }
+
     /// Returns the end of a wait for durability that starts now.
     pub(super) fn start_wait(self) -> Deadline {
         Deadline::after(self.max_wait.min(self.call.remaining()))
@@ -201,6 +217,12 @@ impl TopicConnection {
         self.connection.as_mut().ok_or_else(not_connected)
     }
 
+    /// Returns the server that the next command for a partition will reach.
+    pub(super) fn server(&self, encoder: &Encoder, partition: u32) -> Server {
+        let connection = self.connection.as_ref();
+        connection.map_or_default(|connection| Server::of(connection, encoder, partition))
+    }
+
     /// Closes the connection unless it is reusable after `e`.
     pub(super) fn on_error(&mut self, e: &Error) {
         if requires_reconnect(e) {
@@ -240,7 +262,7 @@ impl TopicConnection {
     #[inline]
     pub(crate) fn confirm(
         &mut self,
-        FirstWait(mut first): FirstWait,
+        FirstWait(first): FirstWait,
         repeated_in: Option<u32>,
         deadline: Deadline,
     ) -> Result<()> {
@@ -249,15 +271,13 @@ impl TopicConnection {
             return Ok(());
         }
 
-        if let Some(partition) = repeated_in
-            && !matches!(first, Some(Err(_)))
-        {
-            first = None; // It does not cover the barrier.
-            self.write_barrier(partition, deadline)
-                .inspect_err(|e| self.on_wait_error(e))?;
-        }
-        self.wait_until_durable(first, deadline, deadline)
-            .inspect_err(|e| self.on_wait_error(e))
+        let result = first.transpose().and_then(|first| {
+            self.with_wait(|wait, encoder| {
+                wait.confirm(first, repeated_in.map(|p| encoder.barrier(p)), deadline)
+            })
+        });
+        self.context.counts.count_confirmation(result.is_ok());
+        result.inspect_err(|e| self.on_wait_error(e))
     }
 
     /// Confirms an atomic write whose wait has failed with `e`, if a planned failover was the cause. Otherwise returns `e`.
@@ -295,9 +315,7 @@ impl TopicConnection {
             if for_xadd.is_empty() || !(was_sent(&for_xadd) || was_sent(&for_script)) {
                 return Ok(false);
             }
-            self.write_barrier(partition, deadline)
-                .and_then(|_| self.wait_until_durable(None, deadline, deadline))
-                .inspect_err(|e| self.on_wait_error(e))?;
+            self.confirm(FirstWait::default(), Some(partition), deadline)?;
             Ok(true)
         });
         if confirmed.unwrap_or(false) {
@@ -338,18 +356,14 @@ impl TopicConnection {
         FirstWait(sent.map(|sent| self.with_wait(|wait, _| wait.read_first(sent, deadline))))
     }
 
-    /// See [`DurableWait::write_barrier`]. Returns the socket that must be confirmed.
+    /// See [`DurableWait::write_barrier`].
     #[cold]
     pub(super) fn write_barrier(
         &mut self,
         partition: u32,
         deadline: Deadline,
     ) -> Result<WriteSocket> {
-        self.with_wait(|wait, encoder| {
-            let barrier = encoder.barrier_key(partition);
-            wait.write_barrier(barrier, encoder.stream(partition), deadline)?;
-            Ok(wait.connection.write_socket())
-        })
+        self.with_wait(|wait, encoder| wait.write_barrier(encoder.barrier(partition), deadline))
     }
 
     /// See [`DurableWait::run_until`]. Pass an error to [`Self::on_wait_error`].

@@ -6,25 +6,24 @@ use std::{
     ops::ControlFlow::{Break, Continue},
     slice,
     sync::Arc,
-    time::Duration,
 };
 
 use super::{
     call_slots::CallSlot,
-    chunk::CHUNK_BYTES,
     chunk_source::{Added, ChunkSource},
     context::{EncodeBuffers, PublishContext},
     dedupe::PublishAck,
     encoder::Encoder,
     pipeline::Pipeline,
     record::Record,
-    recovery::{RoutedResult, SendResult, resolve},
+    recovery::resolve,
+    send_result::{RoutedResult, SendResult, merge_errors},
     topic_connection::{Timeouts, TopicConnection},
 };
 use crate::{
     base::Deadline,
     error::{Error, ErrorKind, Outcome, Result},
-    net::{RedirectState, is_redirect, retry_until},
+    net::{RedirectState, retry_until},
     trace::OpenSpan,
 };
 
@@ -96,11 +95,7 @@ impl TopicWriter {
                 ..
             }) => Ok(ack),
             Ok(failed) => self.recover_one(failed, record, deadline),
-            Err(e) => self.recover_one(
-                RoutedResult::new(0, SendResult::Unsent(e)),
-                record,
-                deadline,
-            ),
+            Err(e) => self.recover_one(RoutedResult::unsent(0, e), record, deadline),
         };
         self.connection.mark_idle();
         published.inspect_err(|e| self.context().counts.count_failure(e))
@@ -244,7 +239,7 @@ impl TopicWriter {
 
     /// Sends the chunk and appends to `self.results`.
     fn run_pipeline(&mut self, encoder: &Encoder, deadline: Deadline) {
-        let timeouts = timeouts(self.pipeline.next.bytes(), deadline);
+        let timeouts = Timeouts::of_call(self.pipeline.next.bytes(), deadline);
         self.pipeline
             .run(&mut self.connection, encoder, timeouts, &mut self.results);
     }
@@ -279,7 +274,10 @@ impl TopicWriter {
                 }
             };
 
-            let timeouts = || timeouts(0, deadline);
+            for routed in &mut results {
+                routed.follow_server(|partition| self.connection.server(&encoder, partition));
+            }
+            let timeouts = || Timeouts::of_call(0, deadline);
             resolve(&mut self.connection, &encoder, &mut results, &timeouts);
             self.resend(&encoder, chunk, &mut results, &mut failed_sends, deadline);
         }
@@ -322,18 +320,9 @@ impl TopicWriter {
         }
 
         self.run_pipeline(encoder, deadline);
-        for (
-            i,
-            RoutedResult {
-                partition,
-                mut result,
-            },
-        ) in resent.into_iter().zip(self.results.drain(..))
-        {
-            if let (SendResult::Unsent(e), Some(earlier)) = (&result, results[i].result.error()) {
-                result = SendResult::Unsent(merge_errors(earlier.clone(), e.clone(), deadline));
-            }
-            results[i] = RoutedResult::new(partition, result);
+        for (i, mut routed) in resent.into_iter().zip(self.results.drain(..)) {
+            routed.result.follow(&results[i].result, deadline);
+            results[i] = routed;
         }
     }
 
@@ -341,7 +330,7 @@ impl TopicWriter {
     fn retry_cause<'a>(&self, routed: &'a RoutedResult) -> Option<&'a Error> {
         let RoutedResult { partition, result } = routed;
         result.error().filter(|e| match result {
-            SendResult::Unsent(_) => e.is_outage() && !self.blocked.contains_key(partition),
+            SendResult::Unsent(..) => e.is_outage() && !self.blocked.contains_key(partition),
             SendResult::InDoubt(_) => e.is_retryable(),
             SendResult::Stored(_) | SendResult::Undecided(_) => false,
         })
@@ -361,7 +350,7 @@ impl TopicWriter {
                 .blocked
                 .entry(*partition)
                 .or_insert_with(|| match result {
-                    SendResult::Unsent(e) if e.outcome() == Outcome::NotApplied => e.clone(),
+                    SendResult::Unsent(e, _) if e.outcome() == Outcome::NotApplied => e.clone(),
                     _ => encoder.add_context(not_sent_error(cause), *partition),
                 });
             if !encoder.is_spread() && cause.is_outage() {
@@ -464,7 +453,7 @@ impl ChunkSource for Batch<'_, '_> {
 
     fn start_chunk(&mut self, _: &Encoder, deadline: Deadline) -> (Timeouts, Option<OpenSpan>) {
         let bytes = self.writer.pipeline.next.bytes_without_growth();
-        (timeouts(bytes, deadline), None)
+        (Timeouts::of_call(bytes, deadline), None)
     }
 
     fn complete_settled(&mut self) {
@@ -481,39 +470,6 @@ pub(crate) fn not_sent_error(earlier: &Error) -> Error {
     Error::new(ErrorKind::Io, "publish", message)
         .with_source(earlier.clone())
         .with_reason(format!("{message}: {}", earlier.reason()))
-}
-
-/// Returns the deadline for the reply to `bytes` of messages. Large ones may need all the time for one attempt.
-#[inline]
-pub(super) fn reply_deadline(bytes: usize, deadline: Deadline) -> Deadline {
-    if bytes > 2 * CHUNK_BYTES {
-        deadline
-    } else {
-        deadline.for_attempt()
-    }
-}
-
-fn timeouts(bytes: usize, deadline: Deadline) -> Timeouts {
-    Timeouts {
-        reply: reply_deadline(bytes, deadline),
-        call: deadline,
-        max_wait: Duration::MAX,
-    }
-}
-
-/// Returns the error of a call in which two attempts have failed.
-#[cold]
-pub(super) fn merge_errors(earlier: Error, later: Error, deadline: Deadline) -> Error {
-    let later = later.sent_if(earlier.was_sent());
-    match (earlier.outcome(), later.outcome()) {
-        // A redirect is more informative than the timeout of the last attempt.
-        (_, Outcome::NotApplied) if is_redirect(&earlier) && deadline.remaining().is_zero() => {
-            earlier
-        }
-        (_, Outcome::NotApplied) if earlier.kind() == ErrorKind::NotDurable => earlier,
-        (Outcome::Unknown, _) => later.with_outcome(Outcome::Unknown),
-        _ => later,
-    }
 }
 
 pub(crate) fn error_of<T>(result: &Result<T>) -> Option<Error> {

@@ -16,7 +16,7 @@ use crate::{
         scripts::{self, Script},
     },
     publisher::{
-        CallSlots, DurableWait, MAX_CONCURRENT_CALLS, encode_first_wait, exchange_write,
+        Barrier, CallSlots, DurableWait, MAX_CONCURRENT_CALLS, encode_first_wait, exchange_write,
         needs_wait, not_durable,
     },
     server::{DurabilityCheck, ServerWatch, WriteKind},
@@ -154,14 +154,11 @@ impl PrefixClient {
 
             let mut wait = DurableWait::new(self.durability, c);
             let first = sent.map(|sent| wait.read_first(sent, by)).transpose();
-            let waited = first.and_then(|first| {
-                if has_written(&reply) {
-                    return wait.run_until(first, by, by);
-                }
-                // No ID is empty, so the prefix is an unused key.
-                wait.write_barrier(self.prefix.as_bytes(), key, by)?;
-                wait.run(by)
+            let barrier = (!has_written(&reply)).then_some(Barrier {
+                key: self.prefix.as_bytes(), // No ID is empty, so it is unused.
+                covered: key,
             });
+            let waited = first.and_then(|first| wait.confirm(first, barrier, by));
             waited.map_err(|e| self.add_context(not_durable(&e, &[], None)))?;
             Ok(reply)
         })

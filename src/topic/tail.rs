@@ -309,3 +309,16 @@ impl PartitionTail {
         Ok(lost)
     }
 }
+
+#[cfg(test)]
+impl Stamp {
+    pub(crate) fn with_token(partition: u32, token: u64) -> Self {
+        Self {
+            partition,
+            token,
+            previous: StreamId::MIN,
+            sent_ms: 0,
+            clock_offset_ms: None,
+        }
+    }
+}

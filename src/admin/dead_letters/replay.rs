@@ -15,7 +15,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     metrics::{DURATION_BOUNDS, DeadLetterCounts},
     net::{commands, scripts::scripts},
-    publisher::{DurableWait, PUBLISH_DEDUPED, needs_wait, not_durable},
+    publisher::{Barrier, DurableWait, PUBLISH_DEDUPED, needs_wait, not_durable},
     server::WriteKind,
     topic::{CommitMode, Size, require_time_ids},
     wire::{
@@ -534,11 +534,14 @@ fn wait_for_replicas(client: &mut TopicClient<'_>, key: &str) -> Result<()> {
     };
 
     let deadline = client.deadline();
-    let barrier = marker_prefix(client.keys, key);
+    let unused = marker_prefix(client.keys, key);
+    let barrier = Barrier {
+        key: unused.as_bytes(),
+        covered: key.as_bytes(),
+    };
     client.connection.forget_writes();
-    let mut wait = DurableWait::new(durability, client.connection);
-    wait.write_barrier(barrier.as_bytes(), key.as_bytes(), deadline)
-        .and_then(|()| wait.run(deadline))
+    DurableWait::new(durability, client.connection)
+        .confirm(None, Some(barrier), deadline)
         .map_err(|e| not_durable(&e, &[], None))
 }
 

@@ -177,6 +177,9 @@ impl Connector<'_> {
         let info = info.as_ref().map(Result::as_deref);
         let history_id = info.and_then(Result::ok).map(HistoryId::from_info);
         let run_id = info.and_then(Result::ok).and_then(RunId::from_info);
+        if let Some(client) = &mut server.client {
+            client.history = history_id;
+        }
 
         // A refused connection must not make its server's set the latest.
         if let Some(name) = self.name.filter(|_| !server.is_in_cluster()) {

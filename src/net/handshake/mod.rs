@@ -10,7 +10,7 @@ pub(super) mod server_bugs;
 use std::time::{Duration, Instant};
 
 pub(super) use self::credentials::{CredentialsCache, Login};
-use super::transport::Socket;
+use super::{HistoryId, transport::Socket};
 use crate::{
     base::{clock, escape::Escaped, log},
     config::{Address, ConnectOptions},
@@ -46,6 +46,20 @@ pub(crate) struct ClientId {
     pub(crate) name: String,
     /// Distinguishes connections that have the same ID and name, because the server restarted between them.
     opened: Instant,
+    /// That of the server when the connection was opened, if the handshake has read it.
+    pub(crate) history: Option<HistoryId>,
+}
+
+#[cfg(test)]
+impl ClientId {
+    pub(crate) fn with_history(history: Option<HistoryId>) -> Self {
+        Self {
+            id: 1,
+            name: "test".into(),
+            opened: clock::now(),
+            history,
+        }
+    }
 }
 
 impl HelloReply {
@@ -418,6 +432,7 @@ pub(super) fn parse_hello(reply: &[u8], client_name: &str) -> Option<HelloReply>
                     id,
                     name,
                     opened: clock::now(),
+                    history: None,
                 });
                 continue;
             }

@@ -16,7 +16,7 @@ use crate::{
         context::{EncodeBuffers, PublishContext},
         encoder::{Encoder, encode_fields},
         record::Record,
-        recovery::Doubt,
+        send_result::{Doubt, Missed},
     },
     wire::{Entry, Headers, StreamId, hash_of, partition_of_hash, resp::Cursor},
 };
@@ -56,6 +56,7 @@ pub(super) struct QueuedMessage {
     pub(super) failed_sends: u32,
     /// Set while the outcome of the last attempt is being looked up.
     pub(super) doubt: Option<Box<Doubt>>,
+    pub(super) missed: Missed,
     /// Whether an attempt may have stored the message.
     pub(super) may_be_stored: bool,
     encode_buffers: EncodeBuffers,
@@ -97,6 +98,7 @@ impl QueuedMessage {
         self.queued_by = Some(THREAD_ID.with(|id| *id));
         self.failed_sends = 0;
         self.doubt = None;
+        self.missed = None;
         self.may_be_stored = false;
         self.receipt = receipt;
         Ok(())

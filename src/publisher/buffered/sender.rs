@@ -25,7 +25,8 @@ use crate::{
         chunk_source::{Added, ChunkSource},
         encoder::Encoder,
         pipeline::Pipeline,
-        recovery::{RoutedResult, SendResult, resolve},
+        recovery::resolve,
+        send_result::{RoutedResult, SendResult},
         topic_connection::{Timeouts, TopicConnection},
     },
     server::is_server_refusal,
@@ -54,7 +55,7 @@ pub(super) struct BatchSender {
     /// The incomplete messages of the current batch, in queue order within each partition.
     batch: Vec<BoxedMessage>,
     deferred: DeferredMessages,
-    /// Unless this is set, no message in `batch` or `deferred` is in doubt.
+    /// Unless this is set, no message in `batch` or `deferred` is in doubt, or was missed by a search.
     may_have_doubts: bool,
     /// Messages that were queued until then need no room. It is fixed for a chunk, so that none overtakes a rejected one.
     exempt_until_ms: u64,
@@ -198,7 +199,7 @@ impl BatchSender {
                     }
                 }
 
-                if self.check_for_doubts() {
+                if self.check_for_doubts(&encoder) {
                     self.resolve_doubts(&encoder);
                 } else {
                     self.pipeline.begin(&encoder);
@@ -231,15 +232,23 @@ impl BatchSender {
         }
     }
 
-    /// Returns whether a message of the batch is in doubt. Scans the batch only after a retry, because a large batch
-    /// has many chunks.
-    fn check_for_doubts(&mut self) -> bool {
+    /// Returns whether a message of the batch is in doubt, which a missed one is again on another server. Scans the batch
+    /// only after a retry, because a large batch has many chunks.
+    fn check_for_doubts(&mut self, encoder: &Encoder) -> bool {
         if !self.may_have_doubts {
             return false;
         }
 
-        let has_doubts = self.batch.iter().any(|message| message.doubt.is_some());
-        self.may_have_doubts = has_doubts || self.deferred.is_active();
+        let server = |partition| self.connection.server(encoder, partition);
+        let (mut has_doubts, mut has_missed) = (false, false);
+        for message in &mut self.batch {
+            if let Some(doubt) = message.missed.take_if(|doubt| doubt.needs_search(server)) {
+                message.doubt = Some(doubt);
+            }
+            has_doubts |= message.doubt.is_some();
+            has_missed |= message.missed.is_some();
+        }
+        self.may_have_doubts = has_doubts || has_missed || self.deferred.is_active();
         has_doubts
     }
 
@@ -248,7 +257,7 @@ impl BatchSender {
         for message in &mut self.batch {
             let mut result = match message.doubt.take() {
                 Some(doubt) => SendResult::InDoubt(doubt),
-                None => SendResult::Unsent(e.clone()),
+                None => SendResult::Unsent(e.clone(), message.missed.take()),
             };
             result.set_error(e);
             self.results.push(RoutedResult::new(0, result));
@@ -345,12 +354,13 @@ impl BatchSender {
                 continue;
             }
 
+            result.follow_miss(message.missed.take().as_deref());
             if is_connected {
                 result.limit_sends(message.len(), &mut message.failed_sends);
             }
 
             let is_refused =
-                matches!(&result, SendResult::Unsent(e) if is_connected && is_permanent(e));
+                matches!(&result, SendResult::Unsent(e, _) if is_connected && is_permanent(e));
             if !is_refused && message.age_ms() < retry_ms {
                 retry_error = retry_error.or_else(|| result.error().cloned());
                 keep_for_retry(&shared, &mut message, result);
@@ -577,7 +587,10 @@ fn keep_for_retry(shared: &SharedQueue, message: &mut QueuedMessage, result: Sen
                  (event=possible_duplicate topic={topic}){suppressed}"
             );
         }
-        SendResult::Unsent(e) => message.may_be_stored |= e.outcome() != Outcome::NotApplied,
+        SendResult::Unsent(e, missed) => {
+            message.may_be_stored |= e.outcome() != Outcome::NotApplied;
+            message.missed = missed;
+        }
         SendResult::Stored(_) => {}
     }
 }

@@ -28,6 +28,9 @@ use crate::support::{timers::IN_AN_HOUR, *};
 pub const MAX_MESSAGE_BYTES: usize = 2 * INLINE;
 const CLAIM_CHECK_ABOVE: usize = 1024;
 
+/// The start of each message's name, which is in no other command.
+pub const NAME_PREFIX: &str = "note-";
+
 /// What differs between the cases of a path.
 #[derive(Clone)]
 pub struct Setup {
@@ -58,22 +61,20 @@ impl Default for Setup {
 /// A message, wherever its path stores it.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Stored {
-    /// The body without its padding.
-    pub name: String,
+    pub body: String,
     pub traceparent: Option<String>,
 }
 
 impl Stored {
     pub fn new(body: &[u8], traceparent: Option<impl ToString>) -> Self {
         Self {
-            name: name_of(body),
+            body: String::from_utf8_lossy(body).into_owned(),
             traceparent: traceparent.map(|text| text.to_string()),
         }
     }
 
     fn of_entry(entry: &StoredEntry) -> Self {
-        // Unlike the body, the type is never stored externally.
-        Self::new(entry.message_type().as_bytes(), entry.traceparent())
+        Self::new(entry.body(), entry.traceparent())
     }
 }
 
@@ -156,7 +157,7 @@ impl<'a> Case<'a> {
     }
 
     pub fn record_of_size(&self, bytes: usize) -> Record<'static> {
-        let name = format!("m{}", self.next_name.fetch_add(1, Relaxed));
+        let name = format!("{NAME_PREFIX}{}", self.next_name.fetch_add(1, Relaxed));
         let body = name.clone() + &" ".repeat(bytes.saturating_sub(name.len()));
         Record::new(name, body).key("k")
     }
@@ -201,10 +202,10 @@ impl<'a> Case<'a> {
                 let key = format!("re:{{{}}}:state:{}", self.topic, writers::EFFECTS);
                 let effects = run_command(self.server, &["LRANGE", &key, "0", "-1"]);
                 let replies = self.received.all();
-                let with_trace = |name: String| {
-                    let reply = replies.iter().find(|reply| reply.name == name);
+                let with_trace = |body: String| {
+                    let reply = replies.iter().find(|reply| reply.body == body);
                     let traceparent = reply.and_then(|reply| reply.traceparent.clone());
-                    Stored { name, traceparent }
+                    Stored { body, traceparent }
                 };
                 let names = effects.items().iter().map(testing::Reply::text);
                 names.map(with_trace).collect()

@@ -1,6 +1,8 @@
 //! Closes the connection at each command of each path, before and after the server runs it.
 //!
-//! The reported outcome must be true, and no message may be lost, stored twice or reordered.
+//! The reported outcome must be true, and no message may be lost, changed, stored twice or reordered.
+
+use std::time::Duration;
 
 use streamlane::{
     config::{EntryFormat, TopicSettings},
@@ -11,12 +13,13 @@ use streamlane::{
 use super::{
     Cell::{self, *},
     WritePath::{self, *},
-    case::{Case, Setup, name_of},
+    case::{Case, NAME_PREFIX, Setup, name_of},
     check_all, check_on_threads, rows,
     writers::WriteResult,
 };
 use crate::support::{
-    harness::{CutPlan, Cutter, Moment},
+    cluster::single_node_cluster,
+    harness::{CutPlan, Cutter, Demotion, Moment, Sequel},
     replication::Replicated,
     *,
 };
@@ -25,6 +28,9 @@ const BEFORE_AND_AFTER: &[Moment] = &[Moment::Before, Moment::After];
 
 /// The paths that are cut at the same time. Most of their time is backoff, but more threads would starve other tests.
 const THREADS: usize = 6;
+
+/// The timeout of a call whose server stays down.
+const OUTAGE: Duration = ms(500);
 
 /// A path that needs more runs repeats a command without end.
 const MAX_RUNS: usize = 1000;
@@ -64,26 +70,38 @@ fn records(case: &Case<'_>) -> Vec<Record<'static>> {
 
 /// The calls of a case so far.
 #[derive(Default)]
-struct Ledger(Vec<Call>);
+struct Ledger {
+    calls: Vec<Call>,
+    /// Whether calls can run out of time, whatever their path promises.
+    has_outages: bool,
+}
 
 struct Call {
     cut: String,
-    names: Vec<String>,
+    bodies: Vec<String>,
     results: Vec<WriteResult>,
 }
 
 impl Ledger {
-    /// Makes a call without a cut, which must succeed.
+    fn add(&mut self, cut: String, records: &[Record<'_>], results: Vec<WriteResult>) {
+        let body = |record: &Record<'_>| String::from_utf8(record.body().into()).unwrap();
+        self.calls.push(Call {
+            cut,
+            bodies: records.iter().map(body).collect(),
+            results,
+        });
+    }
+
+    /// Makes a call without a cut, which must succeed. After an outage, it may have to be repeated.
     fn write(&mut self, case: &Case<'_>) {
-        let record = case.record();
-        let name = name_of(record.body());
-        let result = case.write(record);
-        let previous = self.0.last().map_or("no cut", |call| &call.cut);
-        assert!(result.is_ok(), "after {previous}: {result:?}");
-        self.0.push(Call {
-            cut: format!("the call after {previous}"),
-            names: vec![name],
-            results: vec![result],
+        let previous = self.calls.last().map_or("no cut", |call| &call.cut);
+        let cut = format!("the call after {previous}");
+        wait_until("a call to succeed", || {
+            let records = [case.record()];
+            let results = case.write_all(&records);
+            assert!(results[0].is_ok() || self.has_outages, "{cut}: {results:?}");
+            self.add(cut.clone(), &records, results);
+            self.has_last_call_succeeded()
         });
     }
 
@@ -91,82 +109,54 @@ impl Ledger {
     fn write_with_cut(&mut self, case: &Case<'_>, cutter: &Cutter) -> bool {
         let records = records(case);
         let (results, cut) = cutter.run(|| case.write_all(&records));
-        self.0.push(Call {
-            cut: cut.as_ref().map_or("no cut".into(), ToString::to_string),
-            names: records.iter().map(|r| name_of(r.body())).collect(),
-            results,
-        });
+        let text = cut.as_ref().map_or("no cut".into(), ToString::to_string);
+        self.add(text, &records, results);
         cut.is_some()
     }
 
     fn has_last_call_succeeded(&self) -> bool {
-        self.0.last().unwrap().results.iter().all(Result::is_ok)
+        self.calls.last().unwrap().results.iter().all(Result::is_ok)
     }
 
     fn check(&self, case: &Case<'_>) {
-        let stored: Vec<_> = case.stored().into_iter().map(|m| m.name).collect();
-        let recovery = recovery(case.path);
+        let stored: Vec<_> = case.stored().into_iter().map(|m| m.body).collect();
+        let recovery = match recovery(case.path) {
+            // The messages of a buffered publisher can have different attempts.
+            Recovery::Resends if self.has_outages => Recovery::FailsPartly,
+            promised => promised,
+        };
+        let copies = |body| stored.iter().filter(|other| *other == body).count();
+
         let mut expected = Vec::new();
         for Call {
             cut,
-            names,
+            bodies,
             results,
-        } in &self.0
+        } in &self.calls
         {
-            let copies = |name| stored.iter().filter(|other| *other == name).count();
-            for (name, result) in names.iter().zip(results) {
+            for (body, result) in bodies.iter().zip(results) {
                 let allowed = match result {
                     Ok(()) => 1..=1,
                     Err(e) if recovery == Recovery::Resends => panic!("{cut}: {}", e.text),
                     Err(e) if e.outcome == Outcome::NotApplied => 0..=0,
                     Err(_) => 0..=1,
                 };
-                let copies = copies(name);
+                let (name, copies) = (name_of(body.as_bytes()), copies(body));
                 assert!(
                     allowed.contains(&copies),
-                    "{cut}: {name} is stored {copies} times after {result:?}"
+                    "{cut}: the body of {name} is stored {copies} times after {result:?}"
                 );
             }
 
-            let is_whole = names.iter().all(|name| copies(name) == copies(&names[0]));
+            let is_whole = bodies.iter().all(|body| copies(body) == copies(&bodies[0]));
             assert!(is_whole || recovery == Recovery::FailsPartly, "{cut}");
-            expected.extend(names.iter().filter(|name| copies(name) > 0).cloned());
+            expected.extend(bodies.iter().filter(|body| copies(body) > 0).cloned());
         }
-        assert_eq!(stored, expected, "the order has changed");
+
+        let names =
+            |bodies: &[String]| Vec::from_iter(bodies.iter().map(|b| name_of(b.as_bytes())));
+        assert_eq!(names(&stored), names(&expected), "the order has changed");
     }
-}
-
-/// Runs `work` with a proxy and its setup on each of `threads`. Together they must make all cuts of the path.
-fn cut_all(
-    path: WritePath,
-    server: &PrivateServer,
-    moments: &'static [Moment],
-    threads: usize,
-    work: impl Fn(&Cutter, Setup) + Sync,
-) {
-    // The periodic work is no part of a write, and would never run out of commands.
-    let mut spared = vec![
-        "streams-leases",
-        "streams-positions",
-        "streams-rd",
-        "streams-replicas",
-        "streams-sampler",
-        "streams-topics",
-        "streams-wakeups",
-    ];
-    spared.extend((path != DueTimer).then_some("streams-delays"));
-
-    let plan = CutPlan::new(moments, spared);
-    check_all(&vec![path; threads], |_| {
-        let cutter = Cutter::start(server, &plan).unwrap();
-        let setup = Setup {
-            url: Some(cutter.url()),
-            ..Setup::default()
-        };
-        work(&cutter, setup);
-    });
-    assert!(plan.count() >= moments.len(), "no command was cut");
-    println!("{path:?}: {} cuts", plan.count());
 }
 
 /// Repeats `run` until it finds no command left to cut.
@@ -174,7 +164,7 @@ fn repeat(mut run: impl FnMut() -> bool) {
     assert!((0..MAX_RUNS).any(|_| !run()), "the commands do not end");
 }
 
-/// One column for handles that are set up and connected.
+/// One column of the table.
 struct Column<'a> {
     server: &'a PrivateServer,
     topic: TopicSettings,
@@ -182,6 +172,7 @@ struct Column<'a> {
     replica: Option<&'a PrivateServer>,
     /// Whether the server loses its scripts before each cut.
     flushes_scripts: bool,
+    sequel: Sequel,
 }
 
 impl<'a> Column<'a> {
@@ -192,19 +183,59 @@ impl<'a> Column<'a> {
             moments: BEFORE_AND_AFTER,
             replica: None,
             flushes_scripts: false,
+            sequel: Sequel::Recovery,
         }
     }
 
+    fn has_outages(&self) -> bool {
+        matches!(self.sequel, Sequel::Outage)
+    }
+
+    /// Runs `work` with a proxy and its setup on each of `threads`. Together they must make all cuts of the path.
+    fn cut_all(&self, path: WritePath, threads: usize, work: impl Fn(&Cutter, &Setup) + Sync) {
+        // The periodic work is no part of a write, and would never run out of commands.
+        let mut spared = vec![
+            "streams-leases",
+            "streams-monitor",
+            "streams-positions",
+            "streams-rd",
+            "streams-replicas",
+            "streams-sampler",
+            "streams-topics",
+            "streams-wakeups",
+        ];
+        spared.extend((path != DueTimer).then_some("streams-delays"));
+
+        let plan = CutPlan::new(self.moments, spared);
+        check_all(&vec![path; threads], |_| {
+            let cutter = Cutter::start(self.server, &plan, self.sequel.clone()).unwrap();
+            let setup = Setup {
+                topic: self.topic.clone(),
+                url: Some(cutter.url()),
+                timeout: if self.has_outages() {
+                    OUTAGE
+                } else {
+                    WAIT_TIMEOUT
+                },
+                ..Setup::default()
+            };
+            work(&cutter, &setup);
+        });
+        assert!(plan.count() >= self.moments.len(), "no command was cut");
+        println!("{path:?}: {} cuts", plan.count());
+    }
+
     fn check(&self, path: WritePath) {
-        cut_all(path, self.server, self.moments, 1, |cutter, setup| {
-            let topic = self.topic.clone();
-            let case = Case::new(path, self.server, &Setup { topic, ..setup });
-            self.check_case(&case, cutter);
+        self.cut_all(path, 1, |cutter, setup| {
+            self.check_case(&Case::new(path, self.server, setup), cutter);
         });
     }
 
     fn check_case(&self, case: &Case<'_>, cutter: &Cutter) {
-        let mut ledger = Ledger::default();
+        let mut ledger = Ledger {
+            has_outages: self.has_outages(),
+            ..Ledger::default()
+        };
         repeat(|| {
             // Replace the connection that the previous cut has closed. Each admin call has a new one.
             if !matches!(case.path, ReplayToTopic | ReplayToConsumer) {
@@ -293,6 +324,114 @@ fn server_with_a_slow_replica() {
 }
 
 #[test]
+fn cluster() {
+    capture_logs();
+    let server = single_node_cluster();
+    Column::on(&server).check_all(|path| match path {
+        Shared | Dedicated | Large | ClaimChecked | Deduplicated | Batch | Buffered | Outbox
+        | Update | EventStore | Forwarder | Timer | NamedTimer | OutboxTimer | OutboxNamedTimer
+        | DueTimer | Request | TransactionalRequest | Reply | TransactionalReply
+        | ReplayToTopic | ReplayToConsumer => Applies,
+        HandlerOutput | HandlerTimer | HandlerNamedTimer => {
+            Exempt("its input is another topic, and so in another slot")
+        }
+    });
+}
+
+#[test]
+fn request_that_arrives_late() {
+    let server = server();
+    let column = Column {
+        moments: &[Moment::Late],
+        ..Column::on(&server)
+    };
+    column.check_all(|_| Applies);
+}
+
+#[test]
+fn server_that_stays_down() {
+    let server = server();
+    let column = Column {
+        moments: &[Moment::After],
+        sequel: Sequel::Outage,
+        ..Column::on(&server)
+    };
+    column.check_all(|path| match path {
+        Shared | Dedicated | Large | ClaimChecked | Deduplicated | Batch | Buffered | Outbox
+        | Update | EventStore | Forwarder | Timer | NamedTimer | OutboxTimer | OutboxNamedTimer => {
+            Applies
+        }
+        HandlerOutput | HandlerTimer | HandlerNamedTimer | DueTimer | Reply
+        | TransactionalReply => {
+            Exempt("it is retried until it succeeds, and no caller gets an outcome")
+        }
+        Request | TransactionalRequest => Exempt("its outcome is about the handler, not the entry"),
+        ReplayToTopic | ReplayToConsumer => Exempt("it fails at the cut, without a retry"),
+    });
+}
+
+fn copy_keys(from: &PrivateServer, to: &PrivateServer) {
+    let port = to.port().to_string();
+    for key in run_command(from, &["KEYS", "*"]).items() {
+        run_command(
+            from,
+            &[
+                "MIGRATE",
+                "127.0.0.1",
+                &port,
+                &key.text(),
+                "0",
+                "10000",
+                "COPY",
+            ],
+        );
+    }
+}
+
+/// The interim primary lacks the messages, and the first one still has them when it returns.
+#[test]
+fn primary_that_changes_twice() {
+    let paths = rows(|path| match path {
+        Shared | Dedicated | Large | ClaimChecked | Deduplicated | Batch | Buffered | Timer
+        | NamedTimer => Applies,
+        Request | TransactionalRequest => Exempt("it appends like the shared connection"),
+        Outbox | Update | EventStore | OutboxTimer | OutboxNamedTimer | ReplayToTopic
+        | ReplayToConsumer => Exempt("it resends nothing that may have run"),
+        Forwarder | HandlerOutput | HandlerTimer | HandlerNamedTimer | DueTimer | Reply
+        | TransactionalReply => Exempt("a server that has the write also has its progress"),
+    });
+    let faults = [
+        Demotion::Cut(Moment::Before),
+        Demotion::Cut(Moment::After),
+        Demotion::Refusal,
+    ];
+    let cells = faults.map(|fault| paths.iter().map(move |path| (*path, fault)));
+
+    check_on_threads(
+        THREADS,
+        &Vec::from_iter(cells.into_iter().flatten()),
+        |&(path, fault)| {
+            let [first, interim] = [server(), server()];
+            let column = Column {
+                moments: &[Moment::After],
+                sequel: Sequel::TwoFailovers {
+                    interim: interim.socket_path(),
+                    marker: NAME_PREFIX.as_bytes(),
+                    fault,
+                },
+                ..Column::on(&first)
+            };
+            column.cut_all(path, 1, |cutter, setup| {
+                let case = Case::new(path, &first, setup);
+                case.open().unwrap();
+                copy_keys(&first, &interim);
+                column.check_case(&case, cutter);
+            });
+        },
+    );
+}
+
+#[test]
 fn server_that_has_lost_its_scripts() {
     // With `keep_latest`, every message is appended by a script.
     let paths = rows(|path| match path {
@@ -329,11 +468,15 @@ fn first_call_of_a_client() {
     });
 
     let server = server();
+    let column = Column {
+        moments: &[Moment::After],
+        ..Column::on(&server)
+    };
     check_all(&paths, |&path| {
         // A failed set-up is repeated after a backoff.
-        cut_all(path, &server, &[Moment::After], 4, |cutter, setup| {
+        column.cut_all(path, 4, |cutter, setup| {
             repeat(|| {
-                let case = Case::new(path, &server, &setup);
+                let case = Case::new(path, &server, setup);
                 if path == HandlerOutput {
                     case.open().unwrap(); // The start of a consumer is no write.
                 }

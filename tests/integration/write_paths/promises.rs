@@ -394,7 +394,7 @@ fn call_has_one_span_with_its_result() {
         assert_eq!(span.name, format!("streams.publish {}", case.topic));
         assert_eq!(span.has_failed, Some(false));
         let has = |name, value: String| span.attributes.contains(&(name, value));
-        assert!(has("streams.message.type", "m0".into()), "{span:?}");
+        assert!(has("streams.message.type", "note-0".into()), "{span:?}");
         // A timer has no ID yet.
         for entry in stored_messages(&case.observer, &case.topic, 0).unwrap() {
             let id = entry.id().to_string();

@@ -116,7 +116,7 @@ pub fn open(case: &Case<'_>) -> Result<Writer> {
 
 /// Timers with the same due time are ordered by name, so the name is padded.
 fn timer_name(record: &Record<'_>) -> String {
-    format!("{:0>8}", name_of(record.body()))
+    format!("{:0>12}", name_of(record.body()))
 }
 
 fn one_by_one(write: impl Fn(&Record<'static>) -> WriteResult + Send + Sync + 'static) -> Writer {

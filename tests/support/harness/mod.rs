@@ -23,7 +23,7 @@ use streamlane::testing::Reply;
 pub use self::{
     checker::Checker,
     cluster::PrivateCluster,
-    cutter::{CutPlan, Cutter, Moment},
+    cutter::{CutPlan, Cutter, Demotion, Moment, Sequel},
     engine::Engine,
     event_log::{Event, Kind, Line, Recorder, now_ns},
     report::{Counts, Duplicate, MessageRef, Overlap, Owner, Reorder, Report, Rules},
