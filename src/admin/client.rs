@@ -121,7 +121,10 @@ impl<'a> TopicClient<'a> {
         request.run(self.connection, self.deadline())
     }
 
-    pub(super) fn pipeline<P: commands::Pipeline>(&mut self, requests: P) -> Result<P::Replies> {
+    pub(super) fn pipeline<P: commands::RequestTuple>(
+        &mut self,
+        requests: P,
+    ) -> Result<P::Replies> {
         requests.run(self.connection, self.deadline())
     }
 

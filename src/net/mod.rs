@@ -20,7 +20,7 @@
 //! | Call | Use | Allocates |
 //! |---|---|---|
 //! | `commands::xlen(key).run(..)`, `Script::invoke` | Typed commands and scripts. This is the default | Yes |
-//! | `Connection::request`, `scripts::eval` | One command, with a `Reply` that borrows the buffer | No |
+//! | `Connection::request`, `scripts::eval` | One command, with a `RawReply` that borrows the buffer | No |
 //! | `Connection::exchange` | A pipeline | No |
 //! | `Connection::send` and `read_reply` | Publishers, which need the outcome of each command | No |
 //!

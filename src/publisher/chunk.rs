@@ -31,7 +31,7 @@ const MAX_PARTITIONS_TO_GROW: u32 = 16;
 pub(super) struct Chunk {
     /// The partition of each message, and its command or the reason why it has none.
     pub(super) messages: Vec<(u32, Result<Slot>)>,
-    pub(super) commands: Vec<Command>,
+    pub(super) commands: Vec<ChunkCommand>,
     /// The arguments of the commands.
     pub(super) args: Vec<u8>,
     packer: Packer,
@@ -40,7 +40,7 @@ pub(super) struct Chunk {
 }
 
 #[derive(Debug)]
-pub(super) struct Command {
+pub(super) struct ChunkCommand {
     pub(super) partition: u32,
     pub(super) kind: CommandKind,
     pub(super) args: Range<usize>,
@@ -216,8 +216,8 @@ impl Chunk {
 }
 
 #[inline(always)]
-fn command(partition: u32, kind: CommandKind, args: Range<usize>, messages: u32) -> Command {
-    Command {
+fn command(partition: u32, kind: CommandKind, args: Range<usize>, messages: u32) -> ChunkCommand {
+    ChunkCommand {
         partition,
         kind,
         args,

@@ -28,7 +28,7 @@ use crate::{
     net::{Connection, Dialer, Duplex, Pool, Target, Wait, WaitStep},
     wire::{
         StreamId,
-        resp::{Head, Reply},
+        resp::{Head, RawReply},
     },
 };
 
@@ -303,7 +303,7 @@ impl Transport for XaddTransport {
         self.connection.watch_wait(timeout);
     }
 
-    fn parse_wait(&self, reply: Reply<'_>) -> Result<bool> {
+    fn parse_wait(&self, reply: RawReply<'_>) -> Result<bool> {
         let reply = self.step.parse_reply(reply, self.connection.replicas())?;
         Ok(self.wait.lock().on_reply(reply))
     }

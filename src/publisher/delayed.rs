@@ -23,7 +23,7 @@ use crate::{
     },
     wire::{
         Entry, StreamId, decimal, hash_of,
-        resp::{self, Head, Reply},
+        resp::{self, Head, RawReply},
     },
 };
 
@@ -385,7 +385,7 @@ pub(super) struct ScriptReply<'a> {
 
 impl<'a> ScriptReply<'a> {
     /// Also wakes the scheduler if the script took its lock.
-    pub(super) fn parse(encoder: &Encoder, reply: Reply<'a>) -> Result<Self> {
+    pub(super) fn parse(encoder: &Encoder, reply: RawReply<'a>) -> Result<Self> {
         let context = encoder.context();
         let mut text = reply.contents();
         match reply.head() {

@@ -13,7 +13,7 @@
 use std::{mem, ptr, time::Duration};
 
 use super::{
-    chunk::{Chunk, Command, CommandKind, Place},
+    chunk::{Chunk, ChunkCommand, CommandKind, Place},
     dedupe::{self, PUBLISH_DEDUPED, PublishAck},
     encoder::{Encoder, ScriptCall, protocol_error},
     packer::Slot,
@@ -32,7 +32,7 @@ use crate::{
     topic::Stamp,
     wire::{
         StreamId, TOKEN,
-        resp::{self, Cursor, Head, Reply},
+        resp::{self, Cursor, Head, RawReply},
     },
 };
 
@@ -51,7 +51,7 @@ pub(super) struct Pipeline {
     pub(super) next: Chunk,
     /// The fields of the chunks that were sent, and whose results are not collected yet.
     messages: Vec<(u32, Result<Slot>)>,
-    commands: Vec<Command>,
+    commands: Vec<ChunkCommand>,
     /// The number of messages and commands before the last of those chunks. They are stored but not confirmed.
     written_messages: usize,
     written_commands: usize,
@@ -120,20 +120,20 @@ struct SendMode {
     follows_outage: bool,
 }
 
-fn script_of(command: &Command) -> Option<*const Script> {
+fn script_of(command: &ChunkCommand) -> Option<*const Script> {
     match command.kind {
         CommandKind::Xadd(_) => None,
         CommandKind::Script(call) => Some(call.script),
     }
 }
 
-fn is_deduplicated(command: &Command) -> bool {
+fn is_deduplicated(command: &ChunkCommand) -> bool {
     script_of(command) == Some(&raw const PUBLISH_DEDUPED)
 }
 
 /// Parses the reply and counts the messages.
 #[inline(always)]
-fn set_reply(command: &mut Command, encoder: &Encoder, head: Head, text: &[u8]) -> Result<()> {
+fn set_reply(command: &mut ChunkCommand, encoder: &Encoder, head: Head, text: &[u8]) -> Result<()> {
     let ack = if is_deduplicated(command) {
         dedupe::parse_reply(encoder, head, text, command.partition)?
     } else {
@@ -672,7 +672,7 @@ impl Pipeline {
         deadline: Deadline,
         wait_until: Deadline,
         encode: impl FnOnce(&mut Vec<u8>),
-        parse: impl FnOnce(Reply<'_>) -> Result<T>,
+        parse: impl FnOnce(RawReply<'_>) -> Result<T>,
     ) -> Result<T> {
         self.out.clear();
         encode(&mut self.out);
@@ -715,7 +715,7 @@ struct Replies<'a> {
 }
 
 impl Replies<'_> {
-    fn read_transaction(&mut self, transaction: &[PlannedCommand], commands: &mut [Command]) {
+    fn read_transaction(&mut self, transaction: &[PlannedCommand], commands: &mut [ChunkCommand]) {
         if let [planned] = transaction {
             self.read_command(&mut commands[planned.index]);
             return;
@@ -762,7 +762,7 @@ impl Replies<'_> {
     fn repeat_if_script_is_missing(
         &mut self,
         transaction: &[PlannedCommand],
-        commands: &mut [Command],
+        commands: &mut [ChunkCommand],
     ) {
         let is_missing = |planned: &PlannedCommand| {
             let error = commands[planned.index].error.as_ref();
@@ -785,7 +785,7 @@ impl Replies<'_> {
         refusal: Option<Error>,
         exec_error: Error,
         transaction: &[PlannedCommand],
-        commands: &mut [Command],
+        commands: &mut [ChunkCommand],
     ) {
         if refusal.is_none() && exec_error.is_denied() {
             self.note_refusal(&exec_error);
@@ -827,7 +827,7 @@ impl Replies<'_> {
         }
     }
 
-    fn read_command(&mut self, command: &mut Command) {
+    fn read_command(&mut self, command: &mut ChunkCommand) {
         let encoder = self.encoder;
         match self.read(|reply| set_reply(command, encoder, reply.head(), reply.contents())) {
             Ok(()) => command.socket = self.write_socket(),
@@ -843,7 +843,7 @@ impl Replies<'_> {
     }
 
     #[inline(always)]
-    fn read(&mut self, parse: impl FnOnce(Reply<'_>) -> Result<()>) -> Result<()> {
+    fn read(&mut self, parse: impl FnOnce(RawReply<'_>) -> Result<()>) -> Result<()> {
         if let Some(e) = &self.failure {
             return Err(e.clone());
         }
@@ -870,17 +870,17 @@ impl Replies<'_> {
     }
 }
 
-/// `Reply::check`, for a reply of any lifetime.
-fn check(reply: Reply<'_>) -> Result<()> {
+/// `RawReply::check`, for a reply of any lifetime.
+fn check(reply: RawReply<'_>) -> Result<()> {
     reply.check()
 }
 
 /// Sets the result of each command of a transaction. Fails if the transaction was not executed.
 fn parse_exec_reply(
     encoder: &Encoder,
-    reply: Reply<'_>,
+    reply: RawReply<'_>,
     transaction: &[PlannedCommand],
-    commands: &mut [Command],
+    commands: &mut [ChunkCommand],
 ) -> Result<()> {
     if let Head::Error(_) = reply.head() {
         return Err(Error::server("publish", reply.contents()));

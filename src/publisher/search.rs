@@ -14,7 +14,7 @@ use crate::{
     error::{Error, Result},
     net::{
         ClientId, Connection, HistoryId, Interrupt, WriteSocket,
-        commands::{self, Pipeline, Request, if_available},
+        commands::{self, Request, RequestTuple, if_available},
         scripts::scripts,
     },
     topic::Stamp,

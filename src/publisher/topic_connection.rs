@@ -25,7 +25,7 @@ use crate::{
     topic::delay::{CANCEL_SCHEDULED, SCHEDULE},
     wire::{
         StreamId, entry_arg,
-        resp::{self, Reply},
+        resp::{self, RawReply},
         slot_of,
     },
 };
@@ -650,7 +650,7 @@ impl TopicConnection {
     }
 
     #[inline(always)]
-    pub(super) fn read_reply(&mut self, deadline: Deadline) -> Result<Reply<'_>> {
+    pub(super) fn read_reply(&mut self, deadline: Deadline) -> Result<RawReply<'_>> {
         let connection = self.connection.as_mut().ok_or_else(not_connected)?;
         connection
             .read_reply(deadline)

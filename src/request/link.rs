@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    inbox::{Link, MAX_BACKOFF, MIN_BACKOFF},
+    inbox::{InboxLink, MAX_BACKOFF, MIN_BACKOFF},
     reader::{Events, Need, ReplyStreamReader},
 };
 use crate::{
@@ -68,7 +68,7 @@ impl RedisLink {
     }
 }
 
-impl Link for RedisLink {
+impl InboxLink for RedisLink {
     fn exchange(&mut self, need: Need, deadline: Deadline) -> Result<()> {
         if need != Need::Confirmation {
             self.reader.take_if(|reader| reader.is_expiring());

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::{
     calls::Ending,
-    inbox::{Call, Link},
+    inbox::{Call, InboxLink},
     reply::Reply,
 };
 use crate::{
@@ -71,7 +71,7 @@ impl Canceller {
     #[cold]
     pub(super) fn settle(
         &self,
-        call: &Call<'_, impl Link>,
+        call: &Call<'_, impl InboxLink>,
         epoch: u64,
         deadline: Deadline,
         error: Error,

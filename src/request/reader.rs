@@ -15,7 +15,7 @@ use crate::{
     },
     wire::{
         MAX_ID_BYTES, ReplyEntry, StreamId, decimal,
-        resp::{self, Head, Reply, ReplyReader, invalid_reply},
+        resp::{self, Head, RawReply, ReplyReader, invalid_reply},
     },
 };
 
@@ -320,7 +320,7 @@ impl ReplyStreamReader {
     }
 }
 
-pub(super) fn parse_numbers<const N: usize>(reply: Reply<'_>) -> Result<[u64; N], Error> {
+pub(super) fn parse_numbers<const N: usize>(reply: RawReply<'_>) -> Result<[u64; N], Error> {
     let mut numbers = [None; N];
     reply.for_each_value(N, |i, text| numbers[i] = decimal::parse(text))?;
 

@@ -17,7 +17,7 @@ use crate::{
     message::OwnedMessage,
     net::{
         Connection, Repeat,
-        commands::{self, Pipeline},
+        commands::{self, RequestTuple},
     },
     topic::{
         TopicRef, inspect_topic,

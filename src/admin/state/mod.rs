@@ -28,7 +28,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         Connection,
-        commands::{self, Pipeline, Work},
+        commands::{self, RequestTuple, Work},
     },
     state::{INVALID_NAME, is_valid_name, key_hash},
     wire::escape_glob,

@@ -14,7 +14,7 @@ use super::{client::LeaseClient, lease::Lease, wakeups::Subscription};
 use crate::{
     base::clock,
     net::{
-        commands::{self, Pipeline},
+        commands::{self, RequestTuple},
         signals::RENEW_NOW,
     },
     wire::SUMMARY,

@@ -17,7 +17,7 @@ use crate::{
     },
     wire::{
         StreamId, decimal,
-        resp::{self, Cursor, Reply},
+        resp::{self, Cursor, RawReply},
     },
 };
 
@@ -37,7 +37,7 @@ pub(super) enum QueryMode {
 }
 
 #[derive(Clone, Copy)]
-enum Command {
+enum QueryStep {
     Time,
     Stream,
     Ttl,
@@ -52,7 +52,7 @@ pub(crate) struct StreamQuery {
     mode: QueryMode,
     /// The history of the connection.
     history: Option<HistoryId>,
-    commands: SmallVec<Command, 7>,
+    commands: SmallVec<QueryStep, 7>,
     /// When the query was encoded, on the coarse clock.
     pub(super) began_ms: u64,
 }
@@ -102,17 +102,17 @@ impl StreamQuery {
         self.began_ms = clock::coarse_ms();
         if offsets.cursor().base().is_none() && offsets.position().id.is_time_boundary() {
             resp::encode_command(out, &[b"TIME"]);
-            self.commands.push(Command::Time);
+            self.commands.push(QueryStep::Time);
         }
 
         StreamInfo::encode_update(out, control.key(), self.known());
         resp::encode_command(out, &[b"PTTL", control.key()]);
-        self.commands.extend([Command::Stream, Command::Ttl]);
+        self.commands.extend([QueryStep::Stream, QueryStep::Ttl]);
 
         // After the stream, so that it reveals a failover that has changed the stream.
         if let Some(history @ HistoryId::Known(_)) = self.history {
             resp::encode_command(out, &[b"INFO", b"replication"]);
-            self.commands.push(Command::Role(history));
+            self.commands.push(QueryStep::Role(history));
         }
 
         if control.settings().commit != Commit::Never {
@@ -125,27 +125,27 @@ impl StreamQuery {
         let partition = control.partition();
         let store = offsets.store();
         store.encode_position_exists(out, partition);
-        self.commands.push(Command::PositionExists);
+        self.commands.push(QueryStep::PositionExists);
 
         match self.mode {
             QueryMode::Alone { loads_info: false } => {}
             QueryMode::Alone { loads_info: true } => {
                 store.encode_load_stream_info(out, partition);
-                self.commands.push(Command::LoadInfo);
+                self.commands.push(QueryStep::LoadInfo);
             }
             QueryMode::WithRead {
                 to_save, checked, ..
             } => {
                 if let Some(info) = &to_save {
                     store.encode_save_stream_info(out, partition, info);
-                    self.commands.push(Command::SaveInfo);
+                    self.commands.push(QueryStep::SaveInfo);
                 }
 
                 let id = offsets.position().id;
                 if let Some(copy) = offsets.copy()
                     && copy.encode_update(out, control, id, checked.as_ref())
                 {
-                    self.commands.push(Command::SaveCopy(id));
+                    self.commands.push(QueryStep::SaveCopy(id));
                 }
             }
         }
@@ -169,24 +169,26 @@ impl StreamQuery {
         Ok(replies)
     }
 
-    fn parse(&self, command: Command, reply: Reply<'_>, replies: &mut QueryReplies) {
+    fn parse(&self, command: QueryStep, reply: RawReply<'_>, replies: &mut QueryReplies) {
         let text = reply.contents();
         match command {
-            Command::Time => {
+            QueryStep::Time => {
                 // The command may be denied.
                 let local_ms = || clock::unix_ms(clock::wall());
                 replies.server_ms = Some(parse_time(reply.bytes()).unwrap_or_else(local_ms));
             }
-            Command::Stream => replies.info = StreamInfo::from_update(reply.bytes(), self.known()),
-            Command::Ttl => replies.ttl = decimal::parse(text), // PTTL is negative without a TTL.
-            Command::Role(history) => {
+            QueryStep::Stream => {
+                replies.info = StreamInfo::from_update(reply.bytes(), self.known())
+            }
+            QueryStep::Ttl => replies.ttl = decimal::parse(text), // PTTL is negative without a TTL.
+            QueryStep::Role(history) => {
                 replies.was_demoted = was_demoted(text, history);
                 replies.replication_id = replication_id(text);
             }
-            Command::PositionExists => replies.is_stored = decimal::parse(text).map(|n| n != 0),
-            Command::LoadInfo => replies.saved_info = StreamInfo::parse(text),
-            Command::SaveInfo => {}
-            Command::SaveCopy(id) => {
+            QueryStep::PositionExists => replies.is_stored = decimal::parse(text).map(|n| n != 0),
+            QueryStep::LoadInfo => replies.saved_info = StreamInfo::parse(text),
+            QueryStep::SaveInfo => {}
+            QueryStep::SaveCopy(id) => {
                 let is_conditional = matches!(
                     self.mode,
                     QueryMode::WithRead {

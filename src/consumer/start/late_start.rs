@@ -14,7 +14,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         Connection,
-        commands::{self, Pipeline, Request, StreamInfo, if_available},
+        commands::{self, Request, RequestTuple, StreamInfo, if_available},
     },
     topic::{CommitMode, Registry, stream_users},
     wire::{StreamId, check_new_consumer},

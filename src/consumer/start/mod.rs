@@ -30,7 +30,7 @@ use crate::{
     },
     error::{Error, ErrorKind, Result},
     message::{Filter, SourceId},
-    net::{Connection, commands::Pipeline},
+    net::{Connection, commands::RequestTuple},
     request::{RedisBackend, check_replaced_handler},
     topic::{
         ClientRole, CommitMode, Pauses, Topic, count_streams, ensure_topic, has_more_streams,

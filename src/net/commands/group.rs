@@ -71,9 +71,9 @@ pub(crate) fn xpending_summary(
     key: impl AsRef<[u8]>,
     group: impl AsRef<[u8]>,
 ) -> Request<PendingSummary> {
-    type Reply = (Value, Option<Vec<u8>>, Value, Vec<(Vec<u8>, Value)>);
+    type GroupReply = (Value, Option<Vec<u8>>, Value, Vec<(Vec<u8>, Value)>);
     let name = |(name, _): &(Vec<u8>, _)| String::from_utf8_lossy(name).into();
-    let parse = move |(_, first, _, members): Reply| PendingSummary {
+    let parse = move |(_, first, _, members): GroupReply| PendingSummary {
         first: first.as_deref().and_then(StreamId::parse),
         members: members.iter().map(name).collect(),
     };

@@ -209,7 +209,7 @@ pub(crate) fn run_all<T: 'static>(
 }
 
 /// A tuple of requests whose replies may have different types, or of lists of such requests.
-pub(crate) trait Pipeline {
+pub(crate) trait RequestTuple {
     type Replies;
 
     /// Runs the requests in one round trip. Fails if any of them fails. Lists are instead split, and have a result for
@@ -220,7 +220,7 @@ pub(crate) trait Pipeline {
 
 macro_rules! impl_pipeline {
     ($($T:ident $i:tt),+) => {
-        impl<$($T: 'static),+> Pipeline for ($(Request<$T>,)+) {
+        impl<$($T: 'static),+> RequestTuple for ($(Request<$T>,)+) {
             type Replies = ($($T,)+);
 
             fn run(self, c: &mut Connection, deadline: impl Into<Deadline> + Copy) -> Result<Self::Replies> {
@@ -231,7 +231,7 @@ macro_rules! impl_pipeline {
             }
         }
 
-        impl<$($T: 'static),+> Pipeline for ($(Vec<Request<$T>>,)+) {
+        impl<$($T: 'static),+> RequestTuple for ($(Vec<Request<$T>>,)+) {
             type Replies = ($(Vec<Result<$T>>,)+);
 
             fn run(self, c: &mut Connection, deadline: impl Into<Deadline> + Copy) -> Result<Self::Replies> {

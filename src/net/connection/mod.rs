@@ -53,7 +53,7 @@ use crate::{
     base::{Deadline, clock},
     config::{AclRules, Address},
     error::{Error, ErrorKind, Outcome, Result},
-    wire::resp::{self, Head, ReadError, Reply, ReplyReader},
+    wire::resp::{self, Head, RawReply, ReadError, ReplyReader},
 };
 
 /// A connection idle for longer is checked before writing, because writing to a closed socket gives
@@ -443,7 +443,7 @@ impl Connection {
         &mut self,
         deadline: impl Into<Deadline>,
         encode: impl FnOnce(&mut Vec<u8>),
-    ) -> Result<Reply<'_>> {
+    ) -> Result<RawReply<'_>> {
         let encode = |out: &mut Vec<u8>| {
             encode(out);
             1
@@ -453,7 +453,7 @@ impl Connection {
     }
 
     /// Returns the reply of the [request](Self::request) that has just succeeded.
-    pub(crate) fn last_reply(&self) -> Reply<'_> {
+    pub(crate) fn last_reply(&self) -> RawReply<'_> {
         self.reader.reply()
     }
 
@@ -468,7 +468,7 @@ impl Connection {
         &mut self,
         deadline: impl Into<Deadline>,
         encode: impl FnOnce(&mut Vec<u8>) -> usize,
-        each: impl FnMut(usize, Reply<'_>) -> Result<()>,
+        each: impl FnMut(usize, RawReply<'_>) -> Result<()>,
     ) -> Result<()> {
         let deadline = deadline.into();
         let count = self.send_commands(deadline, encode)?;
@@ -481,7 +481,7 @@ impl Connection {
         &mut self,
         deadline: impl Into<Deadline>,
         encode: impl FnOnce(&mut Vec<u8>) -> usize,
-        each: impl FnMut(usize, Reply<'_>) -> Result<()>,
+        each: impl FnMut(usize, RawReply<'_>) -> Result<()>,
     ) -> Result<usize> {
         self.reader.drop_long_strings();
         let result = self.exchange(deadline, encode, each);
@@ -532,7 +532,7 @@ impl Connection {
         &mut self,
         deadline: Deadline,
         count: usize,
-        mut each: impl FnMut(usize, Reply<'_>) -> Result<()>,
+        mut each: impl FnMut(usize, RawReply<'_>) -> Result<()>,
     ) -> Result<()> {
         let mut first_error = None;
         for i in 0..count {
@@ -557,7 +557,7 @@ impl Connection {
     /// A [node failure](Error::is_node_failure) replaces one reply and has its exact outcome. Other
     /// errors close the connection.
     #[inline(always)]
-    pub(crate) fn read_reply(&mut self, deadline: Deadline) -> Result<Reply<'_>> {
+    pub(crate) fn read_reply(&mut self, deadline: Deadline) -> Result<RawReply<'_>> {
         let channel = &mut self.channel;
         let mut is_first = true;
         let read = self.reader.read(|buf| {

@@ -18,7 +18,7 @@ use crate::{
         replicas::{ReplicaSet, WaitReply, WaitStart, WaitStep},
         transport::{CircuitBreaker, Interrupt, MIN_UPLOAD_BYTES, SendError, Socket},
     },
-    wire::resp::{self, Head, Reply, ReplyReader},
+    wire::resp::{self, Head, RawReply, ReplyReader},
 };
 
 /// The maximum wait for the reply to a repeated `AUTH`. A loose bound for requests that have a long timeout.
@@ -217,7 +217,11 @@ impl NodeConnection {
     }
 
     /// Parses this server's reply to a wait, and logs a refusal.
-    pub(in crate::net) fn parse_wait(&self, step: WaitStep, reply: Reply<'_>) -> Result<WaitReply> {
+    pub(in crate::net) fn parse_wait(
+        &self,
+        step: WaitStep,
+        reply: RawReply<'_>,
+    ) -> Result<WaitReply> {
         let parsed = step.parse_reply(reply, self.replicas.as_deref());
         if let Some(set) = &self.replicas {
             set.log_refusal();

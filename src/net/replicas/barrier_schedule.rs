@@ -134,7 +134,7 @@ mod tests {
 
     /// A link that takes `us` microseconds, and up to `jitter_us` more.
     #[derive(Clone, Copy, Debug)]
-    enum Link {
+    enum Latency {
         Prompt {
             us: u64,
             jitter_us: u64,
@@ -147,7 +147,7 @@ mod tests {
     }
 
     /// Runs 200 waits on each link in turn. Returns the barriers and the longest wait of the last, in milliseconds.
-    fn simulate(links: &[Link]) -> (u32, u128) {
+    fn simulate(links: &[Latency]) -> (u32, u128) {
         let mut schedule = BarrierSchedule::default();
         let mut random = fastrand::Rng::with_seed(1);
         let mut now = clock::now();
@@ -156,11 +156,11 @@ mod tests {
             result = (0, 0);
             for _ in 0..200 {
                 let mut time = match *link {
-                    Link::Prompt { us, jitter_us } => {
+                    Latency::Prompt { us, jitter_us } => {
                         Duration::from_micros(us + random.u64(0..=jitter_us))
                     }
-                    Link::HeldBack { .. } => TICK,
-                    Link::Frozen => 5 * TICK,
+                    Latency::HeldBack { .. } => TICK,
+                    Latency::Frozen => 5 * TICK,
                 };
 
                 let mut was_late = false;
@@ -168,7 +168,7 @@ mod tests {
                     was_late |= delay < time;
                     if delay < time && schedule.take_turn(now + delay) {
                         result.0 += 1;
-                        if let Link::HeldBack { us } = *link
+                        if let Latency::HeldBack { us } = *link
                             && delay >= Duration::from_micros(us)
                         {
                             time = delay + Duration::from_micros(200);
@@ -177,7 +177,7 @@ mod tests {
                 }
 
                 schedule.finish(START, time, was_late);
-                schedule.on_reply(!matches!(link, Link::Frozen));
+                schedule.on_reply(!matches!(link, Latency::Frozen));
                 now += time;
                 result.1 = result.1.max(time.as_millis());
             }
@@ -187,9 +187,9 @@ mod tests {
 
     #[test]
     fn barriers_follow_the_latency_of_the_link() {
-        use Link::{Frozen, HeldBack};
+        use Latency::{Frozen, HeldBack};
 
-        let prompt = |us, jitter_us| Link::Prompt { us, jitter_us };
+        let prompt = |us, jitter_us| Latency::Prompt { us, jitter_us };
         let (near, held_back) = (prompt(200, 300), HeldBack { us: 200 });
         for (links, max_barriers, max_ms) in [
             (&[near][..], 0, 0),

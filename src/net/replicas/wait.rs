@@ -12,7 +12,7 @@ use crate::{
     error::Result,
     wire::{
         decimal,
-        resp::{self, Reply},
+        resp::{self, RawReply},
     },
 };
 
@@ -66,7 +66,7 @@ impl WaitStep {
     /// Also reports the reply to `set`. Call [`ReplicaSet::log_refusal`] once no lock is held.
     pub(crate) fn parse_reply(
         self,
-        reply: Reply<'_>,
+        reply: RawReply<'_>,
         set: Option<&ReplicaSet>,
     ) -> Result<WaitReply> {
         let number = |text: &[u8]| decimal::parse(text).unwrap_or(0);

@@ -19,7 +19,7 @@ use smallvec::SmallVec;
 
 use super::{
     dialer::{Connect, still_connecting},
-    link::{Link, MAX_RETAINED_BYTES},
+    link::{MAX_RETAINED_BYTES, NodeLink},
     router::{Inspection, Router},
     slot_map::redirect_target,
 };
@@ -82,7 +82,7 @@ pub(super) struct KeyRouter {
     tracks_replicas: Option<Tracking>,
     home_slot: u16,
     routing: Routing,
-    links: Vec<Link>,
+    links: Vec<NodeLink>,
     /// The link of each slot in use, as of `generation` of the slot map.
     routes: BTreeMap<u16, usize>,
     generation: u64,
@@ -121,7 +121,7 @@ impl KeyRouter {
     pub(super) fn new(
         router: Arc<Router>,
         home_slot: u16,
-        home: Link,
+        home: NodeLink,
         client_name: &str,
         interrupt: Arc<Interrupt>,
         tracks_replicas: Option<Tracking>,
@@ -236,7 +236,7 @@ impl KeyRouter {
         link
     }
 
-    fn link_to(&mut self, node: Address, is_usable: fn(&Link) -> bool) -> usize {
+    fn link_to(&mut self, node: Address, is_usable: fn(&NodeLink) -> bool) -> usize {
         let found = self
             .links
             .iter()
@@ -245,7 +245,7 @@ impl KeyRouter {
             return link;
         }
 
-        self.links.push(Link::new(node));
+        self.links.push(NodeLink::new(node));
         self.links.len() - 1
     }
 
@@ -358,7 +358,7 @@ impl KeyRouter {
             }
 
             redirects += 1;
-            link = self.link_to(node, Link::is_idle);
+            link = self.link_to(node, NodeLink::is_idle);
             self.open(home, link, by);
             let target = &mut self.links[link];
             if is_ask {
@@ -505,7 +505,7 @@ impl KeyRouter {
         while self.is_pinned(HOME) && !self.links[HOME].is_idle() {
             let _ = self.links[HOME].reply(home, by); // The next write returns the failure.
         }
-        self.links.iter_mut().for_each(Link::abandon);
+        self.links.iter_mut().for_each(NodeLink::abandon);
         self.pending.clear();
         self.pipelined_waits.clear();
         self.is_wait_pipelined = false;
@@ -522,7 +522,7 @@ impl CommandRouter for KeyRouter {
     }
 
     fn forget_writes(&mut self) {
-        self.links.iter_mut().for_each(Link::clear_writes);
+        self.links.iter_mut().for_each(NodeLink::clear_writes);
     }
 
     fn last_written_link(&self) -> (usize, u32) {

@@ -33,7 +33,7 @@ enum LinkState {
     Closed(Error),
 }
 
-pub(super) struct Link {
+pub(super) struct NodeLink {
     address: Address,
     state: LinkState,
     /// The replicas of the server that the last socket has reached.
@@ -53,7 +53,7 @@ pub(super) struct Link {
     wait_error: Option<Error>,
 }
 
-impl Link {
+impl NodeLink {
     pub(super) fn new(address: Address) -> Self {
         Self {
             address,

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use super::{
     dialer::{Connect, Dialer, is_worth_retrying, still_connecting},
     key_router::KeyRouter,
-    link::Link,
+    link::NodeLink,
     monitor::TopologyProblem,
     router::{Inspection, Router},
 };
@@ -352,7 +352,7 @@ impl Target {
         connection.set_acl(self.acl.as_ref());
 
         if connection.is_in_cluster() {
-            let home = Link::home(connection.address().clone(), connection.replicas().cloned());
+            let home = NodeLink::home(connection.address().clone(), connection.replicas().cloned());
             let router = KeyRouter::new(
                 Arc::clone(&self.router),
                 self.slot,

@@ -8,7 +8,7 @@ use crate::{
     base::Deadline,
     error::{Error, Result},
     net::Connection,
-    wire::resp::{self, Cursor, Reply},
+    wire::resp::{self, Cursor, RawReply},
 };
 
 /// A Lua script. Redis runs it without interleaving other commands, but does not roll it back on
@@ -34,7 +34,7 @@ pub(crate) fn eval(
     connection: &mut Connection,
     deadline: impl Into<Deadline>,
     mut encode: impl FnMut(&mut Vec<u8>, EvalMode),
-) -> Result<Reply<'_>> {
+) -> Result<RawReply<'_>> {
     let deadline = deadline.into();
     with_eval_fallback(|mode| {
         connection

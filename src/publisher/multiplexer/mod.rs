@@ -52,7 +52,7 @@ use crate::{
     },
     error::{Error, ErrorKind, Outcome, Result},
     net::IDLE_CHECK_MS,
-    wire::resp::{Head, Reply, ReplyReader, invalid_reply},
+    wire::resp::{Head, RawReply, ReplyReader, invalid_reply},
 };
 
 /// The replies on a shared connection are IDs and errors.
@@ -91,7 +91,7 @@ pub(super) trait Transport {
     fn watch_wait(&self, _timeout: Duration) {}
 
     /// Returns whether the reply to a wait confirms the earlier commands. An error fails the connection.
-    fn parse_wait(&self, reply: Reply<'_>) -> Result<bool>;
+    fn parse_wait(&self, reply: RawReply<'_>) -> Result<bool>;
 }
 
 /// Larger queue buffers are freed after use.

@@ -219,7 +219,7 @@ impl Transport for Echo {
         Duration::ZERO
     }
 
-    fn parse_wait(&self, reply: Reply<'_>) -> Result<bool> {
+    fn parse_wait(&self, reply: RawReply<'_>) -> Result<bool> {
         Ok(reply.contents() == b"y")
     }
 }

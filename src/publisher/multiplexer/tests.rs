@@ -151,7 +151,7 @@ impl Transport for MockTransport {
         SHORT
     }
 
-    fn parse_wait(&self, reply: Reply<'_>) -> Result<bool> {
+    fn parse_wait(&self, reply: RawReply<'_>) -> Result<bool> {
         Ok(reply.text()? == b"1")
     }
 }

@@ -34,7 +34,7 @@ pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(5);
 pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
 /// The server, as the thread with the reading role uses it. The loom models have their own.
-pub(super) trait Link {
+pub(super) trait InboxLink {
     /// Sends the request for `need` if none is outstanding, and waits for bytes until the deadline at most.
     fn exchange(&mut self, need: Need, deadline: Deadline) -> Result<()>;
 
@@ -97,7 +97,7 @@ pub(super) struct Readiness {
     pub(super) epoch: Option<u64>,
 }
 
-impl<L: Link> Inbox<L> {
+impl<L: InboxLink> Inbox<L> {
     pub(super) fn new(link: L, is_fenced: bool) -> Self {
         let wake = Wakeups::new();
         Self {
@@ -293,7 +293,7 @@ impl<L> Events for Dispatch<'_, L> {
     }
 }
 
-impl<L: Link> Call<'_, L> {
+impl<L: InboxLink> Call<'_, L> {
     /// Blocks until the reply stream is known to exist. `outage` returns the error of a call that should fail at once.
     pub(super) fn wait_for_stream(
         &self,

@@ -38,7 +38,7 @@ struct Server {
     received: VecDeque<(Need, u64)>,
 }
 
-impl Link for Server {
+impl InboxLink for Server {
     fn exchange(&mut self, need: Need, _: Deadline) -> Result<()> {
         if self.fails_at.take_if(|at| *at == need).is_some() {
             self.cursor = 0;

@@ -18,7 +18,7 @@ use crate::{
     error::Result,
     net::{
         Connection,
-        commands::{self, Pipeline, StreamInfo, Work, if_available, run_each},
+        commands::{self, RequestTuple, StreamInfo, Work, if_available, run_each},
         scripts::write_despite_oom,
     },
     topic::{CommitMode, Registry, progress::GroupSample},

@@ -17,7 +17,9 @@ use crate::{
     metrics::Backlog,
     net::{
         Connection,
-        commands::{self, MemoryInfo, Pipeline, Request, StreamInfo, Work, if_available, run_each},
+        commands::{
+            self, MemoryInfo, Request, RequestTuple, StreamInfo, Work, if_available, run_each,
+        },
     },
     topic::{RetentionLimits, Size, Topic},
     wire::{Keys, PartitionStream, StreamId},

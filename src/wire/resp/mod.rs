@@ -19,5 +19,5 @@ pub(crate) use self::{
     },
     parser::{ByteRange, Cursor, Head, ParseError, ParseResult},
     reader::{ReadError, ReplyReader},
-    reply::{Reply, error_text, invalid_reply},
+    reply::{RawReply, error_text, invalid_reply},
 };

@@ -4,7 +4,7 @@ use std::io;
 
 use super::{
     parser::{Cursor, Head, ParseError},
-    reply::Reply,
+    reply::RawReply,
 };
 
 /// Enough for a few hundred IDs.
@@ -128,10 +128,10 @@ impl ReplyReader {
     ///
     /// Panics if there is none, or [`Self::spare`] was called since.
     #[inline(always)]
-    pub(crate) fn reply(&self) -> Reply<'_> {
+    pub(crate) fn reply(&self) -> RawReply<'_> {
         let (head, start) = self.current.expect("a reply was just read");
         let bytes = &self.buffer[start..self.at];
-        Reply { head, bytes }
+        RawReply { head, bytes }
     }
 
     #[inline(always)]

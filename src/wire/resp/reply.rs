@@ -5,12 +5,12 @@ use crate::error::{Error, ErrorKind, Outcome, Result};
 
 /// One complete reply, which may be an error reply.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reply<'a> {
+pub(crate) struct RawReply<'a> {
     pub(super) head: Head,
     pub(super) bytes: &'a [u8],
 }
 
-impl<'a> Reply<'a> {
+impl<'a> RawReply<'a> {
     #[inline]
     pub(crate) fn head(self) -> Head {
         self.head
@@ -93,9 +93,9 @@ pub(crate) fn invalid_reply(defect: &str) -> Error {
 mod tests {
     use super::*;
 
-    fn reply(bytes: &[u8]) -> Reply<'_> {
+    fn reply(bytes: &[u8]) -> RawReply<'_> {
         let head = Cursor::new(bytes, 0).head().unwrap();
-        Reply { head, bytes }
+        RawReply { head, bytes }
     }
 
     #[test]

@@ -28,7 +28,7 @@ use crate::{
     error::Result,
     net::{
         Connection, Target,
-        commands::{self, Pipeline, StreamInfo},
+        commands::{self, RequestTuple, StreamInfo},
         scripts::{EvalMode, eval, scripts, with_eval_fallback, write_despite_oom},
     },
     wire::{
