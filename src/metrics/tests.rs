@@ -21,6 +21,10 @@ use crate::net::ReplicaStatus;
 
 #[path = "../../tests/support/prometheus.rs"]
 mod prometheus;
+// The part of the harness that `prometheus` uses.
+#[allow(unreachable_pub)]
+#[path = "../../tests/support/harness/not_run.rs"]
+mod harness;
 
 const SPECIAL_CHARS: &str = "a:b\"c\\d\ne";
 

@@ -320,7 +320,7 @@ fn ctrl_c_ends_the_first_process_of_a_container() {
         .arg("true")
         .output();
     if !probe.is_ok_and(|probe| probe.status.success()) {
-        eprintln!("SKIPPED: unshare is not installed, or cannot create a PID namespace");
+        crate::harness::not_run("unshare cannot create a PID namespace");
         return;
     }
 

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeSet,
-    env, fs,
+    fs,
     path::{Path, PathBuf},
     process::Command,
     sync::{LazyLock, mpsc},
@@ -245,18 +245,12 @@ fn partition_vectors() -> Vec<PartitionVector> {
 
 /// Returns an interpreter that has the packages. Debian installs them only for its own.
 fn python() -> Option<&'static str> {
-    let found = ["python3", "/usr/bin/python3"].into_iter().find(|python| {
+    ["python3", "/usr/bin/python3"].into_iter().find(|python| {
         let import = Command::new(python)
             .args(["-c", "import redis, xxhash"])
             .output();
         import.is_ok_and(|output| output.status.success())
-    });
-    let is_ci = env::var("CI").as_deref() == Ok("true");
-    assert!(
-        found.is_some() || !is_ci,
-        "CI requires python3 with redis and xxhash"
-    );
-    found
+    })
 }
 
 #[test]
@@ -308,7 +302,7 @@ fn echo_with_python(keeps_latest: bool) {
     }
 
     let Some(python) = python() else {
-        eprintln!("SKIPPED: python3 with redis and xxhash is not installed");
+        crate::not_run::not_installed("python3 with redis and xxhash");
         return;
     };
 

@@ -56,9 +56,7 @@ pub(crate) fn has_openssl() -> bool {
 fn has_program(name: &str) -> bool {
     let is_installed = Command::new(name).arg("--version").output().is_ok();
     if !is_installed {
-        let is_ci = std::env::var("CI").as_deref() == Ok("true");
-        assert!(!is_ci, "CI requires {name}");
-        eprintln!("SKIPPED: {name} is not installed");
+        crate::harness::not_installed(name);
     }
     is_installed
 }

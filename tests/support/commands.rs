@@ -52,6 +52,15 @@ pub fn knows(server: &PrivateServer, command: &str) -> bool {
         .is_empty()
 }
 
+/// Returns whether the server has `WAITAOF`. If not, the caller omits a check.
+pub fn has_waitaof(server: &PrivateServer) -> bool {
+    let is_known = knows(server, "waitaof");
+    if !is_known {
+        super::harness::not_run("the server lacks WAITAOF");
+    }
+    is_known
+}
+
 pub fn stream_len(server: &PrivateServer, topic: &str, partition: u32) -> i64 {
     let len = server.command(&["XLEN", &stream_key(topic, partition)]);
     len.unwrap().int().unwrap()

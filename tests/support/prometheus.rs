@@ -17,10 +17,7 @@ pub fn promtool(args: &[&str], input: &str) {
         .spawn();
     let mut child = match child {
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            // The test harness would hide the output of `eprintln!`.
-            io::stderr()
-                .write_all(b"skipped: promtool is not installed\n")
-                .unwrap();
+            super::harness::not_installed("promtool");
             return;
         }
         child => child.expect("cannot run promtool"),

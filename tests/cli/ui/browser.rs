@@ -1,7 +1,6 @@
 //! Controls headless Chromium through the `DevTools` protocol on a pipe.
 
 use std::{
-    env,
     io::{BufRead, BufReader, Write},
     process::{Child, Command, Stdio},
     thread,
@@ -10,7 +9,10 @@ use std::{
 use crossbeam_channel::{Receiver, unbounded};
 use serde_json::{Value, json};
 
-use crate::support::{TIMEOUT, eventually};
+use crate::{
+    harness::not_installed,
+    support::{TIMEOUT, eventually},
+};
 
 pub(super) struct Browser {
     child: Child,
@@ -25,11 +27,7 @@ impl Browser {
     /// Returns `None` if Chromium is not installed, except in CI.
     pub(super) fn start() -> Option<Self> {
         if Command::new("chromium").arg("--version").output().is_err() {
-            assert!(
-                env::var("CI").as_deref() != Ok("true"),
-                "CI requires chromium"
-            );
-            eprintln!("skipped: chromium is not installed");
+            not_installed("chromium");
             return None;
         }
 

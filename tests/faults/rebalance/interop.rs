@@ -1,7 +1,6 @@
 //! Rebalancing with an independent Python member that implements only the RedisEvents format.
 
 use std::{
-    env,
     process::{Command, Stdio},
     time::Duration,
 };
@@ -15,7 +14,7 @@ use super::{
     serial_guard,
 };
 use crate::{
-    support::harness::{Event, Recorder},
+    support::harness::{Event, Recorder, not_installed, not_run},
     support::process::Process,
     workload::{CONSUMER, SLACK, TOPIC, worker::CommitPolicy},
 };
@@ -33,16 +32,12 @@ fn partitions_rebalance_between_rust_and_python_members() {
     let _serial = serial_guard();
     let mut fleet = Fleet::under_load(CommitPolicy::Within(INTERVAL));
     if !fields_expire(&fleet) {
-        eprintln!("SKIPPED: this server does not support HEXPIRE");
+        not_run("the server lacks HEXPIRE");
         return;
     }
 
     if Command::new("python3").arg("--version").output().is_err() {
-        assert!(
-            env::var("CI").as_deref() != Ok("true"),
-            "CI requires python3"
-        );
-        eprintln!("SKIPPED: python3 is not installed");
+        not_installed("python3");
         return;
     }
 

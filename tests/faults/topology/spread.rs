@@ -740,7 +740,7 @@ fn durable_publish_waits_on_the_node_of_each_partition() {
 #[test]
 fn durable_publish_waits_for_the_disks_of_its_own_node() {
     let _serial = serial_guard();
-    if !knows(&server(), "waitaof") {
+    if !has_waitaof(&server()) {
         return;
     }
     let builder = PrivateServer::builder().aof(Aof::Always);

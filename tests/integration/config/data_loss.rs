@@ -646,7 +646,7 @@ fn wait_for_fsync_needs_a_server_that_syncs_before_it_confirms() {
     capture_logs();
     let builder = PrivateServer::builder().tcp().aof(Aof::EverySecond);
     let server = builder.start().unwrap();
-    if !knows(&server, "waitaof") {
+    if !has_waitaof(&server) {
         return;
     }
 

@@ -308,7 +308,7 @@ fn fsync_is_awaited_or_refused_before_storing() {
 /// Returns a pair that syncs each write to disk, or `None` if the server cannot wait for that.
 fn synced_pair() -> Option<Replicated> {
     let pair = Replicated::start_with(|server| server.aof(Aof::Always));
-    knows(&pair.primary, "waitaof").then_some(pair)
+    has_waitaof(&pair.primary).then_some(pair)
 }
 
 fn on_disks(replicas: u32) -> TopicSettings {

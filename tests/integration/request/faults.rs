@@ -292,7 +292,7 @@ fn request_and_its_reply_each_wait_for_the_disk() {
         .unwrap();
     let topic = TopicSettings::default().partitions(1).wait_for_fsync(true);
     let streams = open_with_topic(&server.url(), "t", topic);
-    if !knows(&server, "waitaof") {
+    if !has_waitaof(&server) {
         assert_eq!(
             streams.requester("t").unwrap_err().kind(),
             ErrorKind::Config

@@ -3,6 +3,7 @@
 //! - `cluster` and `stub` start servers, and `engine` identifies one.
 //! - `cutter` is a proxy that closes a connection at each command in turn.
 //! - `event_log` records events, `checker` compares them, and `report` holds the findings.
+//! - `not_run` records the checks that lack a tool or a server feature.
 
 // Each binary uses a subset.
 #![allow(dead_code, unreachable_pub, unused_imports)]
@@ -15,6 +16,7 @@ mod engine;
 mod event_log;
 #[path = "../../../src/testing/listener.rs"]
 mod listener;
+mod not_run;
 mod report;
 mod stub;
 
@@ -26,6 +28,7 @@ pub use self::{
     cutter::{CutPlan, Cutter, Demotion, Moment, Sequel},
     engine::Engine,
     event_log::{Event, Kind, Line, Recorder, now_ns},
+    not_run::{not_installed, not_run},
     report::{Counts, Duplicate, MessageRef, Overlap, Owner, Reorder, Report, Rules},
     stub::{ReceivedCommand, Stub, StubResponse},
 };

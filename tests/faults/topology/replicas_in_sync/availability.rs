@@ -206,7 +206,7 @@ fn replica_in_its_first_sync_or_redis_cli_causes_no_pause() {
 
         let earlier_client = start_writers();
         let Some(_follower) = follower.start(deployment.primary()) else {
-            println!("skipped {follower:?}: redis-cli is not installed");
+            harness::not_installed("redis-cli");
             return;
         };
         wait_until("the primary to list the follower", is_listed);

@@ -90,7 +90,7 @@ fn replica_leaves_while_its_primary_announces_another_address() {
 }
 
 fn assert_fsync_needs_only_the_primarys_disk(primary: &PrivateServer, replica: &PrivateServer) {
-    if !knows(primary, "waitaof") {
+    if !has_waitaof(primary) {
         return;
     }
 

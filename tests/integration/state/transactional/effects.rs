@@ -405,7 +405,7 @@ fn commit_waits_for_the_replicas_of_an_output_topic() {
 fn commit_waits_for_the_replica_and_then_for_the_disks() {
     let pair = Replicated::start_with(|server| server.aof(testing::Aof::Always));
     let server = &pair.primary;
-    if !knows(server, "waitaof") {
+    if !has_waitaof(server) {
         return;
     }
     let durable = TopicSettings::default().partitions(1).wait_for_replicas(1);
