@@ -165,6 +165,12 @@ impl HandlerGate {
         });
         Ok(m.check_cancelled()?)
     }
+
+    /// Blocks until the call is released, like a handler that never checks for a cancellation.
+    pub fn enter_without_checks(&self) {
+        let turn = self.entered.fetch_add(1, SeqCst);
+        eventually(WAIT_TIMEOUT, || self.allowed.load(SeqCst) > turn);
+    }
 }
 
 /// A batch handler that does nothing.

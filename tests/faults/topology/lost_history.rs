@@ -777,7 +777,7 @@ fn running_jobs_of_a_pool_do_not_acknowledge_new_jobs_with_the_same_ids() {
         let entry = gate.clone();
         let builder = builder.handler(move |m| {
             if m.body() == b"5" {
-                entry.enter(m)?;
+                entry.enter_without_checks();
             }
             if m.body() == b"100" {
                 return Err("not now").or_block();
