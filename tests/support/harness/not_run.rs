@@ -1,4 +1,4 @@
-//! Records the checks that cannot run on this machine. They count as passed, so `.ci/test` names them in its last line.
+//! Records the checks that cannot run on this machine. They count as passed, so `.ci/test` reports them in its last line.
 
 use std::{env, fs::File, io::Write, thread};
 
