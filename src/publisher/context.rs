@@ -106,7 +106,8 @@ impl PublishContext {
 
         let target = context.topics.server(topic).with_acl(rules);
         Ok(Self {
-            target: target.for_waits(durability),
+            // A search needs the history, to tell whether another server can have the message.
+            target: target.for_waits(durability).with_history(),
             topic: context.watch_topic(topic, &topic_settings),
             client_name: client_name(&[name, topic, &context.pod]),
             connect_timeout: settings.effective_connect_timeout(),

@@ -14,19 +14,16 @@ use super::{
     pipeline::Pipeline,
     record::Record,
     recovery::count_possible_duplicate,
-    search::{OldConnection, Search},
+    search::{LostConnection, OldConnection, Search},
     send_result::LATE_REQUEST_WAIT,
     topic_connection::{FirstWait, Timeouts, TopicConnection, release_if_large},
     topic_writer::{TopicWriter, error_of},
 };
 use crate::{
     base::{Deadline, random},
-    error::{Error, Outcome, Result},
+    error::{Outcome, Result},
     metrics::PublishCounter,
-    net::{
-        ClientId,
-        scripts::{EvalMode, with_eval_fallback},
-    },
+    net::scripts::{EvalMode, with_eval_fallback},
 };
 
 /// The state that the attempts of one call share.
@@ -36,8 +33,8 @@ struct DelayCall {
     marker_ttl: Duration,
     /// A resend must go to the same partition.
     partition: Option<u32>,
-    /// The error of a request without a reply, and the time until which it is expected.
-    unanswered: Option<(Error, Deadline)>,
+    /// The connection of a request without a reply.
+    unanswered: Option<LostConnection>,
     /// Whether the server can still receive an earlier request.
     may_arrive_late: bool,
 }
@@ -99,7 +96,10 @@ impl DelayCall {
         if let Err(e) = &reply
             && e.outcome() == Outcome::Unknown
         {
-            self.unanswered = Some((e.clone(), Deadline::after(LATE_REQUEST_WAIT)));
+            self.unanswered = Some(LostConnection {
+                client: e.details().cloned(),
+                late_until: Deadline::after(LATE_REQUEST_WAIT),
+            });
         }
         let (value, is_repeated) = reply.map_err(|e| encoder.add_context(e, partition))?;
 
@@ -118,7 +118,7 @@ impl DelayCall {
         encoder: &Encoder,
         partition: u32,
     ) -> Result<()> {
-        let Some((error, late_until)) = &self.unanswered else {
+        let Some(lost) = &self.unanswered else {
             return Ok(());
         };
 
@@ -128,7 +128,7 @@ impl DelayCall {
             partition,
             timeouts: &|| Timeouts::of_call(0, self.deadline),
         };
-        let closed = search.close(error.details::<ClientId>(), *late_until);
+        let closed = search.close(lost);
         let old = closed.inspect_err(|e| connection.on_error(e))?;
 
         self.may_arrive_late |= old == OldConnection::MayBeOpen;

@@ -3,7 +3,7 @@
 //! A write has a [`Stamp`](crate::topic::Stamp): a unique token, which is a field of its entry, and a lower bound for its
 //! ID. After a failure, [`inquire`] takes these steps for each partition:
 //!
-//! 1. Kill the old connection, so that a late request cannot follow the search.
+//! 1. Kill the old connections, so that a late request cannot follow the search.
 //! 2. Search the entries after the bound for the token, and for those of earlier sends to another server.
 //! 3. If writes wait for replicas or disk, wait again for the messages that were found.
 //!
@@ -19,7 +19,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
     encoder::Encoder,
-    search::{OldConnection, Search, Wanted},
+    search::{LostConnection, OldConnection, Search},
     send_result::{Doubt, Evidence, RoutedResult, SendResult},
     topic_connection::{Timeouts, TopicConnection},
 };
@@ -43,19 +43,17 @@ pub(super) fn inquire(
     let mut evidence = Evidence::new(search.server());
     let mut doubts = list();
 
-    let mut lost: Vec<_> = doubts.iter().filter(|doubt| doubt.ack.is_none()).collect();
-    lost.dedup_by_key(|doubt| doubt.error.details::<ClientId>());
-    let is_proven_miss = match lost[..] {
-        [only] => search.proves_miss(
-            &only.error,
-            &Vec::from_iter(doubts.iter().map(Doubt::wanted)),
-        )?,
+    let mut lost: Vec<_> = doubts
+        .iter()
+        .filter_map(|doubt| doubt.last_send().lost)
+        .collect();
+    lost.dedup_by(|a, b| a.client == b.client);
+    let is_proven_miss = match &lost[..] {
+        [only] => search.proves_miss(only, &Vec::from_iter(doubts.iter().map(Doubt::wanted)))?,
         _ => false,
     };
     if !is_proven_miss && !lost.is_empty() {
-        for doubt in lost {
-            evidence.old = evidence.old.max(close_once(search, closed, doubt)?);
-        }
+        evidence.old = close_all(search, closed, lost.iter())?;
         doubts = list();
     }
 
@@ -67,10 +65,17 @@ pub(super) fn inquire(
         let last: Vec<_> = not_located(&doubts, &evidence).map(Doubt::wanted).collect();
         evidence.last = search.find(&last)?;
     }
+
     let earlier =
         not_located(&doubts, &evidence).flat_map(|doubt| doubt.earlier_sends(&evidence.server));
-    let earlier: Vec<Wanted> = earlier.copied().collect();
-    evidence.earlier = search.find(&earlier)?;
+    let earlier: Vec<_> = earlier.cloned().collect();
+    let old = close_all(
+        search,
+        closed,
+        earlier.iter().filter_map(|send| send.lost.as_ref()),
+    )?;
+    evidence.old = evidence.old.max(old);
+    evidence.earlier = search.find(&Vec::from_iter(earlier.iter().map(|send| send.wanted)))?;
 
     if not_located(&doubts, &evidence).count() < doubts.len() {
         evidence.wait = Some(search.wait_until_durable(&mut evidence.socket));
@@ -84,19 +89,24 @@ fn not_located<'a>(doubts: &'a [Doubt], evidence: &'a Evidence) -> impl Iterator
         .filter(|doubt| evidence.locate(doubt).is_none())
 }
 
-fn close_once(
+/// Returns the worst state of the connections. Skips the requests for those in `closed`, and adds the others.
+fn close_all<'a>(
     search: &mut Search<'_>,
     closed: &mut ClosedConnections,
-    doubt: &Doubt,
+    connections: impl Iterator<Item = &'a LostConnection>,
 ) -> Result<OldConnection> {
-    let client = doubt.error.details::<ClientId>();
-    if let Some((_, old)) = closed.iter().find(|(known, _)| known.as_ref() == client) {
-        return Ok(*old);
+    let mut worst = OldConnection::Closed;
+    for lost in connections {
+        let old = if let Some((_, old)) = closed.iter().find(|(known, _)| *known == lost.client) {
+            *old
+        } else {
+            let old = search.close(lost)?;
+            closed.push((lost.client.clone(), old));
+            old
+        };
+        worst = worst.max(old);
     }
-
-    let old = search.close(client, doubt.late_until)?;
-    closed.push((client.cloned(), old));
-    Ok(old)
+    Ok(worst)
 }
 
 /// Returns the result of a message, and records it. This can call a logger or a trace hook.

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     base::Deadline,
     config::Address,
-    error::{Error, Result},
+    error::Result,
     net::{
         ClientId, Connection, HistoryId, Interrupt, WriteSocket,
         commands::{self, Request, RequestTuple, if_available},
@@ -31,6 +31,15 @@ pub(super) enum OldConnection {
     Closed,
     /// The server can still execute its requests.
     MayBeOpen,
+}
+
+/// A connection that has failed before a request had its reply.
+#[derive(Clone, Debug)]
+pub(super) struct LostConnection {
+    /// `None` if the server has not named it.
+    pub(super) client: Option<ClientId>,
+    /// The time until which the request is expected if the connection cannot be killed.
+    pub(super) late_until: Deadline,
 }
 
 /// The server that has a partition, as far as it is known without a request.
@@ -53,9 +62,10 @@ impl Server {
         }
     }
 
-    /// Returns `true` only if the server is known to hold the same writes.
+    /// Returns `true` only if both are known to be the same server, with no sign of a failover or restart.
     pub(super) fn is_same(&self, other: &Self) -> bool {
-        self.history.is_some() && self.history == other.history
+        let is_known = self.history.is_some() || self.node.is_some();
+        is_known && self.node == other.node && self.history == other.history
     }
 
     /// Returns `true` only if a failover or restart is known to lie between the two.
@@ -115,11 +125,11 @@ impl Search<'_> {
     }
 
     /// Returns `true` if one round trip proves that no message of `wanted` is stored or can still arrive, which is usual
-    /// after a restart. `lost` is the failure of their connection. Otherwise [`close`](Self::close) and
+    /// after a restart. `lost` has carried them. Otherwise [`close`](Self::close) and
     /// [`find`](Self::find) must decide.
-    pub(super) fn proves_miss(&mut self, lost: &Error, wanted: &[Wanted]) -> Result<bool> {
+    pub(super) fn proves_miss(&mut self, lost: &LostConnection, wanted: &[Wanted]) -> Result<bool> {
         // A server that may still have the connection must close it first, because the search can fail or block.
-        let client = lost.details::<ClientId>();
+        let client = lost.client.as_ref();
         let Some(client) = client.filter(|client| self.connection.has_restarted_since(client))
         else {
             return Ok(false);
@@ -145,20 +155,16 @@ impl Search<'_> {
         Ok(!may_be_stored && !is_listed(client, &listed))
     }
 
-    /// Kills a failed connection on the server. If that is impossible, waits for its requests until `late_until`.
-    pub(super) fn close(
-        &mut self,
-        client: Option<&ClientId>,
-        late_until: Deadline,
-    ) -> Result<OldConnection> {
-        if let Some(client) = client
+    /// Kills a failed connection on the server. If that is impossible, waits for its requests.
+    pub(super) fn close(&mut self, lost: &LostConnection) -> Result<OldConnection> {
+        if let Some(client) = &lost.client
             && if_available(self.kill(client))?.is_some()
         {
             return Ok(OldConnection::Closed);
         }
 
         let limit = (self.timeouts)().reply.remaining() / 2;
-        Interrupt::default().pause(late_until.remaining().min(limit));
+        Interrupt::default().pause(lost.late_until.remaining().min(limit));
         Ok(OldConnection::MayBeOpen)
     }
 

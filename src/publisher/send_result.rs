@@ -5,14 +5,14 @@
 //! - A message without a reply is [in doubt](Doubt) until the [evidence](Evidence) of a search decides.
 //! - A miss holds only for the server that was searched. An earlier primary can return with the message, so its token is
 //!   kept until the message is confirmed, and each new server is searched for it.
-//! - Once an attempt may have stored the message, no later failure is reported as `NotApplied`.
+//! - Once an attempt may have stored the message on any server, no later failure is reported as `NotApplied`.
 
 use std::{error::Error as _, time::Duration};
 
 use super::{
     dedupe::PublishAck,
     durability::not_durable,
-    search::{Findings, OldConnection, Server, Wanted},
+    search::{Findings, LostConnection, OldConnection, Server, Wanted},
 };
 use crate::{
     base::Deadline,
@@ -105,7 +105,7 @@ impl SendResult {
         match (self, missed) {
             (Self::Unsent(_, own @ None), Some(missed)) => *own = Some(Box::new(missed.clone())),
             (Self::InDoubt(doubt), Some(missed)) if doubt.searched.is_none() => {
-                doubt.earlier = [&missed.earlier[..], &[missed.wanted()]].concat();
+                doubt.earlier = [&missed.earlier[..], &[missed.last_send()]].concat();
                 doubt.searched.clone_from(&missed.searched);
             }
             _ => {}
@@ -192,11 +192,19 @@ pub(super) struct Doubt {
     /// The failure of the last attempt to resolve the doubt.
     pub(super) cause: Option<Error>,
     /// The other sends of the message, which searches have missed.
-    pub(super) earlier: Vec<Wanted>,
+    pub(super) earlier: Vec<Attempt>,
     /// The server of the last search.
     pub(super) searched: Option<Server>,
     /// Whether a consumer may have received one of the other sends.
     pub(super) may_be_stored: bool,
+}
+
+/// One send of a message.
+#[derive(Clone, Debug)]
+pub(super) struct Attempt {
+    pub(super) wanted: Wanted,
+    /// Set if it had no reply.
+    pub(super) lost: Option<LostConnection>,
 }
 
 /// What one server has shown about the messages in doubt of a partition.
@@ -231,9 +239,9 @@ impl Evidence {
         let is_on_socket = self.socket.is_some() && doubt.socket == self.socket;
         let acknowledged = doubt.ack.filter(|_| is_on_socket).map(|ack| ack.id);
         let last = acknowledged.or_else(|| self.last.id_of(doubt.wanted()));
-        let mut earlier = doubt.earlier.iter();
+        let mut earlier = doubt.earlier.iter().map(|send| send.wanted);
         last.map(|id| (doubt.wanted(), id))
-            .or_else(|| earlier.find_map(|send| Some((*send, self.earlier.id_of(*send)?))))
+            .or_else(|| earlier.find_map(|send| Some((send, self.earlier.id_of(send)?))))
     }
 }
 
@@ -291,8 +299,19 @@ impl Doubt {
         }
     }
 
+    pub(super) fn last_send(&self) -> Attempt {
+        let lost = || LostConnection {
+            client: self.error.details().cloned(),
+            late_until: self.late_until,
+        };
+        Attempt {
+            wanted: self.wanted(),
+            lost: self.ack.is_none().then(lost),
+        }
+    }
+
     /// Returns the earlier sends that `server` may have.
-    pub(super) fn earlier_sends(&self, server: &Server) -> &[Wanted] {
+    pub(super) fn earlier_sends(&self, server: &Server) -> &[Attempt] {
         match &self.searched {
             Some(searched) if searched.is_same(server) => &[],
             _ => &self.earlier,
@@ -326,8 +345,9 @@ impl Doubt {
                 ..self.clone()
             });
             let mut earlier = doubt.earlier.iter_mut();
-            if let Some(found) = earlier.find(|other| other.stamp.token == send.stamp.token) {
-                *found = self.wanted();
+            if let Some(found) = earlier.find(|other| other.wanted.stamp.token == send.stamp.token)
+            {
+                *found = self.last_send();
                 doubt.searched = Some(evidence.server.clone());
             }
             SendResult::InDoubt(doubt)
@@ -351,13 +371,11 @@ impl Doubt {
         let result = match incomplete {
             Some(reason) if !self.is_deduplicated => SendResult::Undecided(self.explain(reason)),
             _ => {
-                // A consumer may have received the copy that a failover has lost.
-                let is_unknown =
-                    self.ack.is_some() || self.may_be_stored || may_arrive || incomplete.is_some();
-                SendResult::Unsent(
-                    self.miss_error(is_unknown),
-                    self.to_missed(&evidence.server),
-                )
+                let missed = self.to_missed(&evidence.server);
+                // A consumer may have received a copy that this server lacks.
+                let may_be_elsewhere = missed.is_some() || self.ack.is_some() || self.may_be_stored;
+                let is_unknown = may_be_elsewhere || may_arrive || incomplete.is_some();
+                SendResult::Unsent(self.miss_error(is_unknown), missed)
             }
         };
 

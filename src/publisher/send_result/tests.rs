@@ -57,8 +57,11 @@ fn describe(result: &SendResult) -> String {
 }
 
 /// Returns a message whose first send to A was missed on B, and whose second had no reply.
-fn resent_to_b(first: &Doubt, partition: u32) -> Doubt {
-    let missed = first.decide(&Evidence::new(server(B))).routed.result;
+fn resent_to_b(partition: u32) -> Doubt {
+    let missed = unanswered(A, 1)
+        .decide(&Evidence::new(server(B)))
+        .routed
+        .result;
     let second = Doubt {
         stamp: Stamp::with_token(partition, 2),
         ..unanswered(B, 2)
@@ -82,7 +85,7 @@ fn evidence_decides_the_result() {
         is_deduplicated: true,
         ..sent()
     };
-    let resent = || resent_to_b(&sent(), 0);
+    let resent = || resent_to_b(0);
     let on = |history| Evidence::new(server(history));
     let open = || Evidence {
         old: OldConnection::MayBeOpen,
@@ -95,8 +98,8 @@ fn evidence_decides_the_result() {
         (sent(), Evidence { last: found(1), ..on(A) }, "stored as 7-0", true, false),
         (sent(), Evidence { last: found(1), wait: failed_wait(), ..on(A) }, "unconfirmed", true, false),
         (sent(), Evidence { last: found(9), ..on(A) }, "unsent, NotApplied", false, false),
-        (sent(), on(B), "missed, NotApplied", false, false),
-        (sent(), Evidence::new(Server::default()), "missed, NotApplied", false, false),
+        (sent(), on(B), "missed, Unknown", false, false),
+        (sent(), Evidence::new(Server::default()), "missed, Unknown", false, false),
         (sent(), open(), "unsent, Unknown", false, true),
         (sent(), Evidence { last: trimmed(), ..open() }, "undecided", false, false),
         (acknowledged(), Evidence { last: found(1), ..on(B) }, "stored as 7-0", false, false),
@@ -106,8 +109,8 @@ fn evidence_decides_the_result() {
         (deduplicated(), Evidence { last: trimmed(), ..on(A) }, "unsent, Unknown", false, false),
         (resent(), Evidence { earlier: found(1), ..on(A) }, "stored as 7-0", true, false),
         (resent(), Evidence { earlier: trimmed(), ..on(A) }, "undecided", false, false),
-        (resent(), Evidence { earlier: trimmed(), ..on(B) }, "missed, NotApplied", false, false),
-        (resent_to_b(&acknowledged(), 0), on(B), "missed, Unknown", false, false),
+        (resent(), Evidence { earlier: trimmed(), ..on(B) }, "missed, Unknown", false, false),
+        (Doubt { may_be_stored: true, ..sent() }, on(A), "unsent, Unknown", false, false),
     ];
     for (row, (doubt, evidence, result, is_counted, may_duplicate)) in table.into_iter().enumerate()
     {
@@ -132,8 +135,8 @@ fn miss_holds_until_the_server_changes() {
         history: None,
     };
     for (next, expected) in [
-        (server(B), "missed, NotApplied"),
-        (Server::default(), "missed, NotApplied"),
+        (server(B), "missed, Unknown"),
+        (Server::default(), "missed, Unknown"),
         (server(A), "in doubt"),
         (other_node, "in doubt"),
     ] {
@@ -159,7 +162,7 @@ fn message_that_is_found_by_its_first_token_keeps_the_second_until_it_is_confirm
         wait: failed_wait(),
         ..Evidence::new(server(A))
     };
-    let routed = resent_to_b(&unanswered(A, 1), 3).decide(&evidence).routed;
+    let routed = resent_to_b(3).decide(&evidence).routed;
     let SendResult::InDoubt(doubt) = routed.result else {
         panic!("{routed:?}")
     };

@@ -127,7 +127,7 @@ impl Ledger {
         };
         let copies = |body| stored.iter().filter(|other| *other == body).count();
 
-        let mut expected = Vec::new();
+        let (mut expected, mut unordered) = (Vec::new(), Vec::new());
         for Call {
             cut,
             bodies,
@@ -150,11 +150,17 @@ impl Ledger {
 
             let is_whole = bodies.iter().all(|body| copies(body) == copies(&bodies[0]));
             assert!(is_whole || recovery == Recovery::FailsPartly, "{cut}");
+            // A call that has timed out can be stored after later ones.
+            if self.has_outages && results.iter().any(Result::is_err) {
+                unordered.extend(bodies);
+            }
             expected.extend(bodies.iter().filter(|body| copies(body) > 0).cloned());
         }
 
-        let names =
-            |bodies: &[String]| Vec::from_iter(bodies.iter().map(|b| name_of(b.as_bytes())));
+        let names = |bodies: &[String]| {
+            let ordered = bodies.iter().filter(|body| !unordered.contains(body));
+            Vec::from_iter(ordered.map(|body| name_of(body.as_bytes())))
+        };
         assert_eq!(names(&stored), names(&expected), "the order has changed");
     }
 }
@@ -400,20 +406,27 @@ fn primary_that_changes_twice() {
         Forwarder | HandlerOutput | HandlerTimer | HandlerNamedTimer | DueTimer | Reply
         | TransactionalReply => Exempt("a server that has the write also has its progress"),
     });
-    let faults = [
-        Demotion::Cut(Moment::Before),
-        Demotion::Cut(Moment::After),
-        Demotion::Refusal,
+    // The cut on the first primary, the fault on the second, and the number of replicas to wait for.
+    let variants: [(&[Moment], _, _); 5] = [
+        (&[Moment::After], Demotion::Cut(Moment::Before), None),
+        (&[Moment::After], Demotion::Cut(Moment::After), None),
+        (&[Moment::Late], Demotion::Cut(Moment::Before), None),
+        (&[Moment::After, Moment::Late], Demotion::Refusal, None),
+        (&[Moment::After], Demotion::Refusal, Some(0)),
     ];
-    let cells = faults.map(|fault| paths.iter().map(move |path| (*path, fault)));
+    let cells = variants
+        .iter()
+        .flat_map(|variant| paths.iter().map(move |path| (*path, *variant)));
 
     check_on_threads(
         THREADS,
-        &Vec::from_iter(cells.into_iter().flatten()),
-        |&(path, fault)| {
+        &Vec::from_iter(cells),
+        |&(path, (moments, fault, replicas))| {
             let [first, interim] = [server(), server()];
+            let topic = TopicSettings::default();
             let column = Column {
-                moments: &[Moment::After],
+                topic: replicas.map_or(topic.clone(), |n| topic.wait_for_replicas(n)),
+                moments,
                 sequel: Sequel::TwoFailovers {
                     interim: interim.socket_path(),
                     marker: NAME_PREFIX.as_bytes(),
@@ -426,6 +439,10 @@ fn primary_that_changes_twice() {
                 case.open().unwrap();
                 copy_keys(&first, &interim);
                 column.check_case(&case, cutter);
+                assert!(
+                    cutter.double_failovers() > 0,
+                    "no resend has reached the interim primary"
+                );
             });
         },
     );

@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     io::{self, BufReader, Read, Write},
+    mem,
     net::{Shutdown, TcpStream},
     os::unix::net::UnixStream,
     path::PathBuf,
@@ -132,6 +133,8 @@ struct State {
     /// Set from the cut until the sequel or the operation ends.
     is_in_sequel: bool,
     late: Option<LateRequest>,
+    /// The number of times that the first primary has returned.
+    returns: usize,
 }
 
 impl State {
@@ -166,7 +169,9 @@ impl State {
         }
 
         let has_marker = command.windows(marker.len()).any(|part| part == marker);
-        self.is_in_sequel &= !has_marker;
+        if has_marker && mem::take(&mut self.is_in_sequel) {
+            self.returns += 1;
+        }
         has_marker.then_some(fault)
     }
 }
@@ -199,6 +204,7 @@ impl Cutter {
             cut: None,
             is_in_sequel: false,
             late: None,
+            returns: 0,
         }));
         let (shared, path, port) = (Arc::clone(&state), server.socket_path(), Port::free()?);
         let ports = [server.port(), port.addr().port()].map(|port| format!(":{port}\r\n"));
@@ -217,6 +223,11 @@ impl Cutter {
 
     pub fn url(&self) -> String {
         format!("redis://{}", self.port.addr())
+    }
+
+    /// Returns how many runs have had [both failovers](Sequel::TwoFailovers).
+    pub fn double_failovers(&self) -> usize {
+        self.state.lock().returns
     }
 
     /// Runs `operation` with the first cut that no earlier run has made. Returns `None` for the cut if there is none left.
@@ -249,7 +260,7 @@ fn relay(
     let mut run = |command: &[u8]| {
         server.write_all(command)?;
         Reply::read(&mut replies)?;
-        io::Result::Ok(std::mem::take(&mut replies.get_mut().1))
+        io::Result::Ok(mem::take(&mut replies.get_mut().1))
     };
 
     let mut purpose = String::new();
