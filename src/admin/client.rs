@@ -27,14 +27,14 @@ use crate::{
     },
     topic::{
         ClientRole, CommitMode, ConsumerScan, Registry, RetentionLimits, RetentionRecord,
-        ScanRecord, TopicRef, count_streams, infer_partition_count,
+        ScanRecord, TimeLimit, TopicClient, TopicRef, count_streams, infer_partition_count,
         progress::read_positions,
         read_metadata,
         retention::{PartitionReader, measure, read_partitions, readers},
         verify_existing,
     },
     wire::{
-        ExistingStreams, FieldMap, Keys, PartitionStream, StreamId, slot_of,
+        ExistingStreams, FieldMap, PartitionStream, StreamId, slot_of,
         topic::{TopicRecord, excess_partitions_error, field},
     },
 };
@@ -76,94 +76,58 @@ impl StoredLayout {
     }
 }
 
-/// A connection to a topic's server, with the time limit of the current call.
-pub(super) struct TopicClient<'a> {
-    pub(super) context: &'a AdminContext,
-    pub(super) keys: &'a Keys,
-    pub(super) topic: &'a str,
-    pub(super) connection: &'a mut Connection,
-    deadline: Deadline,
-    per_round_trip: bool,
-}
+/// The client of one admin call.
+pub(super) type AdminClient<'a> = TopicClient<'a, &'a AdminContext>;
 
-impl<'a> TopicClient<'a> {
-    /// With `per_round_trip`, the deadline restarts for each request.
-    pub(super) fn new(
-        context: &'a AdminContext,
+impl AdminContext {
+    pub(super) fn client<'a>(
+        &'a self,
         topic: &'a str,
         connection: &'a mut Connection,
-        deadline: Deadline,
-        per_round_trip: bool,
-    ) -> Self {
-        Self {
-            context,
-            keys: &context.keys,
-            topic,
+        limit: impl Into<TimeLimit>,
+    ) -> AdminClient<'a> {
+        TopicClient {
             connection,
-            deadline,
-            per_round_trip,
+            keys: &self.keys,
+            topic,
+            limit: limit.into(),
+            context: self,
         }
     }
+}
 
-    pub(super) fn deadline(&self) -> Deadline {
-        if self.per_round_trip {
-            Deadline::after(self.deadline.timeout())
-        } else {
-            self.deadline
-        }
+impl AdminClient<'_> {
+    /// Lends the connection to a function of `topic`.
+    pub(super) fn without_context(&mut self) -> TopicClient<'_> {
+        self.with_limit(self.limit)
     }
 
-    pub(super) fn timeout(&self) -> Duration {
-        self.deadline().remaining()
-    }
-
-    pub(super) fn run<T: 'static>(&mut self, request: &Request<T>) -> Result<T> {
-        request.run(self.connection, self.deadline())
-    }
-
-    pub(super) fn pipeline<P: commands::RequestTuple>(
+    /// Calls `f` with a connection to the server of `key`, which may be another cluster node.
+    pub(super) fn on_server_of<T>(
         &mut self,
-        requests: P,
-    ) -> Result<P::Replies> {
-        requests.run(self.connection, self.deadline())
-    }
-
-    /// Runs one request per item, in pipelines of limited size.
-    pub(super) fn run_each<'i, I, T: 'static>(
-        &mut self,
-        items: &'i [I],
-        request: impl Fn(&'i I) -> Request<T>,
-    ) -> Result<Vec<Result<T>>> {
+        key: &str,
+        f: impl FnOnce(&mut Connection, Deadline) -> Result<T>,
+    ) -> Result<T> {
         let deadline = self.deadline();
-        commands::run_each(self.connection, items.iter().map(request), deadline)
-    }
-
-    /// Like [`run_each`](Self::run_each), but fails if any request fails.
-    pub(super) fn run_all<'i, I, T: 'static>(
-        &mut self,
-        items: &'i [I],
-        request: impl Fn(&'i I) -> Request<T>,
-    ) -> Result<Vec<T>> {
-        self.run_each(items, request)?.into_iter().collect()
-    }
-
-    /// Runs a request on the topic registry, which may be on another cluster node.
-    pub(super) fn run_on_registry<T: 'static>(&mut self, request: &Request<T>) -> Result<T> {
-        if self.context.target.is_served_by(self.connection.address()) {
-            return self.run(request);
+        let target = self.context.target.for_key(key.as_bytes());
+        if target.is_served_by(self.connection.address()) {
+            return f(self.connection, deadline);
         }
-        let deadline = self.deadline();
-        let mut connection = self.context.connect_to_registry(deadline)?;
-        let reply = request.run(&mut connection, deadline)?;
+
+        let mut connection = self.context.connect_for_key(key.as_bytes(), deadline)?;
+        let value = f(&mut connection, deadline)?;
         self.context.release(connection);
-        Ok(reply)
+        Ok(value)
+    }
+
+    pub(super) fn run_on_registry<T: 'static>(&mut self, request: &Request<T>) -> Result<T> {
+        self.on_server_of(&self.keys.topics(), |c, by| request.run(c, by))
     }
 
     /// Loads the layout of the topic in a few round trips.
     pub(super) fn layout(&mut self) -> Result<StoredLayout> {
         let keys = self.keys;
         let topic = self.topic;
-        let deadline = self.deadline();
         let fields = TopicRecord::FIELDS
             .iter()
             .chain(&[field::CREATED, field::MAX_LEN, field::MEMORY_TRIMMED])
@@ -222,12 +186,12 @@ impl<'a> TopicClient<'a> {
         let co_located = self.resolve_co_location(&record)?;
         let stream = |p| keys.stream(topic, p, co_located);
         let partitions = if let Some(n) = record.partitions {
-            count_streams(self.connection, stream, n, deadline)?
+            count_streams(&mut self.without_context(), stream, n)?
         } else {
             let settings = TopicSettings::default().co_locate_partitions(co_located);
             let topic = TopicRef::new(keys, topic, &settings);
             let role = ClientRole::Operator;
-            infer_partition_count(self.connection, topic, role, deadline)?.unwrap_or(0)
+            infer_partition_count(&mut self.without_context(), topic, role)?.unwrap_or(0)
         };
 
         Ok(StoredLayout {
@@ -250,8 +214,7 @@ impl<'a> TopicClient<'a> {
         &mut self,
         recorded: Option<ExistingStreams>,
     ) -> Result<Option<ExistingStreams>> {
-        let deadline = self.deadline();
-        verify_existing(self.connection, self.keys, self.topic, recorded, deadline)
+        verify_existing(&mut self.without_context(), recorded)
     }
 
     pub(super) fn is_co_located(&mut self) -> Result<bool> {
@@ -278,7 +241,7 @@ impl<'a> TopicClient<'a> {
     /// Reads the recorded retention limits.
     pub(super) fn retention(&mut self) -> Result<RetentionRecord> {
         let meta = self.keys.topic_meta(self.topic);
-        RetentionRecord::read(self.connection, &meta, self.deadline())
+        RetentionRecord::read(&mut self.without_context(), &meta)
     }
 
     /// Returns the key of each partition. Fails if the topic does not exist.
@@ -337,7 +300,7 @@ impl<'a> TopicClient<'a> {
         name: &str,
     ) -> Result<Vec<Option<GroupInfo>>> {
         let find = |all: Vec<GroupInfo>| all.into_iter().find(|g| g.name == name.as_bytes());
-        let groups = self.run_all(streams, commands::xinfo_groups)?;
+        let groups = self.run_all(streams.iter().map(commands::xinfo_groups))?;
         Ok(groups.into_iter().map(find).collect())
     }
 
@@ -346,7 +309,7 @@ impl<'a> TopicClient<'a> {
     }
 
     pub(super) fn registry(&mut self) -> Result<Registry> {
-        Registry::read(self.connection, self.keys, self.topic, self.timeout())
+        Registry::read(&mut self.without_context())
     }
 
     /// Returns the memory of the server that has `key`, unless the server does not report it.
@@ -375,8 +338,7 @@ impl<'a> TopicClient<'a> {
             partition,
             key: stream.as_bytes(),
         };
-        let timeout = self.timeout();
-        readers(self.connection, self.keys, location, scanned, timeout)
+        readers(&mut self.without_context(), location, scanned)
     }
 
     /// Measures the backlogs of the partitions from `first` on. Their reserves depend on the number of `streams`.
@@ -404,25 +366,9 @@ impl<'a> TopicClient<'a> {
         let mut backlogs = Vec::new();
         let chunks = locations.chunks(Work::SCRIPT.per_round_trip());
         for (locations, servers) in chunks.zip(servers.chunks(Work::SCRIPT.per_round_trip())) {
-            let by = self.deadline();
-            let c = &mut *self.connection;
-            let partitions = read_partitions(
-                c,
-                self.keys,
-                locations,
-                registry,
-                keeps_latest,
-                by.remaining(),
-            )?;
-            backlogs.extend(measure(
-                c,
-                self.keys,
-                &partitions,
-                servers,
-                limits,
-                count,
-                by,
-            )?);
+            let client = &mut self.for_one_call();
+            let partitions = read_partitions(client, locations, registry, keeps_latest)?;
+            backlogs.extend(measure(client, &partitions, servers, limits, count)?);
         }
 
         Ok(backlogs)
@@ -604,7 +550,7 @@ impl<'a> TopicClient<'a> {
         // A timeout makes a connection unusable, so the scan has its own.
         let mut connection = context.connect(topic, self.deadline())?;
         let half = Deadline::after(self.timeout() / 2);
-        let mut client = TopicClient::new(context, topic, &mut connection, half, false);
+        let mut client = context.client(topic, &mut connection, half);
 
         Ok(client.scan(only, "").unwrap_or_else(|e| {
             log::error!(

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use super::{client::TopicClient, members::Leases};
+use super::{client::AdminClient, members::Leases};
 use crate::{
     error::Result,
     net::commands::{self, GroupInfo},
@@ -32,7 +32,7 @@ pub(super) struct ConsumerLoader<'a> {
 impl<'a> ConsumerLoader<'a> {
     /// `streams` has the keys of the partitions from `first` on.
     pub(super) fn new(
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         first: u32,
         streams: &'a [String],
     ) -> Result<Self> {
@@ -55,7 +55,7 @@ impl<'a> ConsumerLoader<'a> {
 
     pub(super) fn load(
         &mut self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         name: &str,
     ) -> Result<ConsumerState> {
         let registered = self.registry.get(name).copied();
@@ -79,21 +79,21 @@ impl<'a> ConsumerLoader<'a> {
         })
     }
 
-    fn groups(&mut self, client: &mut TopicClient<'_>) -> Result<&[Vec<GroupInfo>]> {
+    fn groups(&mut self, client: &mut AdminClient<'_>) -> Result<&[Vec<GroupInfo>]> {
         if self.groups.is_none() {
-            self.groups = Some(client.run_all(self.streams, commands::xinfo_groups)?);
+            self.groups = Some(client.run_all(self.streams.iter().map(commands::xinfo_groups))?);
         }
         Ok(self.groups.as_deref().unwrap_or_default())
     }
 
-    fn has_group(&mut self, client: &mut TopicClient<'_>, name: &str) -> Result<bool> {
+    fn has_group(&mut self, client: &mut AdminClient<'_>, name: &str) -> Result<bool> {
         let groups = self.groups(client)?;
         Ok(groups.iter().any(|all| find(all, name).is_some()))
     }
 
     fn position_progress(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         name: &str,
     ) -> Result<Vec<StoredProgress>> {
         let partitions = self.partitions.clone();
@@ -106,21 +106,21 @@ impl<'a> ConsumerLoader<'a> {
 
     fn group_progress(
         &mut self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         name: &str,
     ) -> Result<Vec<StoredProgress>> {
         let keys = client.keys;
         let topic = client.topic;
         let streams = self.partitions.clone().zip(self.streams);
         let partitions: Vec<_> = streams.zip(self.groups(client)?).collect();
-        client.run_all(&partitions, |&((partition, stream), groups)| {
+        client.run_all(partitions.iter().map(|&((partition, stream), groups)| {
             let location = PartitionStream {
                 topic,
                 partition,
                 key: stream.as_bytes(),
             };
             StoredProgress::of_group(keys, location, name, find(groups, name))
-        })
+        }))
     }
 }
 

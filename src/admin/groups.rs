@@ -4,7 +4,7 @@
 
 use std::{fmt, time::Duration};
 
-use super::{Admin, Page, client::TopicClient, operation::Operation};
+use super::{Admin, Page, client::AdminClient, operation::Operation};
 use crate::{
     base::Escaped,
     error::Result,
@@ -164,7 +164,7 @@ impl PendingMessages {
 
     fn read(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         from: Option<(LaneId, StreamId)>,
         limit: usize,
     ) -> Result<Page<PendingMessage, (LaneId, StreamId)>> {
@@ -228,7 +228,7 @@ impl PendingMessages {
 
 /// Returns the lanes and keys of the partitions followed by the retry stream, or of only one.
 fn group_streams(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     consumer: &str,
     only: Option<LaneId>,
 ) -> Result<(Vec<LaneId>, Vec<String>)> {

@@ -2,14 +2,14 @@
 
 use std::{fmt, time::Duration};
 
-use super::client::{StoredLayout, TopicClient};
+use super::client::{AdminClient, StoredLayout};
 use crate::{
     base::{Deadline, counted, log},
     config::{AclRole, AclRules, EntryFormat, TopicSettings},
     error::{Error, ErrorKind, Result},
-    net::{Connection, Interrupt, commands, scripts::write_despite_oom},
+    net::{Interrupt, commands, scripts::write_despite_oom},
     topic::{
-        TopicRef,
+        TopicClient, TopicRef,
         latest::{self, IndexChange, IndexHead, Upkeep},
         read_metadata,
         retention::describe_untrimmed,
@@ -91,15 +91,14 @@ pub(super) fn describe_discarded(keys: u64) -> Option<String> {
 
 /// Calls `f` with the stored layout, which the settings need not name. Adds the ACL rules to a permission error.
 pub(super) fn with_topic<T>(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     layout: &StoredLayout,
-    f: impl FnOnce(&mut Connection, TopicRef<'_>, Deadline) -> Result<T>,
+    f: impl FnOnce(&mut TopicClient<'_>, TopicRef<'_>) -> Result<T>,
 ) -> Result<T> {
     let settings = TopicSettings::default().co_locate_partitions(layout.co_located);
     let topic = TopicRef::new(client.keys, client.topic, &settings);
-    let deadline = client.deadline();
 
-    f(client.connection, topic, deadline).map_err(|e| {
+    f(&mut client.for_one_call(), topic).map_err(|e| {
         AclRules::of(AclRole::Admin)
             .with(AclRole::KeepLatest, true)
             .with(AclRole::Cluster, client.connection.is_in_cluster())
@@ -108,49 +107,53 @@ pub(super) fn with_topic<T>(
     })
 }
 
-fn index_keys(client: &TopicClient<'_>, layout: &StoredLayout) -> Vec<String> {
+fn index_keys(client: &AdminClient<'_>, layout: &StoredLayout) -> Vec<String> {
     let key = |p| client.keys.latest_index(client.topic, p, layout.co_located);
     (0..layout.partitions).map(key).collect()
 }
 
-fn read_heads(client: &mut TopicClient<'_>, layout: &StoredLayout) -> Result<Vec<IndexHead>> {
-    with_topic(client, layout, |c, topic, by| {
-        latest::read_heads(c, topic, layout.partitions, by)
+fn read_heads(client: &mut AdminClient<'_>, layout: &StoredLayout) -> Result<Vec<IndexHead>> {
+    with_topic(client, layout, |client, topic| {
+        latest::read_heads(client, topic, layout.partitions)
     })
 }
 
-pub(super) fn count_keys(client: &mut TopicClient<'_>, layout: &StoredLayout) -> Result<u64> {
-    let lengths = client.run_all(&index_keys(client, layout), commands::hlen)?;
+pub(super) fn count_keys(client: &mut AdminClient<'_>, layout: &StoredLayout) -> Result<u64> {
+    let lengths = client.run_all(index_keys(client, layout).iter().map(commands::hlen))?;
     Ok(lengths.iter().map(|n| n.saturating_sub(1)).sum()) // One field is the head.
 }
 
-fn count_missed(client: &mut TopicClient<'_>, layout: &StoredLayout) -> Result<u64> {
+fn count_missed(client: &mut AdminClient<'_>, layout: &StoredLayout) -> Result<u64> {
     Ok(read_heads(client, layout)?.iter().map(|h| h.missed).sum())
 }
 
 pub(super) fn describe(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     layout: &StoredLayout,
 ) -> Result<Option<LatestDescription>> {
     if !layout.keeps_latest {
         return Ok(None);
     }
 
-    let sizes = client.run_each(&index_keys(client, layout), commands::sampled_memory_usage)?;
+    let sizes = client.run_each(
+        index_keys(client, layout)
+            .iter()
+            .map(commands::sampled_memory_usage),
+    )?;
     let missed = count_missed(client, layout)?;
     Ok(Some(LatestDescription {
         keys: count_keys(client, layout)?,
         memory: sizes.into_iter().map(Result::ok).sum(),
         missed,
         problem: (missed > 0).then(|| latest::describe_missed(client.keys, client.topic, missed)),
-        untrimmed: with_topic(client, layout, |c, topic, by| {
-            describe_untrimmed(c, topic, layout.partitions, by)
+        untrimmed: with_topic(client, layout, |client, topic| {
+            describe_untrimmed(client, topic, layout.partitions)
         })?,
     }))
 }
 
 /// Applies the entries that the indexes lack now, so that they can be trimmed. Does nothing without `keep_latest`.
-pub(super) fn catch_up(client: &mut TopicClient<'_>, layout: &StoredLayout) -> Result<()> {
+pub(super) fn catch_up(client: &mut AdminClient<'_>, layout: &StoredLayout) -> Result<()> {
     if !layout.keeps_latest {
         return Ok(());
     }
@@ -170,12 +173,12 @@ pub(super) fn catch_up(client: &mut TopicClient<'_>, layout: &StoredLayout) -> R
 }
 
 fn run_upkeep(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     layout: &StoredLayout,
     upkeep: &mut Upkeep,
 ) -> Result<()> {
-    with_topic(client, layout, |c, topic, by| {
-        if by.remaining().is_zero() {
+    with_topic(client, layout, |client, topic| {
+        if client.timeout().is_zero() {
             let message =
                 "timed out while recording the latest message of each key; try again to continue";
             return Err(Error::new(
@@ -184,30 +187,34 @@ fn run_upkeep(
                 message,
             ));
         }
-        upkeep.run(c, topic, CHECK_INTERVAL, by.remaining())
+        upkeep.run(
+            &mut client.with_limit(client.timeout()),
+            topic,
+            CHECK_INTERVAL,
+        )
     })
 }
 
 /// Changes all indexes, and returns the number of missed entries before that.
-fn change(client: &mut TopicClient<'_>, layout: &StoredLayout, change: IndexChange) -> Result<u64> {
-    with_topic(client, layout, |c, topic, by| {
-        latest::change_indexes(c, topic, layout.partitions, change, by)
+fn change(client: &mut AdminClient<'_>, layout: &StoredLayout, change: IndexChange) -> Result<u64> {
+    with_topic(client, layout, |client, topic| {
+        latest::change_indexes(client, topic, layout.partitions, change)
     })
 }
 
 /// Deletes the values of all indexes. Without `keep_latest`, deletes the indexes that an interrupted [`turn_off`] has
 /// left, because their values would return with the setting.
-pub(super) fn clear(client: &mut TopicClient<'_>, layout: &StoredLayout) -> Result<()> {
+pub(super) fn clear(client: &mut AdminClient<'_>, layout: &StoredLayout) -> Result<()> {
     if layout.keeps_latest {
         change(client, layout, IndexChange::Restart)?;
     } else {
-        client.run_all(&index_keys(client, layout), commands::unlink)?;
+        client.run_all(index_keys(client, layout).iter().map(commands::unlink))?;
     }
     Ok(())
 }
 
 /// Returns the effect of setting `keep_latest`. Fails if the topic does not support it.
-pub(super) fn preview(client: &mut TopicClient<'_>, keeps: bool) -> Result<LatestChange> {
+pub(super) fn preview(client: &mut AdminClient<'_>, keeps: bool) -> Result<LatestChange> {
     let (topic, layout) = (client.topic, client.require_layout()?);
     if layout.has_existing_streams() {
         return Err(Error::config(format!(
@@ -234,12 +241,12 @@ pub(super) fn preview(client: &mut TopicClient<'_>, keeps: bool) -> Result<Lates
 }
 
 /// Turns `keep_latest` on, or else accepts the missed entries. Returns once the indexes have the retained entries.
-pub(super) fn turn_on(client: &mut TopicClient<'_>) -> Result<()> {
+pub(super) fn turn_on(client: &mut AdminClient<'_>) -> Result<()> {
     let mut layout = client.require_layout()?;
     let was_on = layout.keeps_latest;
     if !was_on {
-        with_topic(client, &layout, |c, topic, by| {
-            latest::turn_on(c, topic, layout.partitions, by)
+        with_topic(client, &layout, |client, topic| {
+            latest::turn_on(client, topic, layout.partitions)
         })?;
         layout.keeps_latest = true;
     }
@@ -271,7 +278,7 @@ pub(super) fn turn_on(client: &mut TopicClient<'_>) -> Result<()> {
 }
 
 /// Turns `keep_latest` off and deletes the indexes, including those that an interrupted call has left.
-pub(super) fn turn_off(client: &mut TopicClient<'_>) -> Result<()> {
+pub(super) fn turn_off(client: &mut AdminClient<'_>) -> Result<()> {
     let (topic, layout) = (client.topic, client.require_layout()?);
     if layout.keeps_latest {
         let meta = client.keys.topic_meta(topic);
@@ -284,7 +291,7 @@ pub(super) fn turn_off(client: &mut TopicClient<'_>) -> Result<()> {
             timeout,
         )?;
     } else if !client
-        .run_all(&index_keys(client, &layout), commands::exists)?
+        .run_all(index_keys(client, &layout).iter().map(commands::exists))?
         .contains(&true)
     {
         return Ok(());
@@ -300,7 +307,7 @@ pub(super) fn turn_off(client: &mut TopicClient<'_>) -> Result<()> {
         )));
     }
 
-    client.run_all(&index_keys(client, &layout), commands::unlink)?;
+    client.run_all(index_keys(client, &layout).iter().map(commands::unlink))?;
     log::warn!(
         "the topic no longer keeps the latest message of each key (event=admin_change topic={topic})"
     );

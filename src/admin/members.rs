@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use super::{client::TopicClient, operation::Operation};
+use super::{client::AdminClient, operation::Operation};
 use crate::{
     consumer::is_streamlane_member,
     error::{Error, ErrorKind, Result},
@@ -32,7 +32,7 @@ pub(super) struct Leases {
 }
 
 impl Leases {
-    pub(super) fn load(client: &mut TopicClient<'_>, consumer: &str) -> Result<Self> {
+    pub(super) fn load(client: &mut AdminClient<'_>, consumer: &str) -> Result<Self> {
         let keys = client.keys;
         let topic = client.topic;
         let (mut fields, expiries, now): (Vec<(Vec<u8>, Vec<u8>)>, _, _) = client.pipeline((
@@ -64,7 +64,7 @@ impl Leases {
 /// Lists the active group members of other libraries. streamlane members are detected by their
 /// heartbeats instead.
 pub(super) fn active_foreign_members(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     stream: &str,
     group: &str,
 ) -> Result<Vec<String>> {
@@ -76,18 +76,17 @@ pub(super) fn active_foreign_members(
 /// Fails if the consumer's group on an existing stream belongs to another topic. Unless forced, also
 /// fails if another application created or joined the group.
 pub(super) fn require_own_group(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     operation: &Operation,
     stream: &str,
 ) -> Result<()> {
     let keys = client.keys;
     let name = operation.consumer();
-    let timeout = client.timeout();
     if !keys.is_existing(stream.as_bytes()) {
         return Ok(());
     }
 
-    let users = stream_users(client.connection, stream.as_bytes(), timeout)?;
+    let users = stream_users(&mut client.without_context(), stream.as_bytes())?;
     let is_shared = match users.iter().find(|user| user.has_group(name)) {
         Some(user) if !user.is_of_topic(keys, client.topic) => return Err(user.group_conflict()),
         Some(_) => {

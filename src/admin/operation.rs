@@ -2,11 +2,12 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use super::{Admin, client::TopicClient};
+use super::{Admin, client::AdminClient};
 use crate::{
     base::Escaped,
     config::Durability,
     error::{Error, ErrorKind, Result},
+    topic::TimeLimit,
     wire::{NAME_CHECK, check_consumer},
 };
 
@@ -127,7 +128,7 @@ impl Operation {
     }
 
     /// Fails unless a streamlane instance of the consumer has run, and the consumer was not deleted since.
-    pub(super) fn require_registered(&self, client: &mut TopicClient<'_>) -> Result<()> {
+    pub(super) fn require_registered(&self, client: &mut AdminClient<'_>) -> Result<()> {
         if client.registered()?.contains_key(self.consumer()) {
             return Ok(());
         }
@@ -157,7 +158,7 @@ impl Operation {
     pub(super) fn run<T>(
         &self,
         name: &'static str,
-        f: impl FnOnce(&mut TopicClient<'_>) -> Result<T>,
+        f: impl FnOnce(&mut AdminClient<'_>) -> Result<T>,
     ) -> Result<T> {
         let topic = &self.topic;
         self.admin.context.settings.check_topic(topic)?;
@@ -170,14 +171,13 @@ impl Operation {
 
         let context = &self.admin.context;
         let deadline = context.deadline();
+        let limit = if self.per_round_trip {
+            TimeLimit::RoundTrip(context.timeout)
+        } else {
+            TimeLimit::Call(deadline)
+        };
         let result = context.connect(topic, deadline).and_then(|mut connection| {
-            let mut client = TopicClient::new(
-                context,
-                topic,
-                &mut connection,
-                deadline,
-                self.per_round_trip,
-            );
+            let mut client = context.client(topic, &mut connection, limit);
             let value = f(&mut client)?;
             context.release(connection);
             Ok(value)

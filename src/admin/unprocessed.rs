@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Instant};
 
 use super::{
     Admin,
-    client::{MAX_SCAN_AGE, StoredLayout, TopicClient},
+    client::{AdminClient, MAX_SCAN_AGE, StoredLayout},
     context::MemoryCache,
 };
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
 pub(super) struct ScanCache(Mutex<Option<(Instant, BTreeSet<String>)>>);
 
 impl ScanCache {
-    fn consumers(&self, client: &mut TopicClient<'_>) -> Result<BTreeSet<String>> {
+    fn consumers(&self, client: &mut AdminClient<'_>) -> Result<BTreeSet<String>> {
         if let Some((at, names)) = &*self.0.lock()
             && at.elapsed() < MAX_SCAN_AGE
         {
@@ -36,7 +36,7 @@ impl ScanCache {
 /// Returns the partitions, starting at `first`, that have unprocessed entries. Without consumers,
 /// every entry counts as unprocessed.
 pub(super) fn partitions(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     layout: &StoredLayout,
     first: u32,
 ) -> Result<Vec<u32>> {
@@ -61,7 +61,7 @@ pub(super) fn partitions(
 /// publishers trim it, reaches half of `max_len`. Fails instead of returning 0. A topic with `keep_latest` has
 /// no such replays.
 pub(super) fn replay_allowance(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     partition: u32,
     stream: &str,
     scan: &ScanCache,
@@ -136,24 +136,31 @@ pub(super) fn replay_allowance(
 }
 
 /// Counts the topic's delayed messages.
-pub(super) fn delayed(client: &mut TopicClient<'_>, layout: &StoredLayout) -> Result<u64> {
+pub(super) fn delayed(client: &mut AdminClient<'_>, layout: &StoredLayout) -> Result<u64> {
     let queues = delay_queues(client, layout);
-    Ok(client.run_all(&queues, commands::zcard)?.iter().sum())
+    Ok(client
+        .run_all(queues.iter().map(commands::zcard))?
+        .iter()
+        .sum())
 }
 
 /// Returns the earliest due time of each of the topic's delay queues, in Unix milliseconds.
 #[expect(clippy::cast_sign_loss, reason = "negative scores are due")]
 pub(super) fn first_due_ms(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     layout: &StoredLayout,
 ) -> Result<Vec<Option<u64>>> {
     let queues = delay_queues(client, layout);
-    let heads = client.run_all(&queues, |queue| commands::zrange_by_rank(queue, 0, 0))?;
+    let heads = client.run_all(
+        queues
+            .iter()
+            .map(|queue| commands::zrange_by_rank(queue, 0, 0)),
+    )?;
     let due_ms = |head: &Vec<(_, f64)>| head.first().map(|(_, due)| *due as u64);
     Ok(heads.iter().map(due_ms).collect())
 }
 
-fn delay_queues(client: &TopicClient<'_>, layout: &StoredLayout) -> Vec<String> {
+fn delay_queues(client: &AdminClient<'_>, layout: &StoredLayout) -> Vec<String> {
     let tags = layout.delay_tags(client.topic).into_iter();
     tags.map(|tag| client.keys.delays(tag)).collect()
 }
@@ -161,7 +168,7 @@ fn delay_queues(client: &TopicClient<'_>, layout: &StoredLayout) -> Vec<String> 
 /// Describes a consumer's outstanding retries and, if requested, its unreplayed dead letters.
 pub(super) fn failed_messages(
     admin: &Admin,
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     consumer: &str,
     dead_letters: bool,
 ) -> Result<Vec<String>> {

@@ -1,6 +1,6 @@
 //! Detects a server that rejects all writes, without writing.
 
-use super::client::TopicClient;
+use super::client::AdminClient;
 use crate::{
     base::Deadline,
     error::Result,
@@ -50,19 +50,10 @@ impl WriteRejection {
 
 /// Checks the server that has `key`. The commands have no key, so they need a connection to that server.
 pub(super) fn check_server(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     key: &str,
 ) -> Result<Option<WriteRejection>> {
-    let deadline = client.deadline();
-    let target = client.context.target.for_key(key.as_bytes());
-    if target.is_served_by(client.connection.address()) {
-        return check(client.connection, deadline);
-    }
-
-    let mut connection = client.context.connect_for_key(key.as_bytes(), deadline)?;
-    let rejection = check(&mut connection, deadline)?;
-    client.context.release(connection);
-    Ok(rejection)
+    client.on_server_of(key, check)
 }
 
 /// Omits the checks whose commands are denied. A trial write would block during `CLIENT PAUSE WRITE`.

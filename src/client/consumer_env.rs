@@ -17,8 +17,8 @@ use crate::{
     },
     message::Filter,
     metrics::{ConsumerCounters, TrimCounters},
-    net::Target,
-    topic::{Cleanup, CommitMode, TopicId},
+    net::{Connection, Target},
+    topic::{Cleanup, CommitMode, TopicClient, TopicId},
     wire::{ConsumerKeys, Keys, LeaseHolder},
 };
 
@@ -198,6 +198,11 @@ impl ConsumerEnv {
     pub(crate) fn commit_mode(&self) -> CommitMode {
         let settings = &self.settings;
         CommitMode::from_settings(settings.delivery, settings.commit, settings.ack_delete)
+    }
+
+    /// Each of its round trips may take the consumer's `timeout`.
+    pub(crate) fn client<'a>(&'a self, connection: &'a mut Connection) -> TopicClient<'a> {
+        TopicClient::new(connection, &self.key_names, &self.topic, self.timeout)
     }
 
     pub(crate) fn stream_key(&self, partition: u32) -> String {

@@ -232,7 +232,11 @@ impl TopicWatcher {
         let failed =
             round.for_each_server(&mut topics, ServedTopic::server, |c, topics, errors| {
                 for ServedTopic { topic, state } in topics {
-                    let result = state.upkeep.run(c, topic.to_ref(), UPKEEP_TIME, timeout);
+                    let result = state.upkeep.run(
+                        &mut topic.client(c, timeout),
+                        topic.to_ref(),
+                        UPKEEP_TIME,
+                    );
                     errors.check(
                         result.map_err(|e| topic.target.advise_with(e, AclRole::KeepLatest)),
                     )?;
@@ -259,7 +263,11 @@ impl TopicWatcher {
                 for topic in topics {
                     if !problems.contains_key(&topic.name) {
                         let by = Deadline::after(timeout);
-                        let problem = describe_untrimmed(c, topic.to_ref(), topic.readable(), by);
+                        let problem = describe_untrimmed(
+                            &mut topic.client(c, by),
+                            topic.to_ref(),
+                            topic.readable(),
+                        );
                         problems.insert(topic.name.clone(), errors.check(problem)?.flatten());
                     }
                     topic.untrimmed.lock().clone_from(&problems[&topic.name]);
@@ -311,7 +319,10 @@ fn refresh_read_only(round: &mut Round, topics: &mut [Arc<Topic>]) {
         |topic| &topic.target,
         |c, topics, errors| {
             for topic in topics {
-                match inspect_topic(c, topic.to_ref(), Deadline::after(timeout)) {
+                match inspect_topic(
+                    &mut topic.client(c, Deadline::after(timeout)),
+                    topic.to_ref(),
+                ) {
                     Ok((count, _)) => {
                         topic.note_streams(count);
                         topic.warn_of_ignored_partitions(count);
@@ -349,9 +360,11 @@ fn refresh_limits(
         if let Some(reply) = errors.check(reply)? {
             let count = topic.count();
             state.is_count_confirmed = reply.partitions == Some(count);
-            let applied = topic
-                .limits
-                .apply(connection, count, &reply, Deadline::after(timeout));
+            let applied = topic.limits.apply(
+                &mut topic.client(connection, Deadline::after(timeout)),
+                count,
+                &reply,
+            );
             errors.check(applied)?;
             if let Err(e) = topic.limits.check_layout() {
                 errors.add(e);
@@ -361,7 +374,7 @@ fn refresh_limits(
             let is_id_current =
                 reply.source_id.is_some() && reply.source_id == topic.source_id.get();
             if topic.has_consumer() && !is_id_current {
-                errors.check(topic.ensure_source_id(connection, timeout))?;
+                errors.check(topic.ensure_source_id(&mut topic.client(connection, timeout)))?;
             }
         }
     }
@@ -416,11 +429,10 @@ fn restore(
     let known = watched.topic.count();
     let has_consumer = watched.topic.has_consumer();
     let count = restore_metadata(
-        connection,
+        &mut watched.topic.client(connection, deadline),
         watched.topic.to_ref(),
         known,
         has_consumer,
-        deadline,
     )?;
     update_count(watched, count);
     watched.topic.register_again(connection, deadline)
@@ -454,8 +466,11 @@ fn find_unrecorded(
             let deadline = Deadline::after(timeout);
             let has_more = has_more.map_err(|e| e.with_operation("look up partitions"));
             if errors.check(has_more)? == Some(true) {
-                let streams =
-                    count_streams(connection, |p| topic.stream(p), topic.readable(), deadline);
+                let streams = count_streams(
+                    &mut topic.client(connection, deadline),
+                    |p| topic.stream(p),
+                    topic.readable(),
+                );
                 topic.note_streams(errors.check(streams)?.unwrap_or(0));
             }
 

@@ -251,9 +251,10 @@ impl PublishContext {
         c: &mut Connection,
         deadline: Deadline,
     ) -> Result<StreamKeys> {
-        let streams = ensure_topic(c, self.topic.to_ref(), ClientRole::Publisher, deadline)?;
+        let client = &mut self.topic.client(c, deadline);
+        let streams = ensure_topic(client, self.topic.to_ref(), ClientRole::Publisher)?;
         let count = streams.len() as u32;
-        self.topic.limits.load(c, count, deadline)?;
+        self.topic.limits.load(client, count)?;
         if self.topic.settings.claim_check_above.is_some() {
             self.topic
                 .limits
@@ -262,7 +263,7 @@ impl PublishContext {
         }
 
         self.topic.note_publisher();
-        grant_first_credit(c, &self.topic, count, deadline)?;
+        grant_first_credit(client, &self.topic, count)?;
         self.topic.register(c, deadline)?;
         self.check_servers(c, &streams, deadline)?;
         self.topic.tails.init(c, deadline.remaining())?;
@@ -272,7 +273,11 @@ impl PublishContext {
             // The process may exit before the topic watcher runs. That one also reports a rejection.
             let time = FIRST_UPKEEP_TIME.min(deadline.remaining() / 2);
             let mut upkeep = Upkeep::new(count);
-            match upkeep.run(c, self.topic.to_ref(), time, deadline.remaining()) {
+            match upkeep.run(
+                &mut self.topic.client(c, deadline.remaining()),
+                self.topic.to_ref(),
+                time,
+            ) {
                 Err(e) if !e.is_connection_reusable() && !e.is_node_failure() => return Err(e),
                 _ if upkeep.is_done() => {}
                 _ => self.topic.request_refresh(),

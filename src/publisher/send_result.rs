@@ -90,10 +90,10 @@ impl SendResult {
         self.follow_miss(earlier.missed());
         match (self, earlier.error()) {
             (Self::Unsent(later, _), Some(e)) => {
-                *later = merge_errors(e.clone(), later.clone(), deadline)
+                *later = merge_errors(e.clone(), later.clone(), deadline);
             }
             (Self::InDoubt(doubt), Some(e)) => {
-                doubt.may_be_stored |= e.outcome() != Outcome::NotApplied
+                doubt.may_be_stored |= e.outcome() != Outcome::NotApplied;
             }
             _ => {}
         }

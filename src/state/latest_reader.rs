@@ -195,7 +195,7 @@ fn check_record(
     }
 
     if record.co_located != Some(topic.settings.co_locate_partitions) {
-        inspect_topic(c, topic, by)?; // Fails if the topic has the other layout.
+        inspect_topic(&mut topic.client(c, by), topic)?; // Fails if the topic has the other layout.
     }
     Ok(partitions)
 }

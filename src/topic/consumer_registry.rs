@@ -4,20 +4,17 @@
 //! incompatible modes, and lets trimming find the consumers it must wait for. RedisEvents consumers do not register, so
 //! a scan does that for them. Their entries hold the time of their discovery instead of a mode.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
+use super::client::TopicClient;
 use crate::{
     base::{Escaped, clock},
     config::{AckDelete, Commit, Delivery},
     error::{Error, ErrorKind, Result},
     net::{
-        Connection, commands,
+        commands,
         scripts::{EvalMode, scripts, write_despite_oom},
     },
-    wire::Keys,
 };
 
 scripts! {
@@ -96,27 +93,28 @@ impl CommitMode {
 /// Returns a configuration error if the name is registered with an incompatible mode, or if one
 /// consumer would delete messages that another needs.
 pub(super) fn register(
-    connection: &mut Connection,
-    keys: &Keys,
-    topic: &str,
+    client: &mut TopicClient<'_>,
     consumer: &str,
     mode: CommitMode,
     has_group: bool,
-    timeout: Duration,
 ) -> Result<()> {
-    let key = keys.consumers(topic);
-    let positions = keys.positions(topic, consumer);
+    let topic = client.topic;
+    let key = client.keys.consumers(topic);
+    let positions = client.keys.positions(topic, consumer);
     let group = has_group.then(|| CommitMode::Group.as_str());
     let args = (consumer, mode.as_str(), group.unwrap_or_default());
 
     let command = REGISTER_CONSUMER.command(EvalMode::Eval, (&key, &positions), args);
-    let reply: String = connection.query(&command, timeout).map_err(|e| {
-        e.with_operation("register consumer")
-            .with_key(key.as_bytes())
-    })?;
+    let reply: String = client
+        .connection
+        .query(&command, client.timeout())
+        .map_err(|e| {
+            e.with_operation("register consumer")
+                .with_key(key.as_bytes())
+        })?;
 
     let template = "consumers delete {T} {C} --dry-run";
-    let delete = |consumer| keys.commands.build(template, topic, consumer);
+    let delete = |consumer| client.keys.commands.build(template, topic, consumer);
     // The reply is empty on success, `m<mode>` for a conflicting mode, or `o<name>` for a conflicting consumer.
     let description = match reply.split_at_checked(1) {
         None => return Ok(()),
@@ -140,18 +138,17 @@ pub(super) fn register(
 }
 
 /// Registers the consumers that a scan has found, unless they are registered.
-pub(crate) fn register_found(
-    connection: &mut Connection,
-    keys: &Keys,
-    topic: &str,
-    names: &BTreeSet<String>,
-    timeout: Duration,
-) -> Result<()> {
-    let key = keys.consumers(topic);
+pub(crate) fn register_found(client: &mut TopicClient<'_>, names: &BTreeSet<String>) -> Result<()> {
+    let key = client.keys.consumers(client.topic);
     let now_ms = clock::unix_ms(clock::wall());
     let insert = |name| commands::hsetnx(&key, (name, now_ms)).into_cmd();
     let inserts: Vec<_> = names.iter().map(insert).collect();
-    write_despite_oom(connection, key.as_bytes(), &inserts, timeout)?;
+    write_despite_oom(
+        client.connection,
+        key.as_bytes(),
+        &inserts,
+        client.timeout(),
+    )?;
     Ok(())
 }
 
@@ -165,13 +162,8 @@ pub(crate) struct Registry {
 }
 
 impl Registry {
-    pub(crate) fn read(
-        connection: &mut Connection,
-        keys: &Keys,
-        topic: &str,
-        timeout: Duration,
-    ) -> Result<Self> {
-        let all = commands::hgetall(keys.consumers(topic)).run(connection, timeout)?;
+    pub(crate) fn read(client: &mut TopicClient<'_>) -> Result<Self> {
+        let all = client.run(&commands::hgetall(client.keys.consumers(client.topic)))?;
         Ok(Self::parse(all))
     }
 

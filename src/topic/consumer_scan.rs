@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::consumer_registry::Registry;
+use super::{client::TopicClient, consumer_registry::Registry};
 use crate::{
     base::clock,
     error::Result,
@@ -109,14 +109,9 @@ impl ScanRecord {
     const MAX_AGE: Duration = Duration::from_mins(15);
 
     /// Reads the stored fields and the topic's registry, in two round trips.
-    pub(crate) fn read(
-        c: &mut Connection,
-        keys: &Keys,
-        topic: &str,
-        timeout: Duration,
-    ) -> Result<Self> {
-        let record = Self::request(keys, topic).run(c, timeout)?;
-        Ok(record.with_registry(&Registry::read(c, keys, topic, timeout)?))
+    pub(crate) fn read(client: &mut TopicClient<'_>) -> Result<Self> {
+        let record = client.run(&Self::request(client.keys, client.topic))?;
+        Ok(record.with_registry(&Registry::read(client)?))
     }
 
     /// Reads the stored fields. Complete the result with [`Self::with_registry`].
@@ -146,17 +141,16 @@ impl ScanRecord {
         self
     }
 
-    pub(crate) fn write(
-        self,
-        c: &mut Connection,
-        keys: &Keys,
-        topic: &str,
-        timeout: Duration,
-    ) -> Result<()> {
-        let meta = keys.topic_meta(topic);
+    pub(crate) fn write(self, client: &mut TopicClient<'_>) -> Result<()> {
+        let meta = client.keys.topic_meta(client.topic);
         let scanned = self.scanned_ms.map(|ms| (field::SCANNED, ms));
         let write = commands::hset(&meta, ((field::NEXT_SCAN, self.next_ms), scanned));
-        write_despite_oom(c, meta.as_bytes(), &[write.into_cmd()], timeout)?;
+        write_despite_oom(
+            client.connection,
+            meta.as_bytes(),
+            &[write.into_cmd()],
+            client.timeout(),
+        )?;
         Ok(())
     }
 

@@ -4,6 +4,7 @@
 //! prevent its own rollback. Only `Admin::grow` and the first use of imported settings require a count.
 
 use super::{
+    client::TopicClient,
     existing::{check_streams, record_streams},
     extra_partitions::{count_streams, probe_streams},
     latest,
@@ -12,16 +13,12 @@ use super::{
 };
 use crate::{
     base::{
-        Deadline,
         clock::{self, IsoTimestamp},
         log,
     },
     config::{EntryFormat, TopicSettings},
     error::{Error, Result},
-    net::{
-        Connection,
-        commands::{self, StreamInfo, Work},
-    },
+    net::commands::{self, StreamInfo, Work},
     wire::{
         InstanceId, XXH3, check_new_topic,
         topic::{
@@ -47,48 +44,47 @@ const OPEN_REBUILT: &str = "rebuilt";
 /// stored one, the layout differs, the format differs or is unknown, or a Redis request fails. Only an operator can replace
 /// a stored count that is too large. Also fails if the name is too long for a new topic.
 pub(crate) fn ensure_topic(
-    connection: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     role: ClientRole<'_>,
-    deadline: Deadline,
 ) -> Result<StreamKeys> {
     let TopicRef { name, settings, .. } = topic;
     if let Err(e) = check_new_topic(name)
-        && !has_existed(connection, topic, deadline)?
+        && !has_existed(client, topic)?
     {
         return Err(e);
     }
 
     if let Some(existing) = settings.existing_streams() {
-        check_streams(connection, topic, deadline)?;
-        record_streams(connection, topic, &existing, deadline)?;
+        check_streams(client, topic)?;
+        record_streams(client, topic, &existing)?;
         let streams: StreamKeys = existing
             .keys
             .iter()
             .map(|key| key.as_bytes().into())
             .collect();
-        create_streams(connection, &streams, deadline)?;
+        create_streams(client, &streams)?;
         return Ok(streams);
     }
 
     let metadata = read_metadata(topic.keys, name);
-    let mut record = metadata.run(connection, deadline)?;
+    let mut record = client.run(&metadata)?;
     if record.has_excess_partitions && role != ClientRole::Operator {
         return Err(excess_partitions_error(name));
     }
 
-    check_layout_before_write(connection, topic, &record, deadline)?;
+    check_layout_before_write(client, topic, &record)?;
     check_version(name, &record)?;
     if record.partitions.is_none() || record.version.is_none() {
-        record = complete_metadata(connection, topic, role, record, deadline)?;
+        record = complete_metadata(client, topic, role, record)?;
         check_version(name, &record)?; // Another process may have written it first.
     }
 
     if role == ClientRole::Publisher {
         if record.partitioner.is_none() {
-            let was_open = record_partitioner(connection, topic, &record, deadline)?;
+            let was_open = record_partitioner(client, topic, &record)?;
             if was_open {
-                record.partitioner = metadata.run(connection, deadline)?.partitioner;
+                record.partitioner = client.run(&metadata)?.partitioner;
             }
         }
         check_partitioner(name, &settings.partitioner_name, &record)?;
@@ -97,7 +93,7 @@ pub(crate) fn ensure_topic(
     let to = resolve_partitions(topic, &record)?;
     check_format(topic, &record)?;
     let streams = topic.streams(0..to);
-    match create_streams(connection, &streams, deadline) {
+    match create_streams(client, &streams) {
         // The other partitions must stay usable. The first write creates a missing stream.
         Err(e) if e.is_node_failure() && role != ClientRole::Operator => {}
         created => created?,
@@ -110,24 +106,20 @@ pub(crate) fn ensure_topic(
              follow within 5 s, but RedisEvents services must be restarted"
         );
         if record.keeps_latest() {
-            latest::grow_indexes(connection, topic, from, to, deadline)?;
+            latest::grow_indexes(client, topic, from, to)?;
         }
-        raise_partitions(connection, topic, to, deadline)?;
+        raise_partitions(client, topic, to)?;
     }
     if settings.keep_latest && !record.keeps_latest() && role != ClientRole::Operator {
-        latest::turn_on(connection, topic, to, deadline)?;
+        latest::turn_on(client, topic, to)?;
     }
 
     Ok(streams)
 }
 
 /// Returns whether this process has used the topic, or Redis has its metadata or its first stream.
-fn has_existed(
-    connection: &mut Connection,
-    topic: TopicRef<'_>,
-    deadline: Deadline,
-) -> Result<bool> {
-    let mut exists = |key: String| commands::exists(key).run(connection, deadline);
+fn has_existed(client: &mut TopicClient<'_>, topic: TopicRef<'_>) -> Result<bool> {
+    let mut exists = |key: String| client.run(&commands::exists(key));
     Ok(topic.known.partitions.is_some()
         || exists(topic.keys.topic_meta(topic.name))?
         || !topic.settings.has_existing_streams() && exists(topic.stream(0))?)
@@ -153,36 +145,33 @@ fn initial_partitions(topic: TopicRef<'_>) -> Option<u32> {
 
 /// Writes the fields that `record` lacks, for a new topic or one that has lost its metadata. Returns the stored record.
 fn complete_metadata(
-    connection: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     role: ClientRole<'_>,
     mut record: TopicRecord,
-    deadline: Deadline,
 ) -> Result<TopicRecord> {
     let TopicRef { name, settings, .. } = topic;
     let metadata = read_metadata(topic.keys, name);
     let wanted = resolve_partitions(topic, &record)?;
     let mut inferred = match record.partitions {
         Some(_) => None,
-        None => infer_partition_count(connection, topic, role, deadline)?
+        None => infer_partition_count(client, topic, role)?
             .map(|n| n.max(initial_partitions(topic).unwrap_or(0))),
     };
-    if inferred.is_some() && metadata.run(connection, deadline)?.partitions.is_some() {
+    if inferred.is_some() && client.run(&metadata)?.partitions.is_some() {
         inferred = None; // Another process created the topic concurrently.
     }
 
     let MetadataPlan { limits, open } = plan_metadata(topic, role, &record, inferred.is_some());
     let partitions = inferred.unwrap_or(wanted);
     let existing = inferred.or(record.partitions);
-    let format = infer_format(connection, topic, existing, deadline)?;
-    let version = infer_version(connection, topic, format, existing, deadline)?;
-    record = create_metadata(
-        connection, topic, partitions, version, limits, open, deadline,
-    )?;
+    let format = infer_format(client, topic, existing)?;
+    let version = infer_version(client, topic, format, existing)?;
+    record = create_metadata(client, topic, partitions, version, limits, open)?;
 
     // `create_metadata` does not replace an invalid count.
     if let Some(n) = inferred.or(record.partitions.is_none().then_some(wanted)) {
-        raise_partitions(connection, topic, n, deadline)?;
+        raise_partitions(client, topic, n)?;
         record.partitions = record.partitions.max(Some(n));
     }
 
@@ -244,9 +233,8 @@ fn plan_metadata(
 /// Like [`ensure_topic`], but writes nothing. Returns the number of partitions to read, and whether the topic has
 /// metadata. Without it, the number is that of a new topic.
 pub(crate) fn inspect_topic(
-    connection: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
-    deadline: Deadline,
 ) -> Result<(u32, bool)> {
     let TopicRef {
         keys,
@@ -258,52 +246,51 @@ pub(crate) fn inspect_topic(
         return Ok((settings.stream_keys.len() as u32, true));
     }
 
-    let record = read_metadata(keys, name).run(connection, deadline)?;
+    let record = client.run(&read_metadata(keys, name))?;
     if record.has_excess_partitions {
         return Err(excess_partitions_error(name));
     }
 
     check_format(topic, &record)?;
-    check_layout(connection, topic, &record, deadline)?;
+    check_layout(client, topic, &record)?;
     check_version(name, &record)?;
 
     let recorded = record.partitions.or(settings.partitions);
     let recorded = recorded.unwrap_or(DEFAULT_PARTITIONS);
-    let count = count_streams(connection, |p| topic.stream(p), recorded, deadline)?;
+    let count = count_streams(client, |p| topic.stream(p), recorded)?;
     Ok((count, record.partitions.is_some()))
 }
 
 /// Repairs metadata that is missing or lists fewer than `seen` partitions. Returns the partition
 /// count. With `has_consumer`, the default partitioner is not assumed to be that of the publishers.
 pub(crate) fn restore_metadata(
-    connection: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     seen: u32,
     has_consumer: bool,
-    deadline: Deadline,
 ) -> Result<u32> {
-    let record = read_metadata(topic.keys, topic.name).run(connection, deadline)?;
+    let record = client.run(&read_metadata(topic.keys, topic.name))?;
     let found = record.partitions;
     if let Some(n) = found.filter(|n| *n >= seen) {
         return Ok(n);
     }
 
     let n = if let Some(existing) = topic.settings.existing_streams() {
-        record_streams(connection, topic, &existing, deadline)?;
+        record_streams(client, topic, &existing)?;
         seen
     } else {
-        check_layout_before_write(connection, topic, &record, deadline)?;
+        check_layout_before_write(client, topic, &record)?;
 
-        let n = infer_partition_count(connection, topic, ClientRole::Publisher, deadline)?;
+        let n = infer_partition_count(client, topic, ClientRole::Publisher)?;
         let n = n.map_or(seen, |n| n.max(seen));
         let open = (has_consumer && record == TopicRecord::default()).then_some(OPEN_REBUILT);
         let limits = topic.known.limits.unwrap_or(RetentionRecord {
             seconds: None,
             ..RetentionRecord::configured(topic.settings).for_new_topic()
         });
-        let version = infer_version(connection, topic, topic.format, Some(n), deadline)?;
-        create_metadata(connection, topic, n, version, limits, open, deadline)?;
-        raise_partitions(connection, topic, n, deadline)?;
+        let version = infer_version(client, topic, topic.format, Some(n))?;
+        create_metadata(client, topic, n, version, limits, open)?;
+        raise_partitions(client, topic, n)?;
         n
     };
 
@@ -324,13 +311,12 @@ pub(crate) fn restore_metadata(
 /// Sets missing metadata fields and returns the stored record, which another process may have
 /// written first. With `open`, the default partitioner is not recorded, because publishers may use another.
 fn create_metadata(
-    connection: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     partitions: u32,
     version: i64,
     mut limits: RetentionRecord,
     open: Option<&str>,
-    deadline: Deadline,
 ) -> Result<TopicRecord> {
     let meta = topic.keys.topic_meta(topic.name);
     let settings = topic.settings;
@@ -350,16 +336,16 @@ fn create_metadata(
     limits.max_len = limits.max_len.or(settings.max_len);
     if limits.max_len.is_none() && limits.max_history_bytes.is_none() {
         // A length without a size limit counts as chosen. That must hold for another client's, but not for the default.
-        let stored = RetentionRecord::read(connection, &meta, deadline)?;
+        let stored = RetentionRecord::read(client, &meta)?;
         limits.max_history_bytes = stored.max_history_bytes.is_none().then_some(LIFTED);
     }
     limits.max_len.get_or_insert(TopicSettings::DEFAULT_MAX_LEN);
 
     let fields = limits.fields().into_iter().chain(fields);
     let requests = fields.map(|pair| commands::hsetnx(&meta, pair));
-    commands::run_all(connection, requests, deadline)?;
+    client.run_all(requests)?;
 
-    let record = read_metadata(topic.keys, topic.name).run(connection, deadline)?;
+    let record = client.run(&read_metadata(topic.keys, topic.name))?;
     check_recorded_layout(topic, &record)?;
     Ok(record)
 }
@@ -367,13 +353,12 @@ fn create_metadata(
 /// Returns the format for metadata that has none: that of the entries in the existing `partitions`, or else that of
 /// `topic`.
 fn infer_format(
-    connection: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     partitions: Option<u32>,
-    deadline: Deadline,
 ) -> Result<EntryFormat> {
     for key in topic.streams(0..partitions.unwrap_or(0)) {
-        match StreamInfo::without_bodies(connection, &key, deadline.io_timeout()) {
+        match StreamInfo::without_bodies(client.connection, &key, client.deadline().io_timeout()) {
             Ok(info) if info.is_packed && topic.format.is_packed() => break,
             Ok(info) if info.is_packed => return Ok(EntryFormat::Packed),
             Ok(info) if info.first.is_some() => return Ok(EntryFormat::Plain),
@@ -387,16 +372,15 @@ fn infer_format(
 /// Returns the version for metadata that has none. The `keep_latest` setting counts only without existing `partitions`,
 /// because their messages need [`latest::turn_on`].
 fn infer_version(
-    connection: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     format: EntryFormat,
     partitions: Option<u32>,
-    deadline: Deadline,
 ) -> Result<i64> {
     let keeps_latest = match partitions {
         _ if format.is_packed() => false,
         _ if topic.known.keeps_latest => true,
-        Some(n) => latest::has_indexes(connection, topic, n, deadline)?,
+        Some(n) => latest::has_indexes(client, topic, n)?,
         None => topic.settings.keep_latest,
     };
     Ok(if keeps_latest {
@@ -423,15 +407,13 @@ fn check_format(topic: TopicRef<'_>, record: &TopicRecord) -> Result<()> {
 
 /// Records a publisher's partitioner if the topic's creator left it open. Returns whether it was left open.
 fn record_partitioner(
-    connection: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     record: &TopicRecord,
-    deadline: Deadline,
 ) -> Result<bool> {
     let meta = topic.keys.topic_meta(topic.name);
     let name = &topic.settings.partitioner_name;
-    let open: Option<Vec<u8>> =
-        commands::hget(&meta, field::PARTITIONER_OPEN).run(connection, deadline)?;
+    let open: Option<Vec<u8>> = client.run(&commands::hget(&meta, field::PARTITIONER_OPEN))?;
     let Some(open) = open else {
         return Ok(false);
     };
@@ -440,33 +422,32 @@ fn record_partitioner(
         // RedisEvents publishers use XXH3 without recording it.
         let streams = topic.streams(0..record.partitions.unwrap_or(0));
         let requests = streams.iter().map(|key| commands::xlen(&**key));
-        let lengths = commands::run_all(connection, requests, deadline)?;
+        let lengths = client.run_all(requests)?;
         if lengths.iter().any(|n| *n > 0) {
             return Ok(true);
         }
     }
 
-    commands::hsetnx(&meta, (field::PARTITIONER, name)).run(connection, deadline)?;
+    client.run(&commands::hsetnx(&meta, (field::PARTITIONER, name)))?;
     Ok(true)
 }
 
 /// Infers the partition count from existing streams and the consumer's positions and leases.
 /// Returns `None` if there are none.
 pub(crate) fn infer_partition_count(
-    connection: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     role: ClientRole<'_>,
-    deadline: Deadline,
 ) -> Result<Option<u32>> {
     let key = |p| topic.stream(p);
-    let mut found = Some(probe_streams(connection, key, 0, deadline)?).filter(|n| *n > 0);
+    let mut found = Some(probe_streams(client, key, 0)?).filter(|n| *n > 0);
     if let ClientRole::Consumer(consumer) = role {
         let hash_keys = [
             topic.keys.positions(topic.name, consumer),
             topic.keys.ownership(topic.name, consumer),
         ];
         for key in hash_keys {
-            let fields = match commands::hkeys(key).run(connection, deadline) {
+            let fields = match client.run(&commands::hkeys(key)) {
                 Ok(fields) => fields,
                 // Skip keys that cannot be read.
                 Err(e) if e.is_connection_reusable() => continue,
@@ -491,25 +472,23 @@ fn check_recorded_layout(topic: TopicRef<'_>, record: &TopicRecord) -> Result<()
 
 /// Like [`check_layout`], but a new co-located topic on a cluster does not depend on the node of the other layout.
 fn check_layout_before_write(
-    connection: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     record: &TopicRecord,
-    deadline: Deadline,
 ) -> Result<()> {
     let is_new = record.partitions.is_none();
-    if is_new && topic.settings.co_locate_partitions && connection.is_in_cluster() {
+    if is_new && topic.settings.co_locate_partitions && client.connection.is_in_cluster() {
         return check_recorded_layout(topic, record);
     }
-    check_layout(connection, topic, record, deadline)
+    check_layout(client, topic, record)
 }
 
 /// Fails if the topic has the other `co_locate_partitions` value, or no hash tags. Publishers and consumers would
 /// otherwise use different streams. Probes the keys of partition 0 unless the layout is recorded.
 fn check_layout(
-    connection: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     record: &TopicRecord,
-    deadline: Deadline,
 ) -> Result<()> {
     if record.co_located.is_some() {
         return check_recorded_layout(topic, record);
@@ -518,7 +497,7 @@ fn check_layout(
     let name = topic.name;
     let configured = topic.settings.co_locate_partitions;
     let stream = |co_located| topic.keys.stream(name, 0, co_located);
-    let mut exists = |key| match commands::exists(key).run(connection, deadline) {
+    let mut exists = |key| match client.run(&commands::exists(key)) {
         Err(e) if e.is_node_failure() && !configured => Ok(false),
         // The ACL may cover only one layout.
         Err(e) if e.is_permanent_rejection() => Ok(false),
@@ -544,13 +523,9 @@ fn check_layout(
 }
 
 /// Creates empty streams with `XGROUP CREATE … MKSTREAM` and a temporary group.
-fn create_streams(
-    connection: &mut Connection,
-    streams: &[Box<[u8]>],
-    deadline: Deadline,
-) -> Result<()> {
+fn create_streams(client: &mut TopicClient<'_>, streams: &[Box<[u8]>]) -> Result<()> {
     let probes = streams.iter().map(|key| commands::exists(&**key));
-    let exists = commands::run_all(connection, probes, deadline)?;
+    let exists = client.run_all(probes)?;
 
     let Some(first_missing) = exists.iter().position(|exists| !exists) else {
         return Ok(());
@@ -559,7 +534,7 @@ fn create_streams(
     // This has no effect, but fails before a group is created that the user may not destroy.
     let group = format!("__streamlane-ensure-{}", InstanceId::random());
     let check = commands::xgroup_destroy(&streams[first_missing], &group);
-    check.allow_missing().run(connection, deadline)?;
+    client.run(&check.allow_missing())?;
 
     let mut requests = Vec::new();
     for (key, _) in streams.iter().zip(exists).filter(|(_, exists)| !exists) {
@@ -568,7 +543,7 @@ fn create_streams(
         requests.push(commands::xgroup_destroy(key, &group).with_work(Work::NONE));
     }
 
-    for result in commands::run_each(connection, requests, deadline)? {
+    for result in client.run_each(requests)? {
         match result {
             Err(e) if e.server_code() == Some("BUSYGROUP") => {}
             other => other?,

@@ -1,15 +1,14 @@
 //! Topics whose partitions are streams that another application writes (`stream_keys`).
 
-use super::metadata::TopicRef;
+use super::{client::TopicClient, metadata::TopicRef};
 use crate::{
     base::{
-        Deadline, Escaped,
+        Escaped,
         clock::{self, IsoTimestamp},
         log,
     },
     error::{Error, Result},
     net::{
-        Connection,
         commands::{self, Request, StreamInfo},
         scripts::scripts,
     },
@@ -33,48 +32,44 @@ pub(crate) fn read_existing(keys: &Keys, topic: &str) -> Request<Option<Existing
 /// the streams of others.
 #[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) fn verify_existing(
-    connection: &mut Connection,
-    keys: &Keys,
-    topic: &str,
+    client: &mut TopicClient<'_>,
     recorded: Option<ExistingStreams>,
-    deadline: Deadline,
 ) -> Result<Option<ExistingStreams>> {
+    let topic = client.topic;
     let Some(existing) = recorded else {
         return Ok(None);
     };
-    let Some(problem) = find_problem(connection, keys, topic, &existing.keys, deadline)? else {
+    let Some(problem) = find_problem(client, &existing.keys)? else {
         return Ok(Some(existing));
     };
 
     log::error!(
         "ignoring the recorded stream_keys, because {problem} (event=topic_metadata_corrupt topic={topic}); \
          find the client that wrote the field streamKeys of {}, and delete that field",
-        keys.topic_meta(topic)
+        client.keys.topic_meta(topic)
     );
     Ok(None)
 }
 
-fn find_problem(
-    connection: &mut Connection,
-    keys: &Keys,
-    topic: &str,
-    streams: &[String],
-    deadline: Deadline,
-) -> Result<Option<&'static str>> {
-    if invalid_stream_keys(keys, topic, streams).next().is_some() {
+fn find_problem(client: &mut TopicClient<'_>, streams: &[String]) -> Result<Option<&'static str>> {
+    if invalid_stream_keys(client.keys, client.topic, streams)
+        .next()
+        .is_some()
+    {
         return Ok(Some("a key is invalid or belongs to streamlane"));
     }
 
     // The settings of this client may list the streams, so its `keys` do not return the topic's own.
-    let plain = Keys::with_prefix(keys.prefix())?;
-    let own = [true, false].map(|co_located| commands::exists(plain.stream(topic, 0, co_located)));
-    let exist = commands::run_each(connection, own, deadline)?;
+    let plain = Keys::with_prefix(client.keys.prefix())?;
+    let own =
+        [true, false].map(|co_located| commands::exists(plain.stream(client.topic, 0, co_located)));
+    let exist = client.run_each(own)?;
     if exist.iter().any(|exists| matches!(exists, Ok(true))) {
         return Ok(Some("the topic has its own streams"));
     }
 
     for key in streams {
-        if find_owner(connection, key, deadline)?.is_some() {
+        if find_owner(client, key)?.is_some() {
             return Ok(Some("a key belongs to a topic with another key_prefix"));
         }
     }
@@ -115,11 +110,7 @@ pub(crate) fn date_position(
 }
 
 /// Returns the key prefix and the topic that have the stream `key`. Their consumers are invisible to other prefixes.
-fn find_owner<'a>(
-    connection: &mut Connection,
-    key: &'a str,
-    deadline: Deadline,
-) -> Result<Option<(Keys, &'a str)>> {
+fn find_owner<'a>(client: &mut TopicClient<'_>, key: &'a str) -> Result<Option<(Keys, &'a str)>> {
     let prefixes = key.char_indices().map(|(end, _)| &key[..end]);
     for keys in prefixes.filter_map(|prefix| Keys::with_prefix(prefix).ok()) {
         let kinds = [KeyKind::Stream, KeyKind::SpreadStream, KeyKind::Retries];
@@ -130,7 +121,7 @@ fn find_owner<'a>(
             continue;
         };
 
-        match commands::exists(keys.topic_meta(own.topic)).run(connection, deadline) {
+        match client.run(&commands::exists(keys.topic_meta(own.topic))) {
             Ok(true) => return Ok(Some((keys, own.topic))),
             Err(e) if !e.is_connection_reusable() => return Err(e),
             _ => {}
@@ -141,16 +132,12 @@ fn find_owner<'a>(
 }
 
 /// Fails if a key holds another type or belongs to streamlane, and logs a warning if it does not exist.
-pub(super) fn check_streams(
-    connection: &mut Connection,
-    topic: TopicRef<'_>,
-    deadline: Deadline,
-) -> Result<()> {
+pub(super) fn check_streams(client: &mut TopicClient<'_>, topic: TopicRef<'_>) -> Result<()> {
     let name = topic.name;
     let keys = &topic.settings.stream_keys;
-    let types = commands::run_each(connection, keys.iter().map(commands::key_type), deadline)?;
+    let types = client.run_each(keys.iter().map(commands::key_type))?;
     for (key, found) in keys.iter().zip(types) {
-        if let Some((other, owner)) = find_owner(connection, key, deadline)? {
+        if let Some((other, owner)) = find_owner(client, key)? {
             return Err(Error::config(format!(
                 "topics.{name}.stream_keys: {key:?} belongs to streamlane; consume the \
                  topic {owner:?} with key_prefix {:?} instead",
@@ -178,10 +165,9 @@ pub(super) fn check_streams(
 
 /// Writes the topic's metadata. Fails if stored positions could refer to other streams.
 pub(super) fn record_streams(
-    connection: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     existing: &ExistingStreams,
-    deadline: Deadline,
 ) -> Result<()> {
     let name = topic.name;
     let meta = topic.keys.topic_meta(topic.name);
@@ -189,8 +175,7 @@ pub(super) fn record_streams(
         &existing.encode()[..],
         IsoTimestamp(clock::wall()).to_string(),
     );
-    let conflict: Option<String> =
-        RECORD_STREAMS.invoke(connection, &meta, args, deadline.remaining())?;
+    let conflict: Option<String> = client.invoke(&RECORD_STREAMS, &meta, args)?;
     let problem = match conflict.as_deref() {
         None => return Ok(()),
         Some("") => "the topic already exists with its own streams;".to_owned(),

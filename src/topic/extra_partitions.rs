@@ -4,8 +4,8 @@
 //! metadata. Consumers read these streams, but the record stays unchanged: raising it would reroute keys
 //! and stop `RedisEvents` services with a lower count from starting.
 
+use super::client::TopicClient;
 use crate::{
-    base::Deadline,
     error::Result,
     net::{
         Connection,
@@ -21,20 +21,19 @@ const WINDOW: u32 = 64;
 ///
 /// Usually blocks for one round trip. Streams that the ACL hides count as missing.
 pub(crate) fn count_streams(
-    connection: &mut Connection,
+    client: &mut TopicClient<'_>,
     key: impl Fn(u32) -> String,
     known: u32,
-    by: Deadline,
 ) -> Result<u32> {
-    if !may_have_more_streams(connection, &key) {
+    if !may_have_more_streams(client.connection, &key) {
         return Ok(known);
     }
 
-    let count = match has_more_streams(&key, known).run(connection, by) {
+    let count = match client.run(&has_more_streams(&key, known)) {
         Ok(false) => Ok(known),
         // A migrating slot accepts only single-key commands.
         Err(e) if e.server_code() != Some("TRYAGAIN") => Err(e),
-        _ => probe_streams(connection, key, known, by),
+        _ => probe_streams(client, key, known),
     };
 
     match count {
@@ -50,14 +49,13 @@ pub(crate) fn may_have_more_streams(connection: &Connection, key: impl Fn(u32) -
 
 /// Like [`count_streams`], but sends one command per key and returns every error.
 pub(super) fn probe_streams(
-    connection: &mut Connection,
+    client: &mut TopicClient<'_>,
     key: impl Fn(u32) -> String,
     mut known: u32,
-    by: Deadline,
 ) -> Result<u32> {
     for first in (known..MAX_PARTITIONS).step_by(WINDOW as usize) {
         let probes = (first..MAX_PARTITIONS.min(first + WINDOW)).map(|p| commands::exists(key(p)));
-        let exists = commands::run_all(connection, probes, by)?;
+        let exists = client.run_all(probes)?;
         let Some(highest) = exists.iter().rposition(|exists| *exists) else {
             break;
         };

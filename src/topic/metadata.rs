@@ -2,9 +2,11 @@
 
 use std::ops::Range;
 
-use super::limits::KnownMetadata;
+use super::{
+    client::{TimeLimit, TopicClient},
+    limits::KnownMetadata,
+};
 use crate::{
-    base::Deadline,
     config::{EntryFormat, TopicSettings},
     error::Result,
     net::{
@@ -59,6 +61,14 @@ impl<'a> TopicRef<'a> {
         }
     }
 
+    pub(crate) fn client(
+        &self,
+        connection: &'a mut Connection,
+        limit: impl Into<TimeLimit>,
+    ) -> TopicClient<'a> {
+        TopicClient::new(connection, self.keys, self.name, limit)
+    }
+
     pub(crate) fn streams(&self, partitions: Range<u32>) -> StreamKeys {
         partitions
             .map(|p| self.stream(p).into_bytes().into())
@@ -83,12 +93,11 @@ pub(crate) fn read_metadata(keys: &Keys, topic: &str) -> Request<TopicRecord> {
 
 /// Raises the stored partition count to at least `n`.
 pub(super) fn raise_partitions(
-    connection: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     n: u32,
-    deadline: Deadline,
 ) -> Result<()> {
     let meta = topic.keys.topic_meta(topic.name);
-    RAISE_PARTITIONS.invoke::<u8>(connection, &meta, n, deadline.remaining())?;
+    client.invoke::<u8>(&RAISE_PARTITIONS, &meta, n)?;
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Topics: their metadata, registries, retention and delayed messages.
 //!
+//! - `client` carries the connection, keys and time limit of each request.
 //! - `metadata` reads a topic's record; `create` writes and repairs it.
 //! - `state` has `Topic`, the cached state of a topic in use, and `active` lists those topics.
 //! - `extra_partitions` finds streams beyond the partition count.
@@ -16,6 +17,7 @@
 
 mod active;
 mod cleanup;
+mod client;
 mod consumer_registry;
 mod consumer_scan;
 mod create;
@@ -42,6 +44,7 @@ mod tail;
 pub(crate) use self::{
     active::{ActiveTopics, ServedTopic, TopicStates},
     cleanup::Cleanup,
+    client::{TimeLimit, TopicClient},
     consumer_registry::{CommitMode, Registry, register_found},
     consumer_scan::{ConsumerScan, ScanRecord},
     create::{ensure_topic, inspect_topic, restore_metadata},

@@ -11,6 +11,7 @@ use std::{
 
 use super::{
     cleanup::Cleanup,
+    client::{TimeLimit, TopicClient},
     consumer_scan::ScanRecord,
     credit::{Measurement, PartitionCredit, RenewalSignal, TopicId},
     limits::LimitsCache,
@@ -190,6 +191,14 @@ impl Topic {
         }
     }
 
+    pub(crate) fn client<'a>(
+        &'a self,
+        connection: &'a mut Connection,
+        limit: impl Into<TimeLimit>,
+    ) -> TopicClient<'a> {
+        TopicClient::new(connection, &self.keys, &self.name, limit)
+    }
+
     /// Returns the stream key of a partition.
     pub(crate) fn stream(&self, partition: u32) -> String {
         let co_located = self.settings.co_locate_partitions;
@@ -247,8 +256,8 @@ impl Topic {
     }
 
     /// Loads the source ID in one round trip. If none is stored, stores the last known one, or else a new one.
-    pub(crate) fn ensure_source_id(&self, c: &mut Connection, timeout: Duration) -> Result<()> {
-        let stored = self.request_source_id().run(c, timeout)?;
+    pub(crate) fn ensure_source_id(&self, client: &mut TopicClient<'_>) -> Result<()> {
+        let stored = client.run(&self.request_source_id())?;
         self.source_id.set(stored);
         Ok(())
     }
@@ -489,8 +498,8 @@ impl Topic {
     }
 
     /// Reads the record of scans, which other processes also write. Blocks for two round trips.
-    pub(crate) fn load_scan(&self, c: &mut Connection, timeout: Duration) -> Result<()> {
-        let mut record = ScanRecord::read(c, &self.keys, &self.name, timeout)?;
+    pub(crate) fn load_scan(&self, client: &mut TopicClient<'_>) -> Result<()> {
+        let mut record = ScanRecord::read(client)?;
         record.is_shared |= self.shared.retention.is_imported;
         self.set_scan(record);
         Ok(())

@@ -3,15 +3,17 @@
 //! Several topics can list the same stream. This registry gives each consumer group to one of them,
 //! and lets trimming wait for the ordered consumers of the others.
 
-use std::{collections::BTreeMap, fmt, time::Duration};
+use std::{collections::BTreeMap, fmt};
 
 use serde_json::json;
 
-use super::consumer_registry::{CommitMode, register};
+use super::{
+    client::TopicClient,
+    consumer_registry::{CommitMode, register},
+};
 use crate::{
     error::{Error, Result},
     net::{
-        Connection,
         commands::{self, Request},
         scripts::write_each_despite_oom,
     },
@@ -108,12 +110,8 @@ impl fmt::Display for StreamUser {
 }
 
 /// Returns the consumers of an existing stream.
-pub(crate) fn stream_users(
-    connection: &mut Connection,
-    stream: &[u8],
-    timeout: Duration,
-) -> Result<Vec<StreamUser>> {
-    read_users(stream).run(connection, timeout)
+pub(crate) fn stream_users(client: &mut TopicClient<'_>, stream: &[u8]) -> Result<Vec<StreamUser>> {
+    client.run(&read_users(stream))
 }
 
 fn read_users(stream: &[u8]) -> Request<Vec<StreamUser>> {
@@ -125,31 +123,25 @@ fn read_users(stream: &[u8]) -> Request<Vec<StreamUser>> {
 }
 
 /// Runs [`StreamUser::check`] for all `users` in one round trip.
-fn check_users(
-    connection: &mut Connection,
-    keys: &Keys,
-    users: &[StreamUser],
-    timeout: Duration,
-) -> Result<()> {
+fn check_users(client: &mut TopicClient<'_>, users: &[StreamUser]) -> Result<()> {
     let requests = users.iter().map(|user| read_users(user.stream.as_bytes()));
-    let others = commands::run_all(connection, requests, timeout)?;
+    let others = client.run_all(requests)?;
     let mut pairs = users.iter().zip(&others);
-    pairs.try_for_each(|(user, others)| user.check(keys, others))
+    pairs.try_for_each(|(user, others)| user.check(client.keys, others))
 }
 
 /// Writes the entries of all `users` with `command`, in one round trip.
 fn store_users(
-    connection: &mut Connection,
+    client: &mut TopicClient<'_>,
     users: &[StreamUser],
     command: fn(String, (String, String)) -> Request<()>,
-    timeout: Duration,
 ) -> Result<()> {
     let writes = users.iter().map(|user| {
         let key = Keys::stream_users(user.stream.as_bytes());
         let request = command(key.clone(), (user.field(), user.encode()));
         (key, request.into_cmd())
     });
-    let results = write_each_despite_oom(connection, writes, timeout)?;
+    let results = write_each_despite_oom(client.connection, writes, client.timeout())?;
     results.into_iter().try_for_each(|result| result.map(drop))
 }
 
@@ -159,27 +151,24 @@ fn store_users(
 ///
 /// See [`register`]. Also fails if the consumer conflicts with one of another topic.
 pub(crate) fn register_consumer(
-    connection: &mut Connection,
-    keys: &Keys,
-    topic: &str,
+    client: &mut TopicClient<'_>,
     consumer: &str,
     streams: &[impl AsRef<[u8]>],
     mode: CommitMode,
-    timeout: Duration,
 ) -> Result<()> {
     let users: Vec<_> = (0..)
         .zip(streams.iter().map(AsRef::as_ref))
-        .filter(|(_, stream)| keys.is_existing(stream))
+        .filter(|(_, stream)| client.keys.is_existing(stream))
         .map(|(partition, stream)| StreamUser {
             stream: String::from_utf8_lossy(stream).into(),
-            prefix: keys.prefix().into(),
-            topic: topic.into(),
+            prefix: client.keys.prefix().into(),
+            topic: client.topic.into(),
             consumer: consumer.into(),
             partition,
             mode,
         })
         .collect();
-    check_users(connection, keys, &users, timeout)?;
+    check_users(client, &users)?;
 
     // On an existing stream, a group of this name can belong to another application.
     let mut has_group = false;
@@ -187,37 +176,35 @@ pub(crate) fn register_consumer(
         && !mode.is_group()
         && let Some(first) = streams.first()
     {
-        let groups = match commands::xinfo_groups(first).run(connection, timeout) {
+        let groups = match client.run(&commands::xinfo_groups(first)) {
             Err(e) if e.is_connection_reusable() => Vec::new(), // The lane reports the stream.
             groups => groups?,
         };
         has_group = groups.iter().any(|g| g.name == consumer.as_bytes());
     }
 
-    register(connection, keys, topic, consumer, mode, has_group, timeout)?;
+    register(client, consumer, mode, has_group)?;
 
     // The second check finds a consumer that starts concurrently. `HSET` updates the mode.
-    store_users(connection, &users, commands::hsetnx, timeout)?;
-    check_users(connection, keys, &users, timeout)?;
-    store_users(connection, &users, commands::hset, timeout)
+    store_users(client, &users, commands::hsetnx)?;
+    check_users(client, &users)?;
+    store_users(client, &users, commands::hset)
 }
 
 /// Removes one consumer of a topic, or all of them, from the topic's existing streams.
 #[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) fn leave_streams(
-    connection: &mut Connection,
-    keys: &Keys,
-    topic: &str,
+    client: &mut TopicClient<'_>,
     consumer: Option<&str>,
     streams: &[String],
-    timeout: Duration,
 ) -> Result<()> {
     let streams = streams.iter().map(String::as_bytes);
-    for stream in streams.filter(|stream| keys.is_existing(stream)) {
-        for user in stream_users(connection, stream, timeout)? {
-            if user.is_of_topic(keys, topic) && consumer.is_none_or(|name| name == user.consumer) {
-                commands::hdel(Keys::stream_users(stream), user.field())
-                    .run(connection, timeout)?;
+    for stream in streams.filter(|stream| client.keys.is_existing(stream)) {
+        for user in stream_users(client, stream)? {
+            if user.is_of_topic(client.keys, client.topic)
+                && consumer.is_none_or(|name| name == user.consumer)
+            {
+                client.run(&commands::hdel(Keys::stream_users(stream), user.field()))?;
             }
         }
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt};
 use crate::{
     admin::{
         Admin,
-        client::TopicClient,
+        client::AdminClient,
         consumer_state::{ConsumerLoader, ConsumerState},
         operation::{CRASHED_INSTANCES, Operation},
         unprocessed,
@@ -144,7 +144,7 @@ impl CopyConsumer {
     /// Loads the old consumer. Fails unless a copy would neither lose nor repeat messages.
     fn load_checked(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         streams: &[String],
     ) -> Result<ConsumerState> {
         let operation = &self.operation;
@@ -197,7 +197,7 @@ impl CopyConsumer {
 
     fn write(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         streams: &[String],
         source: &ConsumerState,
     ) -> Result<()> {
@@ -206,20 +206,15 @@ impl CopyConsumer {
         let to = &self.to;
 
         // Register first, so that an incomplete copy is listed.
-        let timeout = client.timeout();
-        register_consumer(
-            client.connection,
-            keys,
-            topic,
-            to,
-            streams,
-            source.mode,
-            timeout,
-        )?;
+        register_consumer(&mut client.without_context(), to, streams, source.mode)?;
 
         let old_keys = progress_hashes(keys, topic, self.operation.consumer(), streams);
         let new_keys = progress_hashes(keys, topic, to, streams);
-        let hashes = client.run_all(&old_keys, commands::hgetall::<Vec<(Vec<u8>, Vec<u8>)>>)?;
+        let hashes = client.run_all(
+            old_keys
+                .iter()
+                .map(commands::hgetall::<Vec<(Vec<u8>, Vec<u8>)>>),
+        )?;
         let mut copies = Vec::new();
         for (key, mut fields) in new_keys.into_iter().zip(hashes) {
             // With the checkpoint of the old retry stream, a queue would report its new one as lost.

@@ -5,7 +5,7 @@ use std::fmt;
 use crate::{
     admin::{
         Admin,
-        client::TopicClient,
+        client::AdminClient,
         consumer_state::ConsumerLoader,
         members::{Leases, active_foreign_members, require_own_group},
         operation::{Effects, Operation, write_warnings},
@@ -208,16 +208,8 @@ impl DeleteConsumer {
                 destroy_group(client, &streams[*partition as usize], consumer)?;
             }
 
-            client.run_all(&found.keys, commands::unlink)?;
-            let timeout = client.timeout();
-            leave_streams(
-                client.connection,
-                client.keys,
-                client.topic,
-                Some(consumer),
-                &streams,
-                timeout,
-            )?;
+            client.run_all(found.keys.iter().map(commands::unlink))?;
+            leave_streams(&mut client.without_context(), Some(consumer), &streams)?;
 
             // Unregister last, so that a partly deleted consumer is still listed.
             let registry = client.keys.consumers(client.topic);
@@ -236,7 +228,7 @@ impl DeleteConsumer {
 
     pub(super) fn inspect(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         streams: &[String],
     ) -> Result<DeleteConsumerPreview> {
         let keys = client.keys;
@@ -267,7 +259,7 @@ impl DeleteConsumer {
             commands::xlen(keys.dead_letters(topic, name)),
             commands::zcard(keys.retry_queue(topic, name)),
         ];
-        let sizes = commands::run_each(client.connection, sizes, client.deadline())?;
+        let sizes = client.run_each(sizes)?;
         let dead_letters = *sizes[0].as_ref().unwrap_or(&0);
         let scheduled_retries = *sizes[1].as_ref().unwrap_or(&0);
 
@@ -278,7 +270,7 @@ impl DeleteConsumer {
         }
 
         let candidates = self.candidate_keys(keys, topic, streams);
-        let exists = client.run_all(&candidates, commands::exists)?;
+        let exists = client.run_all(candidates.iter().map(commands::exists))?;
         let stored_keys = candidates
             .into_iter()
             .zip(exists)
@@ -339,7 +331,7 @@ impl DeleteConsumer {
 
 /// Adds the unread messages, and the processed ones that the topic still holds.
 fn add_progress(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     streams: &[String],
     name: &str,
     report: &mut DeleteConsumerPreview,
@@ -387,7 +379,7 @@ fn add_progress(
 
 /// Destroys a group. Acknowledges its pending entries in chunks first, because freeing them all at
 /// once could block the server.
-fn destroy_group(client: &mut TopicClient<'_>, stream: &str, group: &str) -> Result<()> {
+fn destroy_group(client: &mut AdminClient<'_>, stream: &str, group: &str) -> Result<()> {
     let all = StreamId::MIN..=StreamId::MAX;
     let pending = commands::xpending(stream, group, all, ACK_CHUNK, None).allow_missing();
     loop {

@@ -24,7 +24,7 @@ pub use self::{
 };
 use super::{
     Admin,
-    client::TopicClient,
+    client::AdminClient,
     members::{Leases, MAX_LISTED_MEMBERS, active_foreign_members},
     operation::Operation,
 };
@@ -43,9 +43,9 @@ pub(super) struct ConsumerList {
 }
 
 impl ConsumerList {
-    pub(super) fn read(client: &mut TopicClient<'_>, streams: &[String]) -> Result<Self> {
+    pub(super) fn read(client: &mut AdminClient<'_>, streams: &[String]) -> Result<Self> {
         let mut registry = client.registry()?;
-        let groups = client.run_all(streams, commands::xinfo_groups)?;
+        let groups = client.run_all(streams.iter().map(commands::xinfo_groups))?;
         let mut names = client.discover_consumers(&registry)?;
         registry.add_scanned(&names);
 
@@ -137,7 +137,7 @@ impl Admin {
                 members.extend(foreign.map(|m| format!("{name}/{}", m.pod())));
             }
 
-            let groups = client.run_all(&streams, commands::xinfo_groups)?;
+            let groups = client.run_all(streams.iter().map(commands::xinfo_groups))?;
             for (stream, groups) in streams.iter().zip(groups) {
                 for group in groups.iter().filter(|g| g.members <= MAX_LISTED_MEMBERS) {
                     let name = group.display_name();

@@ -1,7 +1,7 @@
 //! Pauses and resumes a consumer in all its instances.
 
 use crate::{
-    admin::{Admin, client::TopicClient, operation::Operation},
+    admin::{Admin, client::AdminClient, operation::Operation},
     base::log,
     consumer::PartialCommit,
     error::{Error, ErrorKind, Result},
@@ -96,7 +96,7 @@ impl Admin {
 
 /// Fails if a selected partition stays stopped because effects are missing.
 fn require_no_partial_commit(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     operation: &Operation,
     partition: Option<u32>,
 ) -> Result<()> {
@@ -106,7 +106,7 @@ fn require_no_partial_commit(
     let count = client.layout()?.partitions;
     let partitions: Vec<_> = client.select(count, partition)?.collect();
     let read = |p: &u32| PartialCommit::read(&keys.mark(topic, consumer, *p));
-    let commits = client.run_each(&partitions, read)?;
+    let commits = client.run_each(partitions.iter().map(read))?;
 
     let is_stopped = |(p, commit)| matches!(commit, Ok(Some(_))).then_some(p);
     let stopped: Vec<_> = partitions
@@ -129,7 +129,7 @@ fn require_no_partial_commit(
 
 /// Checks that the consumer and partition exist, and returns the key of the consumer's pauses.
 fn pause_key(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     operation: &Operation,
     partition: Option<u32>,
 ) -> Result<String> {

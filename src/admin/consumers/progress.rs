@@ -8,7 +8,7 @@ use std::{
 use crate::{
     admin::{
         Admin,
-        client::{StoredLayout, TopicClient},
+        client::{AdminClient, StoredLayout},
         consumer_state::{ConsumerLoader, ConsumerState},
         members::{MAX_LISTED_MEMBERS, MAX_MEMBER_IDLE},
         operation::Operation,
@@ -269,7 +269,7 @@ impl Admin {
 }
 
 pub(in crate::admin) fn load_progress(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     consumer: &str,
     layout: &StoredLayout,
     registry: &Registry,
@@ -358,7 +358,7 @@ pub(in crate::admin) fn load_progress(
 
 /// Counts the lags that the stored counters do not give. Each partition gets an equal share of the remaining time.
 fn count_lags(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     partitions: &mut [PartitionProgress],
     streams: &[String],
     infos: &[Option<StreamInfo>],
@@ -388,7 +388,7 @@ fn count_lags(
 
 /// Returns how many of `count` dead letters have no replay record. Avoids reading their bodies, which can be large.
 pub(in crate::admin) fn count_unreplayed(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     consumer: &str,
     count: u64,
 ) -> Result<Option<u64>> {
@@ -417,7 +417,7 @@ pub(in crate::admin) fn count_unreplayed(
 
 /// Returns the time of a consumer's last position commit or group read.
 fn last_seen(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     name: &str,
     state: &ConsumerState,
     streams: &[String],
@@ -434,7 +434,11 @@ fn last_seen(
             .filter(|(_, stored)| stored.members <= MAX_LISTED_MEMBERS)
             .map(|(key, _)| key)
             .collect();
-        let members = client.run_all(&streams, |key| commands::xinfo_consumers(key, name))?;
+        let members = client.run_all(
+            streams
+                .iter()
+                .map(|key| commands::xinfo_consumers(key, name)),
+        )?;
         let idle = members.iter().flatten().map(|member| member.idle).min();
         return Ok(idle.and_then(|idle| clock::wall().checked_sub(idle)));
     }
@@ -445,7 +449,7 @@ fn last_seen(
 }
 
 /// Adds the pauses and the reports of the instances, and completes the causes of each partition.
-fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) -> Result<()> {
+fn add_reports(client: &mut AdminClient<'_>, progress: &mut ConsumerProgress) -> Result<()> {
     let keys = client.keys;
     let topic = client.topic;
     let consumer = &progress.consumer;
@@ -493,7 +497,7 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
 }
 
 fn add_partial_commits(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     progress: &mut ConsumerProgress,
 ) -> Result<()> {
     let is_stopped = |p: &&mut PartitionProgress| p.causes.contains(&Cause::Stopped);
@@ -575,7 +579,7 @@ fn complete_causes(progress: &mut ConsumerProgress, pauses: &Pauses, reporters: 
 /// Fills in the oldest unprocessed entry of each partition. The field is optional, so error replies
 /// are ignored.
 fn find_oldest(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     consumer: &str,
     partitions: &mut [PartitionProgress],
     streams: &[String],
@@ -584,7 +588,7 @@ fn find_oldest(
         p.position.is_some() && (p.pending > Some(0) || p.position < p.tail)
     };
     let behind: Vec<_> = partitions.iter_mut().filter(is_behind).collect();
-    let replies = client.run_each(&behind, |p| {
+    let replies = client.run_each(behind.iter().map(|p| {
         let stream = &streams[p.partition as usize];
         if p.pending > Some(0) {
             commands::xpending(stream, consumer, StreamId::MIN..=StreamId::MAX, 1, None)
@@ -592,7 +596,7 @@ fn find_oldest(
         } else {
             commands::first_id(stream, p.position.unwrap_or_default().next(), StreamId::MAX)
         }
-    })?;
+    }))?;
     for (partition, reply) in behind.into_iter().zip(replies) {
         partition.oldest = reply.ok().flatten();
     }
@@ -602,7 +606,7 @@ fn find_oldest(
 
 /// Fills in the age of each partition's overdue work. `delayed` has the age in each delay queue.
 fn find_overdue(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     consumer: &str,
     partitions: &mut [PartitionProgress],
     delayed: &[Option<Duration>],

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
-    admin::{Admin, client::TopicClient, consumer_state::ConsumerLoader, operation::Operation},
+    admin::{Admin, client::AdminClient, consumer_state::ConsumerLoader, operation::Operation},
     base::{Deadline, log},
     error::{Error, ErrorKind, Result},
     net::{Interrupt, commands, scripts::write_despite_oom},
@@ -191,7 +191,7 @@ impl Skip {
     }
 
     /// Returns `None` if the message has passed. Searches in the order in which a failing message moves.
-    fn locate(&self, client: &mut TopicClient<'_>) -> Result<Option<Location>> {
+    fn locate(&self, client: &mut AdminClient<'_>) -> Result<Option<Location>> {
         let topic = client.topic;
         let consumer = self.operation.consumer();
         let MessageRef { partition, id } = self.request;
@@ -227,7 +227,7 @@ impl Skip {
     ///
     /// A failing job moves between the two, and gets a new ID each time. It has passed only if all the retries that
     /// existed at one time were read.
-    fn locate_retry(&self, client: &mut TopicClient<'_>) -> Result<Option<Location>> {
+    fn locate_retry(&self, client: &mut AdminClient<'_>) -> Result<Option<Location>> {
         let keys = client.keys;
         let topic = client.topic;
         let consumer = self.operation.consumer();

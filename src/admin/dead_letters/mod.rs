@@ -16,7 +16,7 @@ use std::{
 use self::replay::{ReplayResult, ReplayTo};
 use super::{
     Admin, Page,
-    client::TopicClient,
+    client::AdminClient,
     entries::PayloadState,
     operation::Operation,
     paging::{MAX_PAGE_BYTES, fields_size, next_count},
@@ -684,7 +684,7 @@ impl DeadLetters {
     /// Returns a cursor that ends at the newest dead letter, because a consumer can add them faster than it reads.
     fn cursor(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         from: Option<StreamId>,
         order: Order,
     ) -> Result<DeadLetterCursor<'_>> {
@@ -704,14 +704,14 @@ impl DeadLetters {
         })
     }
 
-    fn read_one(&self, client: &mut TopicClient<'_>, id: StreamId) -> Result<Option<DeadLetter>> {
+    fn read_one(&self, client: &mut AdminClient<'_>, id: StreamId) -> Result<Option<DeadLetter>> {
         Ok(self.read(client, (id, id), Order::OldestFirst, 1)?.pop())
     }
 
     /// Reads dead letters and their replay records, ignoring filters.
     fn read(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         (min, max): (StreamId, StreamId),
         order: Order,
         count: usize,
@@ -759,7 +759,7 @@ impl DeadLetters {
     }
 
     /// Deletes dead letters, then their replay records.
-    fn delete_chunk(&self, client: &mut TopicClient<'_>, ids: &[StreamId]) -> Result<u64> {
+    fn delete_chunk(&self, client: &mut AdminClient<'_>, ids: &[StreamId]) -> Result<u64> {
         let (stream, records) = self.keys();
         let n = client.run(&commands::xdel(stream, ids))?;
         if n > 0 {
@@ -793,7 +793,7 @@ struct DeadLetterCursor<'a> {
 }
 
 impl DeadLetterCursor<'_> {
-    fn next(&mut self, client: &mut TopicClient<'_>) -> Result<Option<DeadLetter>> {
+    fn next(&mut self, client: &mut AdminClient<'_>) -> Result<Option<DeadLetter>> {
         loop {
             if let Some(letter) = self.buffered.find(|l| self.query.filter.matches(l)) {
                 return Ok(Some(letter));

@@ -5,7 +5,7 @@ use std::{borrow::Cow, collections::BTreeMap};
 use super::{DeadLetter, DeadLetters, ReplaySummary};
 use crate::{
     admin::{
-        client::{StoredLayout, TopicClient},
+        client::{AdminClient, StoredLayout},
         operation::Effects,
         unprocessed,
     },
@@ -66,7 +66,7 @@ impl NewEntry<'_> {
     }
 
     /// Appends the entry unless `marker` exists. Returns the ID of the new or the earlier entry.
-    fn publish_once(&self, client: &mut TopicClient<'_>, marker: &str) -> Result<String> {
+    fn publish_once(&self, client: &mut AdminClient<'_>, marker: &str) -> Result<String> {
         let keys = (self.stream, marker, self.payload_keys());
         let mut entry = Vec::new();
         write_strings(
@@ -81,7 +81,7 @@ impl NewEntry<'_> {
             self.body(),
             entry,
         );
-        let id: String = PUBLISH_DEDUPED.invoke(client.connection, keys, args, client.timeout())?;
+        let id: String = client.invoke(&PUBLISH_DEDUPED, keys, args)?;
         Ok(id.trim_start_matches('=').to_owned())
     }
 }
@@ -124,7 +124,7 @@ pub(super) struct ReplayBudget {
 
 impl ReplayBudget {
     /// Returns the topic's layout. Only the first call queries the server.
-    fn layout(&mut self, client: &mut TopicClient<'_>) -> Result<&StoredLayout> {
+    fn layout(&mut self, client: &mut AdminClient<'_>) -> Result<&StoredLayout> {
         let layout = self.layout.take().map_or_else(|| client.layout(), Ok)?;
         Ok(self.layout.insert(layout))
     }
@@ -132,7 +132,7 @@ impl ReplayBudget {
     /// Fails if no lane would read the replay. Dead letters can outlive their topic.
     fn require_partition(
         &mut self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         letter: &DeadLetter,
     ) -> Result<()> {
         let count = self.layout(client)?.partitions;
@@ -151,7 +151,7 @@ impl ReplayBudget {
     /// Reserves one replay. Fails if the partition's backlog is too long.
     fn reserve(
         &mut self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         letter: &DeadLetter,
         stream: &str,
         scan: &unprocessed::ScanCache,
@@ -224,7 +224,7 @@ impl DeadLetters {
         }
     }
 
-    pub(super) fn check_repeats(&self, client: &mut TopicClient<'_>) -> Result<()> {
+    pub(super) fn check_repeats(&self, client: &mut AdminClient<'_>) -> Result<()> {
         if self.replay_to != ReplayTo::AllConsumers {
             return Ok(());
         }
@@ -254,7 +254,10 @@ impl DeadLetters {
         let mut repeated = Vec::new();
         for name in others.keys() {
             let has_mark = |p: &u32| commands::exists(keys.mark(&self.operation.topic, name, *p));
-            if client.run_all(&partitions, has_mark)?.contains(&true) {
+            if client
+                .run_all(partitions.iter().map(has_mark))?
+                .contains(&true)
+            {
                 repeated.push(format!("the effects of transactional consumer {name}"));
             }
         }
@@ -285,7 +288,7 @@ impl DeadLetters {
     pub(super) fn run_replays(
         &self,
         name: &'static str,
-        replay: impl FnOnce(&mut TopicClient<'_>, &mut ReplayBudget) -> Result<ReplaySummary>,
+        replay: impl FnOnce(&mut AdminClient<'_>, &mut ReplayBudget) -> Result<ReplaySummary>,
     ) -> Result<ReplaySummary> {
         let durability = replay_durability(
             &self.operation.admin.context.settings,
@@ -309,7 +312,7 @@ impl DeadLetters {
 
     pub(super) fn replay_counted(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         letter: &DeadLetter,
         budget: &mut ReplayBudget,
     ) -> Result<ReplayResult> {
@@ -333,7 +336,7 @@ impl DeadLetters {
     /// Returns `None` if the dead letter still needs a replay: after a check, or because the target stream is missing.
     fn run_step(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         id: StreamId,
         step: ReplayStep<'_>,
     ) -> Result<Option<ReplayResult>> {
@@ -345,8 +348,7 @@ impl DeadLetters {
         let keys = (self.keys(), entry.map(|e| (e.stream, e.payload_keys())));
         let args = (id.to_string(), new_id, entry.map(NewEntry::args));
 
-        let reply: Vec<u8> =
-            REPLAY_DEAD_LETTER.invoke(client.connection, keys, args, client.timeout())?;
+        let reply: Vec<u8> = client.invoke(&REPLAY_DEAD_LETTER, keys, args)?;
         match reply.first() {
             Some(b'd') => Ok(Some(ReplayResult::Replayed)),
             Some(b'a' | b'g') => Ok(Some(ReplayResult::AlreadyReplayed)),
@@ -358,7 +360,7 @@ impl DeadLetters {
     /// Checks, publishes and records in separate steps. Returns `None` if the target stream is missing.
     fn replay_across_slots(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         id: StreamId,
         entry: &NewEntry<'_>,
     ) -> Result<Option<ReplayResult>> {
@@ -386,7 +388,7 @@ impl DeadLetters {
 
     fn replay_one(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         letter: &DeadLetter,
         budget: &mut ReplayBudget,
     ) -> Result<ReplayResult> {
@@ -408,7 +410,7 @@ impl DeadLetters {
 
     fn republish(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         letter: &DeadLetter,
         budget: &mut ReplayBudget,
     ) -> Result<ReplayResult> {
@@ -505,7 +507,7 @@ fn replay_durability(settings: &Settings, topic: &str) -> Option<Durability> {
 }
 
 /// Fails before the first write if [`wait_for_replicas`] would be refused, or would not know the replicas in sync.
-fn check_wait(client: &mut TopicClient<'_>) -> Result<()> {
+fn check_wait(client: &mut AdminClient<'_>) -> Result<()> {
     let Some(durability) = replay_durability(&client.context.settings, client.topic) else {
         return Ok(());
     };
@@ -527,7 +529,7 @@ fn check_wait(client: &mut TopicClient<'_>) -> Result<()> {
 }
 
 /// Waits until the replicas have all writes to `key`, including those of an earlier attempt.
-fn wait_for_replicas(client: &mut TopicClient<'_>, key: &str) -> Result<()> {
+fn wait_for_replicas(client: &mut AdminClient<'_>, key: &str) -> Result<()> {
     let durability = replay_durability(&client.context.settings, client.topic);
     let Some(durability) = durability.filter(|d| needs_wait(*d, client.connection)) else {
         return Ok(());
@@ -547,7 +549,7 @@ fn wait_for_replicas(client: &mut TopicClient<'_>, key: &str) -> Result<()> {
 
 /// Describes those of a topic's `consumers` that have forwarded to a registered topic with the same key prefix.
 fn find_forwarders(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     consumers: &BTreeMap<String, CommitMode>,
 ) -> Result<Vec<String>> {
     let keys = client.keys;
@@ -559,7 +561,10 @@ fn find_forwarders(
 
     let read = |target: &Cow<'_, str>| commands::hmget(keys.forward_sources(target), &sources);
     let mut found = Vec::new();
-    for (target, reply) in targets.iter().zip(client.run_each(&targets, read)?) {
+    for (target, reply) in targets
+        .iter()
+        .zip(client.run_each(targets.iter().map(read))?)
+    {
         // An operator's permissions may cover only some topics.
         let source_ids = commands::if_available(reply)?.unwrap_or_default();
         for (name, source_id) in consumers.keys().zip(source_ids) {
@@ -596,7 +601,7 @@ struct ReplayPayload<'a> {
 
 /// Replaces the body with a reference if it was external before or exceeds the inline limit.
 fn externalize_body<'a>(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     is_co_located: bool,
     letter: &DeadLetter,
     fields: &mut Vec<Field<'a>>,

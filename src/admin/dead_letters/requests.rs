@@ -2,7 +2,7 @@
 
 use super::{DeadLetter, DeadLetters};
 use crate::{
-    admin::client::TopicClient,
+    admin::client::AdminClient,
     error::Result,
     net::commands,
     request::TimeRange,
@@ -65,7 +65,7 @@ impl DeadLetters {
     /// Like [`Self::skips_as_expired`], but as of now. A replay can be slower than a timeout.
     pub(super) fn check_expiry(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         letter: &DeadLetter,
     ) -> Result<bool> {
         Ok(self.needs_time_left(letter)
@@ -78,7 +78,7 @@ impl DeadLetters {
 }
 
 /// Records which of `letters` have expired. Queries the server only if there is a request among them.
-pub(super) fn mark_expired(client: &mut TopicClient<'_>, letters: &mut [DeadLetter]) -> Result<()> {
+pub(super) fn mark_expired(client: &mut AdminClient<'_>, letters: &mut [DeadLetter]) -> Result<()> {
     if letters.iter().any(DeadLetter::is_request) {
         let now_us = read_time_us(client)?;
         for letter in letters {
@@ -89,7 +89,7 @@ pub(super) fn mark_expired(client: &mut TopicClient<'_>, letters: &mut [DeadLett
 }
 
 /// Returns the server's time, rounded up, or `None` if `TIME` is denied.
-fn read_time_us(client: &mut TopicClient<'_>) -> Result<Option<u64>> {
+fn read_time_us(client: &mut AdminClient<'_>) -> Result<Option<u64>> {
     let now_ms = commands::if_available(client.run(&commands::time()))?;
     Ok(now_ms.map(|ms| (ms + 1).saturating_mul(1000)))
 }

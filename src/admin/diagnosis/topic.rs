@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
-    admin::{Admin, client::TopicClient, context::AdminContext, operation::Operation},
+    admin::{Admin, client::AdminClient, context::AdminContext, operation::Operation},
     config::{AclRole, TopicSettings},
     error::{Error, ErrorKind, Result},
     net::{Target, commands},
@@ -136,7 +136,7 @@ impl TopicDiagnosis {
         self.outbox_kinds = kinds(AclRole::Outbox);
     }
 
-    fn add_stored(&mut self, client: &mut TopicClient<'_>) -> Result<()> {
+    fn add_stored(&mut self, client: &mut AdminClient<'_>) -> Result<()> {
         // `layout` takes corrupt metadata for none.
         if client
             .run(&read_metadata(client.keys, &self.name))?
@@ -171,7 +171,7 @@ impl TopicDiagnosis {
 
         let mut keys = vec![client.keys.topic_meta(&self.name)];
         keys.extend(layout.streams);
-        let ttls = client.run_each(&keys, commands::pttl)?;
+        let ttls = client.run_each(keys.iter().map(commands::pttl))?;
         // Publishers lack that command.
         let expiring = keys
             .into_iter()

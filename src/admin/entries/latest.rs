@@ -6,7 +6,7 @@ use super::{MAX_PAGE_LEN, StoredEntry, fetch_page, parse_entry};
 use crate::{
     admin::{
         Admin,
-        client::{StoredLayout, TopicClient},
+        client::{AdminClient, StoredLayout},
         context::AdminContext,
         latest::with_topic,
         operation::Operation,
@@ -50,8 +50,14 @@ impl Admin {
     ) -> Result<Option<StoredEntry>> {
         Operation::new(self, topic.as_ref()).run(LOOKUP, |client| {
             let layout = require_table(client)?;
-            let found = with_topic(client, &layout, |c, topic, by| {
-                find_latest(c, topic, layout.partitions, key.as_ref(), by)
+            let found = with_topic(client, &layout, |client, topic| {
+                find_latest(
+                    client.connection,
+                    topic,
+                    layout.partitions,
+                    key.as_ref(),
+                    client.deadline(),
+                )
             })?;
             let mut entry = found.map(|found| to_entry(client, &layout, found));
 
@@ -85,7 +91,7 @@ impl Admin {
         let start = || -> Result<_> {
             let deadline = context.deadline();
             let mut connection = context.connect(&topic, deadline)?;
-            let mut client = TopicClient::new(&context, &topic, &mut connection, deadline, true);
+            let mut client = context.client(&topic, &mut connection, deadline.timeout());
             let layout = require_table(&mut client)?;
             let is_hashed = layout
                 .partitioner
@@ -154,7 +160,7 @@ impl LatestEntries {
     fn read_page(&mut self, limit: usize) -> Result<Vec<StoredEntry>> {
         let (context, layout, listing) = (&*self.context, &self.layout, &mut self.listing);
         let (topic, deadline) = (&self.topic, context.deadline());
-        let client = &mut TopicClient::new(context, topic, &mut self.connection, deadline, true);
+        let client = &mut context.client(topic, &mut self.connection, deadline.timeout());
 
         let mut bytes: usize = self.unread.iter().map(StoredEntry::size).sum();
         let mut needs_check = false;
@@ -187,7 +193,7 @@ impl fmt::Debug for LatestEntries {
     }
 }
 
-fn require_table(client: &mut TopicClient<'_>) -> Result<StoredLayout> {
+fn require_table(client: &mut AdminClient<'_>) -> Result<StoredLayout> {
     let layout = client.require_layout()?;
     if !layout.keeps_latest {
         return Err(not_kept_error(client.keys, client.topic));
@@ -196,15 +202,15 @@ fn require_table(client: &mut TopicClient<'_>) -> Result<StoredLayout> {
 }
 
 fn with_io<T>(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     layout: &StoredLayout,
     f: impl FnOnce(&mut ListingIo<'_>) -> Result<T>,
 ) -> Result<T> {
     let context = client.context;
     let connect = |key: &str| context.connect_for_key(key.as_bytes(), context.deadline());
-    with_topic(client, layout, |c, topic, _| {
+    with_topic(client, layout, |client, topic| {
         f(&mut ListingIo {
-            c,
+            c: client.connection,
             topic,
             timeout: context.timeout,
             connect: &connect,
@@ -212,7 +218,7 @@ fn with_io<T>(
     })
 }
 
-fn to_entry(client: &TopicClient<'_>, layout: &StoredLayout, latest: Latest) -> StoredEntry {
+fn to_entry(client: &AdminClient<'_>, layout: &StoredLayout, latest: Latest) -> StoredEntry {
     let source = PartitionStream {
         topic: client.topic,
         partition: latest.partition,

@@ -26,7 +26,7 @@ pub use self::{
 pub(super) use self::{payloads::fetch_page, stored::parse_entry};
 use super::{
     Admin, Page,
-    client::{StoredLayout, TopicClient},
+    client::{AdminClient, StoredLayout},
     operation::Operation,
     paging::{INITIAL_COUNT, MAX_PAGE_BYTES, fields_size, next_count},
 };
@@ -163,7 +163,7 @@ impl Entries {
 
     fn read_page(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         from: Option<StreamId>,
         limit: usize,
     ) -> Result<Page<StoredEntry>> {
@@ -209,7 +209,7 @@ fn next_cursor(last: StreamId, newest_first: bool) -> Option<StreamId> {
 
 /// Reads a page, adapting `COUNT` to the size of the entries.
 fn read_range(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     layout: &StoredLayout,
     partition: u32,
     mut since: StreamId,
@@ -273,7 +273,7 @@ fn read_range(
 ///
 /// Without fixed ends, the partition that is read last would displace all others on a busy topic.
 fn read_recent(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     layout: &StoredLayout,
     mut ends: Vec<(StreamId, u32)>,
     limit: usize,

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     admin::{
         Admin,
-        client::{StoredLayout, TopicClient},
+        client::{AdminClient, StoredLayout},
         context::AdminContext,
         paging::{MAX_PAGE_BYTES, fields_size, next_count},
         reset::ResetTo,
@@ -118,9 +118,8 @@ impl Admin {
         let begin = || -> Result<Tail> {
             let deadline = self.context.deadline();
             let mut connection = self.context.connect(topic, deadline)?;
-            let mut client =
-                TopicClient::new(&self.context, topic, &mut connection, deadline, false);
-            let (layout, is_closed) = read_layout(&mut client, until, TopicClient::require_layout)?;
+            let mut client = self.context.client(topic, &mut connection, deadline);
+            let (layout, is_closed) = read_layout(&mut client, until, AdminClient::require_layout)?;
             let infos = client.stream_infos(&layout.streams)?.into_iter();
             let infos: Vec<_> = infos.map(Option::unwrap_or_default).collect();
 
@@ -163,9 +162,9 @@ impl Admin {
 
 /// Returns the layout, and whether new messages can no longer precede `until`.
 fn read_layout<'a>(
-    client: &mut TopicClient<'a>,
+    client: &mut AdminClient<'a>,
     until: Option<ResetTo>,
-    read: fn(&mut TopicClient<'a>) -> Result<StoredLayout>,
+    read: fn(&mut AdminClient<'a>) -> Result<StoredLayout>,
 ) -> Result<(StoredLayout, bool)> {
     let Some(until @ (ResetTo::Id(_) | ResetTo::Date(_))) = until else {
         return Ok((read(client)?, until.is_some()));
@@ -336,8 +335,7 @@ impl Tail {
         let read = || {
             let deadline = self.context.deadline();
             let mut connection = self.context.connect(&self.topic, deadline)?;
-            let mut client =
-                TopicClient::new(&self.context, &self.topic, &mut connection, deadline, false);
+            let mut client = self.context.client(&self.topic, &mut connection, deadline);
             let layout = client.require_layout()?;
 
             let ends = (self.positions.iter().zip(&self.counters))
@@ -392,10 +390,10 @@ impl Tail {
     /// Adds the new partitions, and checks whether the end has passed.
     fn refresh(&mut self, connection: &mut Connection) -> Result<()> {
         let deadline = self.context.deadline();
-        let mut client = TopicClient::new(&self.context, &self.topic, connection, deadline, false);
+        let mut client = self.context.client(&self.topic, connection, deadline);
         let read = match self.until {
-            Some(_) => TopicClient::require_layout,
-            None => TopicClient::layout,
+            Some(_) => AdminClient::require_layout,
+            None => AdminClient::layout,
         };
         let (layout, is_closed) = read_layout(&mut client, self.until, read)?;
 
@@ -482,7 +480,7 @@ impl Tail {
             .map(|p| self.streams[*p].clone())
             .collect();
         let deadline = self.context.deadline();
-        let mut client = TopicClient::new(&self.context, &self.topic, connection, deadline, false);
+        let mut client = self.context.client(&self.topic, connection, deadline);
         let infos = client.stream_infos(&keys)?;
 
         for (partition, info) in partitions.into_iter().zip(infos) {

@@ -4,7 +4,7 @@ use super::{MAX_PAGE_LEN, Schedule, ScheduledEntry};
 use crate::{
     admin::{
         Page,
-        client::{StoredLayout, TopicClient},
+        client::{AdminClient, StoredLayout},
         paging::{MAX_PAGE_BYTES, fields_size, next_count},
     },
     error::Result,
@@ -63,7 +63,7 @@ impl Schedule {
     /// Returns the entry of the retry stream with this ID. No ID in a schedule has the form of a stream ID.
     pub(super) fn find_due(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         layout: &StoredLayout,
         id: &str,
     ) -> Result<Option<ScheduledEntry>> {
@@ -80,7 +80,7 @@ impl Schedule {
 
     fn decode_due(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         layout: &StoredLayout,
         (id, fields): StreamEntry,
     ) -> Result<ScheduledEntry> {

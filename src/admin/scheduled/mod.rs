@@ -11,7 +11,7 @@ use std::{
 
 use super::{
     Admin, Page,
-    client::{StoredLayout, TopicClient},
+    client::{AdminClient, StoredLayout},
     entries::{StoredEntry, fetch_page, parse_entry},
     operation::Operation,
     paging::{MAX_PAGE_BYTES, next_count},
@@ -324,14 +324,14 @@ impl Schedule {
     /// number of entries that follow, and returns the sum of its results.
     fn change_each(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         queues: &[Queue],
         ids: &[String],
-        change: impl Fn(&mut TopicClient<'_>, &Queue, &str, u64) -> Result<u64>,
+        change: impl Fn(&mut AdminClient<'_>, &Queue, &str, u64) -> Result<u64>,
     ) -> Result<u64> {
         let mut entries = Vec::new();
         for queue in queues {
-            let scores = client.run_all(ids, |id| commands::zscore(&queue.ids, id))?;
+            let scores = client.run_all(ids.iter().map(|id| commands::zscore(&queue.ids, id)))?;
             let found = ids.iter().zip(scores);
             entries.extend(found.filter_map(|(id, due)| Some((due?, id, queue))));
         }
@@ -354,7 +354,7 @@ impl Schedule {
     fn run<T>(
         &self,
         name: &'static str,
-        f: impl FnOnce(&mut TopicClient<'_>, &StoredLayout, &[Queue]) -> Result<T>,
+        f: impl FnOnce(&mut AdminClient<'_>, &StoredLayout, &[Queue]) -> Result<T>,
     ) -> Result<T> {
         self.operation.run(name, |client| {
             let keys = client.keys;
@@ -383,7 +383,7 @@ impl Schedule {
     /// `heads` that it has covered.
     fn read_page(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         layout: &StoredLayout,
         heads: &[Head<'_>],
         limit: usize,
@@ -395,9 +395,11 @@ impl Schedule {
         while covered < heads.len() && items.len() < limit && bytes < MAX_PAGE_BYTES {
             // With a round trip for each, the items of a busy queue would fall due before they are read.
             let chunk = &heads[covered..heads.len().min(covered + count)];
-            let replies = client.run_all(chunk, |(queue, (id, _))| {
-                commands::hget::<Vec<u8>>(&queue.items, id)
-            })?;
+            let replies = client.run_all(
+                chunk
+                    .iter()
+                    .map(|(queue, (id, _))| commands::hget::<Vec<u8>>(&queue.items, id)),
+            )?;
 
             // A missing item gives no size, so the count grows gradually.
             let reply_bytes = replies.iter().flatten().map(Vec::len).sum();
@@ -431,7 +433,7 @@ impl Schedule {
     /// Parses the fields of an item, and fetches its external payload. `target` is the partition, unless a field has it.
     fn decode(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         layout: &StoredLayout,
         id: &str,
         due: SystemTime,
@@ -490,11 +492,11 @@ impl Schedule {
 
 /// Returns the queue that holds an entry, and its due time.
 fn find<'q>(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     queues: &'q [Queue],
     id: &str,
 ) -> Result<Option<(&'q Queue, f64)>> {
-    let scores = client.run_all(queues, |queue| commands::zscore(&queue.ids, id))?;
+    let scores = client.run_all(queues.iter().map(|queue| commands::zscore(&queue.ids, id)))?;
     Ok(queues
         .iter()
         .zip(scores)
@@ -503,16 +505,16 @@ fn find<'q>(
 
 /// Merges the inclusive range of ranks of each queue, and returns as many items as the range has.
 fn read_heads<'q>(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     queues: &'q [Queue],
     first: u64,
     last: u64,
 ) -> Result<Vec<Head<'q>>> {
     let count = (last - first) as usize;
-    let heads = client.run_all(queues, |queue| {
+    let heads = client.run_all(queues.iter().map(|queue| {
         commands::zrange_by_rank(&queue.ids, first.cast_signed(), last.cast_signed())
             .with_work(Work::KEY.times(count))
-    })?;
+    }))?;
 
     let mut heads: Vec<_> = queues
         .iter()
@@ -525,7 +527,7 @@ fn read_heads<'q>(
 }
 
 /// Returns all items, earliest due time first. Paging by rank or score would skip some while the queues change.
-fn scan_heads<'q>(client: &mut TopicClient<'_>, queues: &'q [Queue]) -> Result<Vec<Head<'q>>> {
+fn scan_heads<'q>(client: &mut AdminClient<'_>, queues: &'q [Queue]) -> Result<Vec<Head<'q>>> {
     let mut heads = Vec::new();
     for queue in queues {
         let mut scores = BTreeMap::new();

@@ -14,10 +14,8 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-pub use self::change::{ChangeState, ChangeStatePreview};
 use super::{
     Admin,
-    client::TopicClient,
     context::AdminContext,
     members::Leases,
     operation::{Effects, Operation, write_warnings},
@@ -33,6 +31,8 @@ use crate::{
     state::{INVALID_NAME, is_valid_name, key_hash},
     wire::escape_glob,
 };
+
+pub use self::change::{ChangeState, ChangeStatePreview};
 
 const DELETE: &str = "delete a state table";
 /// Keys per round trip.
@@ -420,7 +420,7 @@ impl<'a> TableClient<'a> {
         let mut running = Vec::new();
         for (topic, consumer) in consumers {
             let deadline = context.deadline();
-            let mut client = TopicClient::new(context, &topic, connection, deadline, false);
+            let mut client = context.client(&topic, connection, deadline);
             if Leases::load(&mut client, &consumer)?.exist {
                 running.push(format!(
                     "consumer {consumer} of topic {topic}, which is transactional and may write to any table"

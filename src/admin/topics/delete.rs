@@ -8,7 +8,7 @@ use std::{
 use crate::{
     admin::{
         Admin,
-        client::{StoredLayout, TopicClient},
+        client::{AdminClient, StoredLayout},
         latest,
         members::{Leases, MAX_LISTED_MEMBERS, active_foreign_members},
         operation::{Effects, Operation, write_warnings},
@@ -212,7 +212,7 @@ impl DeleteTopic {
         self.operation.run(OPERATION, |client| self.delete(client))
     }
 
-    fn delete(&self, client: &mut TopicClient<'_>) -> Result<u64> {
+    fn delete(&self, client: &mut AdminClient<'_>) -> Result<u64> {
         let topic = client.topic;
         let layout = client.layout()?;
         let found = self.inspect(client, &layout)?;
@@ -244,7 +244,7 @@ impl DeleteTopic {
 
     fn inspect(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         layout: &StoredLayout,
     ) -> Result<DeleteTopicPreview> {
         let mut key_counts = BTreeMap::<KeyKind, u64>::new();
@@ -326,7 +326,7 @@ impl DeleteTopic {
     /// Adds the active consumers and the unprocessed messages to `preview`.
     fn find_usage(
         &self,
-        client: &mut TopicClient<'_>,
+        client: &mut AdminClient<'_>,
         layout: &StoredLayout,
         with_leases: &BTreeSet<String>,
         with_failures: &BTreeSet<String>,
@@ -349,7 +349,7 @@ impl DeleteTopic {
         preview.entries = infos.iter().flatten().map(StreamInfo::length).sum();
         preview.added = infos.iter().flatten().map(|info| info.added).sum();
 
-        let groups = client.run_all(own, commands::xinfo_groups)?;
+        let groups = client.run_all(own.iter().map(commands::xinfo_groups))?;
         for (stream, groups) in own.iter().zip(groups) {
             for group in groups {
                 preview.pending += group.pending;
@@ -395,7 +395,7 @@ impl DeleteTopic {
     }
 
     /// Deletes the metadata last, so that an interrupted deletion can be retried.
-    fn delete_keys(&self, client: &mut TopicClient<'_>, layout: &StoredLayout) -> Result<u64> {
+    fn delete_keys(&self, client: &mut AdminClient<'_>, layout: &StoredLayout) -> Result<u64> {
         let context = client.context;
         let keys = client.keys;
         let timeout = self.operation.timeout();
@@ -426,14 +426,7 @@ impl DeleteTopic {
             n += client.run(&commands::unlink(keys.stream(client.topic, 0, false)))?;
         }
 
-        leave_streams(
-            client.connection,
-            keys,
-            client.topic,
-            None,
-            &layout.streams,
-            timeout,
-        )?;
+        leave_streams(&mut client.without_context(), None, &layout.streams)?;
         n += client.run(&commands::unlink(keys.topic_meta(client.topic)))?;
         client.run_on_registry(&commands::zrem(keys.topics(), client.topic))?;
         Ok(n)
@@ -474,7 +467,7 @@ fn parse_topic_key<'a>(keys: &Keys, topic: &str, key: &'a [u8]) -> Option<KeyNam
 /// Passes the topic's keys to the callback until it returns `false`. Returns whether the scan
 /// completed.
 fn scan_keys(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     layout: &StoredLayout,
     mut visit: impl FnMut(&mut Connection, Vec<(KeyName<'_>, &[u8])>) -> Result<bool>,
 ) -> Result<bool> {

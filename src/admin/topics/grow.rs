@@ -9,7 +9,7 @@ use super::register_topic;
 use crate::{
     admin::{
         Admin,
-        client::{StoredLayout, TopicClient},
+        client::{AdminClient, StoredLayout},
         consumers::{ConsumerKind, ConsumerProgress},
         operation::Operation,
         unprocessed,
@@ -289,15 +289,14 @@ impl GrowTopic {
                 ..TopicRef::new(client.keys, client.topic, &settings)
             };
 
-            let deadline = client.deadline();
-            ensure_topic(client.connection, topic, ClientRole::Operator, deadline)?;
+            ensure_topic(&mut client.without_context(), topic, ClientRole::Operator)?;
             client.run_on_registry(&register_topic(client.keys, client.topic))
         })?;
         Ok(())
     }
 
     /// Validates the change, and returns its preview without the consumers.
-    fn preview_topic(&self, client: &mut TopicClient<'_>) -> Result<GrowTopicPreview> {
+    fn preview_topic(&self, client: &mut AdminClient<'_>) -> Result<GrowTopicPreview> {
         let layout = client.require_layout()?;
         if layout.has_existing_streams() {
             return Err(read_only_error(client.topic));
@@ -329,7 +328,7 @@ impl GrowTopic {
         })
     }
 
-    fn check_count(&self, client: &mut TopicClient<'_>, layout: &StoredLayout) -> Result<()> {
+    fn check_count(&self, client: &mut AdminClient<'_>, layout: &StoredLayout) -> Result<()> {
         if self.partitions > MAX_PARTITIONS {
             let message = format!("a topic can have at most {MAX_PARTITIONS} partitions");
             return Err(Error::new(ErrorKind::Argument, OPERATION, message));

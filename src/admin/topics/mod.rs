@@ -17,7 +17,7 @@ pub use self::{
 pub use super::latest::{LatestChange, LatestDescription};
 use super::{
     Admin, Page,
-    client::{StoredLayout, TopicClient},
+    client::{AdminClient, StoredLayout},
     consumers::ConsumerList,
     context::MemoryCache,
     latest,
@@ -226,8 +226,7 @@ impl Admin {
             }
             if is_new {
                 let new = TopicRef::new(client.keys, topic, &settings);
-                let deadline = client.deadline();
-                ensure_topic(client.connection, new, ClientRole::Operator, deadline)?;
+                ensure_topic(&mut client.without_context(), new, ClientRole::Operator)?;
                 if settings.keep_latest && layout.partitions > 0 && !client.layout()?.keeps_latest {
                     latest::turn_on(client)?; // The streams already have messages.
                 }
@@ -318,7 +317,7 @@ fn register_topic(keys: &Keys, topic: &str) -> Request<u64> {
 
 /// Returns the memory of each partition's stream and external payloads.
 fn partition_memory(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     layout: &StoredLayout,
 ) -> Result<Vec<Result<u64>>> {
     let mut locations = Vec::new();
@@ -330,13 +329,12 @@ fn partition_memory(
         });
     }
 
-    let by = client.deadline();
     let sizes = layout.streams.iter().map(commands::memory_usage).collect();
-    with_payload_bytes(client.connection, client.keys, &locations, sizes, by)
+    with_payload_bytes(&mut client.without_context(), &locations, sizes)
 }
 
 /// Returns whether the topic is in the registry, if that can be read. Fails only if the client's connection is unusable.
-fn is_listed(client: &mut TopicClient<'_>) -> Result<Option<bool>> {
+fn is_listed(client: &mut AdminClient<'_>) -> Result<Option<bool>> {
     let is_on_other_node = !client
         .context
         .target
@@ -350,7 +348,7 @@ fn is_listed(client: &mut TopicClient<'_>) -> Result<Option<bool>> {
 
 /// Describes a topic without reading the registry, which can be on another cluster node.
 pub(super) fn describe(
-    client: &mut TopicClient<'_>,
+    client: &mut AdminClient<'_>,
     layout: &StoredLayout,
     servers: &MemoryCache,
 ) -> Result<Option<TopicDescription>> {
@@ -359,7 +357,7 @@ pub(super) fn describe(
     }
 
     let infos = client.stream_infos(&layout.streams)?;
-    let groups = client.run_all(&layout.streams, commands::xinfo_groups)?;
+    let groups = client.run_all(layout.streams.iter().map(commands::xinfo_groups))?;
     let memory = partition_memory(client, layout)?;
     let target = &client.context.target;
     let node_of = |key: &String| target.for_key(key.as_bytes()).cluster_node();

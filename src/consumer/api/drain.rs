@@ -200,10 +200,9 @@ impl Drain<'_> {
                 .partitions;
             let key = |p| state.env.stream_key(p);
             count_streams(
-                c,
+                &mut state.env.client(c).with_limit(Deadline::after(timeout)),
                 key,
                 known.max(recorded.unwrap_or(0)),
-                Deadline::after(timeout),
             )
         })?;
         if count > known {

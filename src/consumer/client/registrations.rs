@@ -39,13 +39,10 @@ pub(super) fn restore_registrations(round: &mut Round, consumers: &ConsumerSet) 
 
                 let streams = &env.topic_settings.stream_keys;
                 match register_consumer(
-                    c,
-                    &env.key_names,
-                    &env.topic,
+                    &mut env.client(c).with_limit(timeout),
                     &env.name,
                     streams,
                     mode,
-                    timeout,
                 ) {
                     // A conflict with another consumer must not affect the remaining ones.
                     Err(e) if e.kind() == ErrorKind::Config => errors.add(e),

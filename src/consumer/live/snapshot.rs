@@ -199,10 +199,12 @@ impl Snapshot {
         let timeout = control.settings().read_timeout;
         let last_batch = self.keys.last_batch();
         let head = IndexHead::read(
-            cx.io.connection(OPERATION)?,
+            &mut control
+                .env()
+                .client(cx.io.connection(OPERATION)?)
+                .with_limit(timeout),
             control.key(),
             self.index.as_bytes(),
-            timeout,
         );
         self.check_ms = clock::coarse_ms() + CHECK_INTERVAL_MS;
         let head = head.map_err(|e| self.add_context(control, e))?;

@@ -178,7 +178,7 @@ impl StreamQuery {
                 replies.server_ms = Some(parse_time(reply.bytes()).unwrap_or_else(local_ms));
             }
             QueryStep::Stream => {
-                replies.info = StreamInfo::from_update(reply.bytes(), self.known())
+                replies.info = StreamInfo::from_update(reply.bytes(), self.known());
             }
             QueryStep::Ttl => replies.ttl = decimal::parse(text), // PTTL is negative without a TTL.
             QueryStep::Role(history) => {

@@ -16,7 +16,7 @@ use crate::{
         Connection,
         commands::{self, Request, RequestTuple, StreamInfo, if_available},
     },
-    topic::{CommitMode, Registry, stream_users},
+    topic::{CommitMode, Registry, TopicClient, stream_users},
     wire::{StreamId, check_new_consumer},
 };
 
@@ -39,7 +39,7 @@ pub(super) fn check_name(
 
 /// Returns whether the consumer is registered or has progress.
 pub(super) fn is_stored(env: &ConsumerEnv, c: &mut Connection) -> Result<bool> {
-    let registry = Registry::read(c, &env.key_names, &env.topic, env.timeout)?;
+    let registry = Registry::read(&mut env.client(c))?;
     let first = env.stream_key(0).into_bytes().into();
     Ok(registry.modes.contains_key(&*env.name) || has_progress(env, c, &[first])?)
 }
@@ -143,7 +143,12 @@ fn other_consumers(
     };
 
     // The registration reports a registry that cannot be read.
-    let registry = if_available(Registry::read(c, &env.key_names, topic, env.timeout))?;
+    let registry = if_available(Registry::read(&mut TopicClient::new(
+        c,
+        &env.key_names,
+        topic,
+        env.timeout,
+    )))?;
     let all = registry.unwrap_or_default().modes.into_iter();
     let others = all.filter(|(name, mode)| *mode == CommitMode::Positions && !is_own(name));
     Ok(others.map(|(name, _)| name).collect())
@@ -206,12 +211,12 @@ fn has_deleting_consumer(
     streams: &[Box<[u8]>],
 ) -> Result<bool> {
     let keys = &env.key_names;
-    let mut others = Registry::read(c, keys, &env.topic, env.timeout)?.modes;
+    let mut others = Registry::read(&mut env.client(c))?.modes;
     others.remove(&*env.name);
     let mut modes: Vec<_> = others.into_values().collect();
 
     for stream in streams.iter().filter(|stream| keys.is_existing(stream)) {
-        let users = stream_users(c, stream, env.timeout)?;
+        let users = stream_users(&mut env.client(c), stream)?;
         let of_other_topics = users.iter().filter(|u| !u.is_of_topic(keys, &env.topic));
         modes.extend(of_other_topics.map(|user| user.mode));
     }

@@ -240,7 +240,11 @@ struct JoinedTopic {
 fn load_topic(env: &ConsumerEnv, c: &mut Connection, shared_topic: &Topic) -> Result<JoinedTopic> {
     let deadline = || Deadline::after(env.timeout);
     let topic = shared_topic.to_ref();
-    let mut streams = ensure_topic(c, topic, ClientRole::Consumer(&env.name), deadline())?;
+    let mut streams = ensure_topic(
+        &mut env.client(c).for_one_call(),
+        topic,
+        ClientRole::Consumer(&env.name),
+    )?;
     let recorded = streams.len() as u32;
     shared_topic.note_consumer();
 
@@ -269,15 +273,17 @@ fn load_topic(env: &ConsumerEnv, c: &mut Connection, shared_topic: &Topic) -> Re
     }
     // If the probe has failed, the full count decides.
     if !matches!(has_more[..], [] | [Ok(false)]) {
-        let readable = count_streams(c, key, recorded, deadline())?;
+        let readable = count_streams(&mut env.client(c).for_one_call(), key, recorded)?;
         streams.extend((recorded..readable).map(|p| key(p).into_bytes().into()));
     }
 
     let limits = limits.remove(0);
     let limits = limits.map_err(|e| e.with_operation("read retention limits"))?;
-    shared_topic
-        .limits
-        .apply(c, streams.len() as u32, &limits, deadline())?;
+    shared_topic.limits.apply(
+        &mut env.client(c).for_one_call(),
+        streams.len() as u32,
+        &limits,
+    )?;
 
     match source_id.remove(0) {
         // Only a forwarder needs the ID. The topic watcher retries, and logs the error.
@@ -301,7 +307,6 @@ fn join_topic(
     shared_topic: &Topic,
     hooks: &Hooks,
 ) -> Result<JoinedTopic> {
-    let keys = &env.key_names;
     let settings = &env.settings;
     let name = &env.topic;
 
@@ -334,27 +339,19 @@ fn join_topic(
 
     let can_catch_up = matches!(commit_mode, CommitMode::Positions | CommitMode::Group);
     if can_catch_up && shared_topic.limits.current().rejects() {
-        retention::record_new_catch_up(
-            c,
-            keys,
-            name,
-            &env.name,
-            streams,
-            keeps_latest,
-            env.timeout,
-        )?;
+        retention::record_new_catch_up(&mut env.client(c), &env.name, streams, keeps_latest)?;
     }
-    register_consumer(c, keys, name, &env.name, streams, commit_mode, env.timeout)?;
+    register_consumer(&mut env.client(c), &env.name, streams, commit_mode)?;
     if env.cleanup.ack_delete == AckDelete::Immediate {
         shared_topic.note_streams(streams.len() as u32);
-        retention::start_deleting_on_ack(c, shared_topic, &env.cleanup, env.timeout)?;
+        retention::start_deleting_on_ack(&mut env.client(c), shared_topic, &env.cleanup)?;
     }
     Ok(joined)
 }
 
 /// [`join_topic`] for a live reader, which neither creates the topic nor registers.
 fn find_topic(env: &ConsumerEnv, c: &mut Connection, topic: &Topic) -> Result<JoinedTopic> {
-    let (count, exists) = inspect_topic(c, topic.to_ref(), Deadline::after(env.timeout))?;
+    let (count, exists) = inspect_topic(&mut env.client(c).for_one_call(), topic.to_ref())?;
     // With the setting, the first publisher or consumer turns it on. Services can start in any order.
     if exists && env.settings.start_from == StartFrom::LatestPerKey && !topic.settings.keep_latest {
         let record = read_metadata(&topic.keys, &topic.name).run(c, env.timeout)?;

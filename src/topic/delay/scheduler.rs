@@ -133,12 +133,14 @@ impl QueueState {
             }
 
             // Moving a message needs no memory, so only the backlog limit applies.
-            is_full.push(match is_at_limit(c, topic, partition, by) {
-                Ok(is_at_limit) => is_at_limit,
-                // The script reports a key of the wrong type.
-                Err(e) if e.is_wrong_type() => false,
-                Err(e) => return Err(e),
-            });
+            is_full.push(
+                match is_at_limit(&mut topic.client(c, by), topic, partition) {
+                    Ok(is_at_limit) => is_at_limit,
+                    // The script reports a key of the wrong type.
+                    Err(e) if e.is_wrong_type() => false,
+                    Err(e) => return Err(e),
+                },
+            );
         }
 
         if is_full != self.skip.is_full || self.next_rescan <= clock::now() {
@@ -467,7 +469,9 @@ fn publish_due_items(
             // Calls are short, so a second round trip for each would halve the throughput. The topic watcher refreshes
             // the limits during a long run.
             if !queue.is_draining {
-                topic.limits.load(c, streams.len() as u32, deadline)?;
+                topic
+                    .limits
+                    .load(&mut topic.client(c, deadline), streams.len() as u32)?;
             }
             let limits = topic.limits.current();
             queue.update_skip(c, topic, targets.clone(), deadline)?;

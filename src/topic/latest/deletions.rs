@@ -3,17 +3,16 @@
 //! A deletion that has hidden a value stays until a later search. The removal of that value has then reached the
 //! replicas, and the readers that were loading have seen the deletion.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, HashSet};
 
 use super::{IndexHead, read_heads};
 use crate::{
-    base::Deadline,
     error::Result,
-    net::{Connection, scripts::scripts},
-    topic::metadata::{TopicRef, read_metadata},
+    net::scripts::scripts,
+    topic::{
+        TopicClient,
+        metadata::{TopicRef, read_metadata},
+    },
     wire::{StreamId, XXH3},
 };
 
@@ -33,28 +32,27 @@ pub(super) struct Deletion {
 
 /// Frees the deletions that a search has `found`. Does no I/O if there are none.
 pub(super) fn free_deletions(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     partitions: u32,
     found: &[Deletion],
-    timeout: Duration,
 ) -> Result<()> {
     if found.is_empty() {
         return Ok(());
     }
 
     // This process may not know the partitioner or a growth yet.
-    let record = read_metadata(topic.keys, topic.name).run(c, timeout)?;
+    let record = client.run(&read_metadata(topic.keys, topic.name))?;
     let is_hashed = record.partitioner.is_none_or(|name| *name == *XXH3);
     let partitions = partitions.max(record.partitions.unwrap_or(0));
-    let heads = read_heads(c, topic, partitions, Deadline::after(timeout))?;
+    let heads = read_heads(&mut client.for_one_call(), topic, partitions)?;
 
     let mut hiding = HashSet::new();
     for p in 0..partitions {
         let hidden = found.iter().filter(|d| may_hide(d, p, &heads, is_hashed));
         // At equal IDs, the higher partition wins.
         let bounds = hidden.map(|d| (&d.key[..], if p < d.partition { d.id.next() } else { d.id }));
-        hiding.extend(remove(c, topic, p, "older", 0, bounds, timeout)?);
+        hiding.extend(remove(client, topic, p, "older", 0, bounds)?);
     }
 
     let mut by_partition = BTreeMap::<u32, Vec<&Deletion>>::new();
@@ -71,7 +69,7 @@ pub(super) fn free_deletions(
         let all = deletions.len();
         deletions.retain(|d| !hiding.contains(&d.key) && known_until.is_none_or(|id| d.id <= id));
         let ids = deletions.iter().map(|d| (&d.key[..], d.id));
-        remove(c, topic, p, "equal", all - deletions.len(), ids, timeout)?;
+        remove(client, topic, p, "equal", all - deletions.len(), ids)?;
     }
     Ok(())
 }
@@ -87,13 +85,12 @@ fn may_hide(deletion: &Deletion, other: u32, heads: &[IndexHead], is_hashed: boo
 
 /// Runs `remove_values.lua`, and returns the keys whose values it has removed.
 fn remove<'a>(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     partition: u32,
     comparison: &str,
     mut kept: usize,
     values: impl Iterator<Item = (&'a [u8], StreamId)>,
-    timeout: Duration,
 ) -> Result<Vec<Vec<u8>>> {
     let mut values = values.map(|(key, id)| (key, id.to_string())).peekable();
     let mut removed = Vec::new();
@@ -101,7 +98,7 @@ fn remove<'a>(
         let keys = (topic.stream(partition), topic.latest_index(partition));
         let part: Vec<_> = values.by_ref().take(MAX_KEYS).collect();
         let args = (comparison, std::mem::take(&mut kept), part);
-        removed.extend(REMOVE_VALUES.invoke::<Vec<Vec<u8>>>(c, keys, args, timeout)?);
+        removed.extend(client.invoke::<Vec<Vec<u8>>>(&REMOVE_VALUES, keys, args)?);
     }
     Ok(removed)
 }

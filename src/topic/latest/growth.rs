@@ -8,13 +8,15 @@
 //! 3. Record the count, which lets publishers continue.
 
 use crate::{
-    base::Deadline,
     error::Result,
     net::{
-        Connection, commands,
+        commands,
         scripts::{EvalMode, scripts},
     },
-    topic::metadata::{TopicRef, raise_partitions, read_metadata},
+    topic::{
+        TopicClient,
+        metadata::{TopicRef, raise_partitions, read_metadata},
+    },
     wire::{StreamId, topic::MAX_PARTITIONS},
 };
 
@@ -24,18 +26,17 @@ scripts! {
 
 /// Runs the first two steps, in pipelines.
 pub(in crate::topic) fn grow_indexes(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     from: u32,
     to: u32,
-    deadline: Deadline,
 ) -> Result<()> {
     let mut grow = |partitions: std::ops::Range<u32>, floor: &str| {
         let request = |p| {
             let keys = (topic.stream(p), topic.latest_index(p));
             commands::script_with_mode::<String>(&GROW_INDEX, EvalMode::Eval, keys, (to, floor))
         };
-        commands::run_all(c, partitions.map(request), deadline)
+        client.run_all(partitions.map(request))
     };
 
     // A transaction cannot be refused during `EXEC`. It watches the first new index instead, so that one changes first.
@@ -51,16 +52,15 @@ pub(in crate::topic) fn grow_indexes(
 
 /// Runs all steps for the count that an index has, unless that is recorded. Until then, the index refuses publishers.
 pub(super) fn complete_growth(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     to: u32,
-    deadline: Deadline,
 ) -> Result<()> {
-    let record = read_metadata(topic.keys, topic.name).run(c, deadline)?;
+    let record = client.run(&read_metadata(topic.keys, topic.name))?;
     let is_incomplete = |from: &u32| *from < to && to <= MAX_PARTITIONS && record.keeps_latest();
     if let Some(from) = record.partitions.filter(is_incomplete) {
-        grow_indexes(c, topic, from, to, deadline)?;
-        raise_partitions(c, topic, to, deadline)?;
+        grow_indexes(client, topic, from, to)?;
+        raise_partitions(client, topic, to)?;
     }
     Ok(())
 }

@@ -390,7 +390,11 @@ fn parse(topic: TopicRef<'_>, partition: u32, value: &[u8]) -> Result<Latest> {
 
 /// Fails if an index has missed entries.
 fn read_complete_heads(io: &mut ListingIo<'_>, partitions: u32) -> Result<Vec<IndexHead>> {
-    let heads = read_heads(io.c, io.topic, partitions, Deadline::after(io.timeout))?;
+    let heads = read_heads(
+        &mut io.topic.client(io.c, Deadline::after(io.timeout)),
+        io.topic,
+        partitions,
+    )?;
     let missed = heads.iter().map(|head| head.missed).sum();
     if missed > 0 {
         let message = describe_missed(io.topic.keys, io.topic.name, missed);

@@ -33,6 +33,21 @@ mod upkeep;
 
 use std::time::Duration;
 
+use super::metadata::TopicRef;
+use crate::{
+    base::{clock, counted, log},
+    error::{Error, Result},
+    net::{
+        commands::{self, Work},
+        scripts::{EvalMode, NO_ARGS, scripts, write_despite_oom},
+    },
+    topic::TopicClient,
+    wire::{
+        Keys, StreamId, partition_of,
+        topic::{LATEST_VERSION, field},
+    },
+};
+
 pub(super) use self::growth::grow_indexes;
 #[cfg(feature = "admin")]
 pub(crate) use self::{
@@ -43,20 +58,6 @@ pub(crate) use self::{
 pub(crate) use self::{
     lookup::{LOOKUP, Latest, Lookup},
     upkeep::Upkeep,
-};
-use super::metadata::TopicRef;
-use crate::{
-    base::{Deadline, clock, counted, log},
-    error::{Error, Result},
-    net::{
-        Connection,
-        commands::{self, Work},
-        scripts::{EvalMode, NO_ARGS, scripts, write_despite_oom},
-    },
-    wire::{
-        Keys, StreamId, partition_of,
-        topic::{LATEST_VERSION, field},
-    },
 };
 
 scripts! {
@@ -155,15 +156,10 @@ impl IndexHead {
     }
 
     /// Blocks for one round trip.
-    pub(crate) fn read(
-        c: &mut Connection,
-        stream: &[u8],
-        index: &[u8],
-        timeout: Duration,
-    ) -> Result<Self> {
+    pub(crate) fn read(client: &mut TopicClient<'_>, stream: &[u8], index: &[u8]) -> Result<Self> {
         // The role of a live reader has no `EVALSHA`.
         let script = READ_HEAD.command(EvalMode::Eval, (stream, index), NO_ARGS);
-        Self::parse(c.query(&script, timeout)?)
+        Self::parse(client.connection.query(&script, client.timeout())?)
     }
 
     fn parse(reply: HeadReply) -> Result<Self> {
@@ -185,24 +181,22 @@ impl IndexHead {
 
 /// Like [`IndexHead::read`] for all partitions, in pipelines.
 pub(crate) fn read_heads(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     partitions: u32,
-    deadline: Deadline,
 ) -> Result<Vec<IndexHead>> {
-    read_heads_of(c, topic, 0..partitions, deadline)
+    read_heads_of(client, topic, 0..partitions)
 }
 
 /// Like [`read_heads`], for some partitions.
 pub(crate) fn read_heads_of(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     partitions: impl Iterator<Item = u32>,
-    deadline: impl Into<Deadline> + Copy,
 ) -> Result<Vec<IndexHead>> {
     let keys = |p| (topic.stream(p), topic.latest_index(p));
     let read = |p| commands::script_with_mode(&READ_HEAD, EvalMode::Eval, keys(p), NO_ARGS);
-    let replies = commands::run_all(c, partitions.map(read), deadline)?;
+    let replies = client.run_all(partitions.map(read))?;
     replies.into_iter().map(IndexHead::parse).collect()
 }
 
@@ -220,11 +214,10 @@ pub(crate) enum IndexChange {
 
 /// Makes a change in one round trip per partition. Returns the number of missed entries before it.
 pub(crate) fn change_indexes(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     partitions: u32,
     change: IndexChange,
-    deadline: Deadline,
 ) -> Result<u64> {
     let name = match change {
         IndexChange::Start => "start",
@@ -233,22 +226,26 @@ pub(crate) fn change_indexes(
     };
     let args = (name, clock::ceil_ms(START_TIME));
     let keys = |p| (topic.stream(p), topic.latest_index(p));
-    let change = |p| CHANGE_HEAD.invoke::<u64>(c, keys(p), args, deadline);
+    let change = |p| client.invoke::<u64>(&CHANGE_HEAD, keys(p), args);
     (0..partitions).map(change).sum()
 }
 
 /// Records `keep_latest` for an existing plain topic. [`Upkeep`] then applies its retained entries.
 pub(crate) fn turn_on(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     partitions: u32,
-    deadline: Deadline,
 ) -> Result<()> {
-    change_indexes(c, topic, partitions, IndexChange::Start, deadline)?;
+    change_indexes(client, topic, partitions, IndexChange::Start)?;
 
     let meta = topic.keys.topic_meta(topic.name);
     let write = commands::hset(&meta, (field::VERSION, LATEST_VERSION)).into_cmd();
-    write_despite_oom(c, meta.as_bytes(), &[write], deadline.remaining())?;
+    write_despite_oom(
+        client.connection,
+        meta.as_bytes(),
+        &[write],
+        client.timeout(),
+    )?;
     log::info!(
         "the topic now keeps the latest message of each key, starting with its retained messages (topic={})",
         topic.name
@@ -258,13 +255,12 @@ pub(crate) fn turn_on(
 
 /// Returns whether any of the first `partitions` is known to have an index.
 pub(super) fn has_indexes(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     partitions: u32,
-    deadline: Deadline,
 ) -> Result<bool> {
     let probes = (0..partitions).map(|p| commands::exists(topic.latest_index(p)));
-    let found = commands::run_each(c, probes, deadline)?;
+    let found = client.run_each(probes)?;
     Ok(found.iter().any(|exists| matches!(exists, Ok(true))))
 }
 

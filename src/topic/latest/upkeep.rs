@@ -13,11 +13,10 @@ use crate::{
     base::Deadline,
     error::{Error, Result},
     net::{
-        Connection,
         commands::{self, Work},
         scripts::{EvalMode, is_missing_script, scripts},
     },
-    topic::metadata::TopicRef,
+    topic::{TopicClient, metadata::TopicRef},
     wire::LatestEntry,
 };
 
@@ -67,34 +66,32 @@ impl Upkeep {
     }
 
     /// Continues the pass, and starts no search after `time`. The pass lasts as long as `keep_latest` is being turned on.
-    /// `timeout` applies to each round trip.
     ///
     /// # Errors
     ///
     /// Fails if a request does. The pass then omits that partition.
     pub(crate) fn run(
         &mut self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         topic: TopicRef<'_>,
         time: Duration,
-        timeout: Duration,
     ) -> Result<()> {
         let until = Deadline::after(time);
         let mut found = Vec::new();
         let mut first_error = Ok(());
         self.unchecked.append(&mut self.starting);
         while !self.is_idle() && !until.remaining().is_zero() && found.len() < MAX_FOUND {
-            let checked = self.check_some(c, topic, timeout);
-            match checked.and_then(|()| self.step(c, topic, &mut found, timeout)) {
+            let checked = self.check_some(client, topic);
+            match checked.and_then(|()| self.step(client, topic, &mut found)) {
                 Err(e) if !e.is_connection_reusable() => return Err(add_context(e)),
                 result => first_error = first_error.and(result),
             }
         }
 
         if self.indexed_count > topic.known.partitions.unwrap_or(0) {
-            complete_growth(c, topic, self.indexed_count, Deadline::after(timeout))?;
+            complete_growth(&mut client.for_one_call(), topic, self.indexed_count)?;
         }
-        let freed = free_deletions(c, topic, self.partitions, &found, timeout);
+        let freed = free_deletions(client, topic, self.partitions, &found);
         first_error.and(freed).map_err(add_context)
     }
 
@@ -103,12 +100,7 @@ impl Upkeep {
     }
 
     /// Finds out in one pipeline which of the next partitions have work. Returns the first error.
-    fn check_some(
-        &mut self,
-        c: &mut Connection,
-        topic: TopicRef<'_>,
-        timeout: Duration,
-    ) -> Result<()> {
+    fn check_some(&mut self, client: &mut TopicClient<'_>, topic: TopicRef<'_>) -> Result<()> {
         let rest = self
             .unchecked
             .len()
@@ -119,7 +111,7 @@ impl Upkeep {
                 let keys = (topic.stream(p), topic.latest_index(p));
                 commands::script_with_mode::<Progress>(&UPDATE_INDEX, mode, keys, (0, 0))
             };
-            commands::run_each(c, partitions.iter().map(request), timeout)
+            client.run_each(partitions.iter().map(request))
         };
         let mut replies = check(EvalMode::EvalSha)?;
         if replies
@@ -140,10 +132,9 @@ impl Upkeep {
     /// Runs one script for the next partition that has work.
     fn step(
         &mut self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         topic: TopicRef<'_>,
         found: &mut Vec<Deletion>,
-        timeout: Duration,
     ) -> Result<()> {
         let Some((partition, mut page)) = self.pending.pop_front() else {
             return Ok(());
@@ -151,7 +142,7 @@ impl Upkeep {
         let keys = (topic.stream(partition), topic.latest_index(partition));
         let searched = page.get().min(MAX_SEARCHED_VALUES);
         let args = (ENTRY_WORK.per_round_trip(), searched);
-        let progress: Progress = UPDATE_INDEX.invoke(c, keys, args, timeout)?;
+        let progress: Progress = client.invoke(&UPDATE_INDEX, keys, args)?;
 
         let (.., bytes, _) = progress;
         if bytes > 0 {

@@ -9,14 +9,14 @@ use super::{
     state::LimitsState,
 };
 use crate::{
-    base::{Deadline, clock, lock::Mutex, log},
+    base::{clock, lock::Mutex, log},
     config::{EntryFormat, TopicSettings},
     error::{Error, Result},
     net::{
-        Connection,
         commands::{self, Request, StreamInfo, Work},
         scripts::scripts,
     },
+    topic::TopicClient,
     wire::{Keys, topic::layout_error},
 };
 
@@ -206,20 +206,19 @@ impl LimitsCache {
     /// Refreshes and returns the limits for a caller that is about to append or trim.
     pub(crate) fn load(
         &self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         partitions: u32,
-        by: Deadline,
     ) -> Result<RetentionLimits> {
         self.enforced.store(true, Relaxed);
-        self.refresh(c, partitions, by)?;
+        self.refresh(client, partitions)?;
         Ok(self.current())
     }
 
     /// Reads the record, and restores it if Redis has lost it.
-    pub(crate) fn refresh(&self, c: &mut Connection, partitions: u32, by: Deadline) -> Result<()> {
-        let reply = self.request().run(c, by);
+    pub(crate) fn refresh(&self, client: &mut TopicClient<'_>, partitions: u32) -> Result<()> {
+        let reply = client.run(&self.request());
         let reply = reply.map_err(|e| e.with_operation("read retention limits"))?;
-        self.apply(c, partitions, &reply, by)
+        self.apply(client, partitions, &reply)
     }
 
     /// The first half of [`refresh`](Self::refresh), for reading many topics in one round trip.
@@ -245,10 +244,9 @@ impl LimitsCache {
     /// The second half of [`refresh`](Self::refresh): merges the stored record into the cache.
     pub(crate) fn apply(
         &self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         partitions: u32,
         reply: &LimitsReply,
-        by: Deadline,
     ) -> Result<()> {
         let mut reply = *reply;
         self.set_layout(&reply);
@@ -262,7 +260,7 @@ impl LimitsCache {
             // The topic's creator has recorded no limits. The default length could delete what the settings keep.
             minimum = reply.stored.choose(self.configured);
         } else if is_first || was_pending {
-            reply.stored = self.choose_open_limits(c, partitions, reply.stored, by)?;
+            reply.stored = self.choose_open_limits(client, partitions, reply.stored)?;
         }
 
         let stored = reply.stored;
@@ -270,7 +268,7 @@ impl LimitsCache {
         // A topic without an age limit keeps messages of any age, so adding one would not raise the record.
         let adds_age_limit = is_first && stored.seconds.is_none() && minimum.seconds.is_some();
         let longest = if checks_length || adds_age_limit {
-            self.longest_stream(c, partitions, by)?
+            self.longest_stream(client, partitions)?
         } else {
             None
         };
@@ -304,7 +302,7 @@ impl LimitsCache {
         }
 
         if record != stored && self.check_layout().is_ok() {
-            self.raise(c, record, by)?;
+            self.raise(client, record)?;
         }
         Ok(())
     }
@@ -313,14 +311,13 @@ impl LimitsCache {
     /// refresh retries.
     fn choose_open_limits(
         &self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         partitions: u32,
         mut stored: RetentionRecord,
-        by: Deadline,
     ) -> Result<RetentionRecord> {
         let mut is_pending = false;
         for _ in 0..MAX_CHOICE_ATTEMPTS {
-            let mut record = self.plan_open_limits(c, partitions, stored, by)?;
+            let mut record = self.plan_open_limits(client, partitions, stored)?;
             if record == stored {
                 break;
             }
@@ -332,7 +329,7 @@ impl LimitsCache {
             let mut fields = record.fields();
             fields.retain(|field| !unchanged.contains(field));
 
-            let reply = CHOOSE_LIMITS.invoke(c, &self.meta, (version, fields), by.remaining());
+            let reply = client.invoke(&CHOOSE_LIMITS, &self.meta, (version, fields));
             // Another process may have chosen first, and left some of these limits open.
             let is_outdated = match reply {
                 Ok(0_i64) => true,
@@ -343,7 +340,7 @@ impl LimitsCache {
                     false
                 }
             };
-            stored = RetentionRecord::read(c, &self.meta, by)?;
+            stored = RetentionRecord::read(client, &self.meta)?;
             if !is_outdated {
                 break;
             }
@@ -356,20 +353,19 @@ impl LimitsCache {
     /// Returns `stored` with the settings that may replace its open limits. Reads the streams only if that depends on them.
     fn plan_open_limits(
         &self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         partitions: u32,
         stored: RetentionRecord,
-        by: Deadline,
     ) -> Result<RetentionRecord> {
         let chosen = stored.choose(self.configured);
-        if chosen == stored || self.is_unused(c, partitions, by)? {
+        if chosen == stored || self.is_unused(client, partitions)? {
             return Ok(chosen);
         }
 
         let mut raised = stored.raise_defaults(self.configured);
         // Only `Admin::alter` deletes messages by a change, because it has a preview.
         if let (None, Some(seconds)) = (stored.seconds, raised.seconds)
-            && self.may_have_older(c, partitions, seconds, by)?
+            && self.may_have_older(client, partitions, seconds)?
         {
             raised.seconds = None;
         }
@@ -379,38 +375,36 @@ impl LimitsCache {
     /// Returns `false` if it is certain that no partition holds a message that is older than `seconds`.
     fn may_have_older(
         &self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         partitions: u32,
         seconds: u64,
-        by: Deadline,
     ) -> Result<bool> {
         let cutoff_ms = clock::unix_ms(clock::wall()).saturating_sub(seconds.saturating_mul(1000));
         let is_recent = |info: &StreamInfo| info.first.is_none_or(|id| id.ms() >= cutoff_ms);
-        Ok(!self.all_streams(c, partitions, is_recent, by)?)
+        Ok(!self.all_streams(client, partitions, is_recent)?)
     }
 
     /// Returns whether it is certain that no partition has ever held a message.
-    fn is_unused(&self, c: &mut Connection, partitions: u32, by: Deadline) -> Result<bool> {
+    fn is_unused(&self, client: &mut TopicClient<'_>, partitions: u32) -> Result<bool> {
         // Lengths come first, because `XINFO` copies two entries of each stream.
-        if self.longest_stream(c, partitions, by)? != Some(0) {
+        if self.longest_stream(client, partitions)? != Some(0) {
             return Ok(false);
         }
-        self.all_streams(c, partitions, |info| info.added == 0, by)
+        self.all_streams(client, partitions, |info| info.added == 0)
     }
 
     /// Returns whether it is certain that every existing stream satisfies `predicate`.
     fn all_streams(
         &self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         partitions: u32,
         predicate: impl Fn(&StreamInfo) -> bool,
-        by: Deadline,
     ) -> Result<bool> {
         let co_located = self.settings.co_locate_partitions;
         let streams = (0..partitions).map(|p| self.keys.stream(&self.topic, p, co_located));
         let streams: Vec<_> = streams.collect();
         for streams in streams.chunks(Work::SCRIPT.per_round_trip()) {
-            match StreamInfo::all_without_bodies(c, streams, by.remaining()) {
+            match StreamInfo::all_without_bodies(client.connection, streams, client.timeout()) {
                 Ok(infos) if infos.iter().flatten().all(&predicate) => {}
                 Err(e) if !e.is_permanent_rejection() && !e.is_node_failure() => return Err(e),
                 _ => return Ok(false),
@@ -475,12 +469,7 @@ impl LimitsCache {
     }
 
     /// Returns the length of the longest partition, or `None` if it is unavailable.
-    fn longest_stream(
-        &self,
-        c: &mut Connection,
-        partitions: u32,
-        by: Deadline,
-    ) -> Result<Option<u64>> {
+    fn longest_stream(&self, client: &mut TopicClient<'_>, partitions: u32) -> Result<Option<u64>> {
         let mut state = self.state.lock();
         state.partitions = state.partitions.max(partitions);
         let partitions = state.partitions;
@@ -492,7 +481,7 @@ impl LimitsCache {
         let lengths = streams.map(|key| commands::length(key, is_packed));
 
         let mut longest = None;
-        let read = commands::run_each(c, lengths, by).and_then(|all| {
+        let read = client.run_each(lengths).and_then(|all| {
             longest = all.iter().flatten().max().copied();
             all.into_iter().try_for_each(|length| length.map(drop))
         });
@@ -512,10 +501,10 @@ impl LimitsCache {
     }
 
     /// Stores `record`. A rejected write is logged, and the next refresh retries it.
-    fn raise(&self, c: &mut Connection, record: RetentionRecord, by: Deadline) -> Result<()> {
+    fn raise(&self, client: &mut TopicClient<'_>, record: RetentionRecord) -> Result<()> {
         let fields = record.fields();
         let args = (record.version.unwrap_or(0), &fields);
-        if let Err(e) = RAISE_LIMITS.invoke::<()>(c, &self.meta, args, by.remaining()) {
+        if let Err(e) = client.invoke::<()>(&RAISE_LIMITS, &self.meta, args) {
             return self.warn_if_rejected(e, record);
         }
 

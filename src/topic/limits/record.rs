@@ -4,13 +4,10 @@ use std::{array, time::Duration};
 
 use super::effective::RetentionLimits;
 use crate::{
-    base::Deadline,
     config::{EntryFormat, TopicSettings, Trim, WhenFull},
     error::Result,
-    net::{
-        Connection,
-        commands::{self, Request},
-    },
+    net::commands::{self, Request},
+    topic::TopicClient,
     wire::{
         decimal,
         topic::{TopicRecord, field},
@@ -115,9 +112,9 @@ impl RetentionRecord {
 
     /// Reads the record in one round trip. An unknown mode or length keeps all messages. Other invalid values
     /// count as unset.
-    pub(crate) fn read(c: &mut Connection, meta: &str, by: Deadline) -> Result<Self> {
-        let reply = Self::request(meta)
-            .run(c, by)
+    pub(crate) fn read(client: &mut TopicClient<'_>, meta: &str) -> Result<Self> {
+        let reply = client
+            .run(&Self::request(meta))
             .map_err(|e| e.with_operation("read retention limits"))?;
         Ok(reply.stored)
     }

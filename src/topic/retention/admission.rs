@@ -11,8 +11,8 @@ use crate::{
     base::{Deadline, clock},
     error::{Error, ErrorKind, Outcome, Result},
     metrics::Backlog,
-    net::{Connection, Interrupt},
-    topic::{Measurement, Size, Topic, TopicId},
+    net::Interrupt,
+    topic::{Measurement, Size, Topic, TopicClient, TopicId},
 };
 
 /// How often a full partition is measured while a message waits for room.
@@ -138,10 +138,9 @@ fn is_recent(measurement: &Measurement) -> bool {
 /// Returns whether a partition has reached its backlog limit. For a background thread: without credit, it measures
 /// on the given connection.
 pub(crate) fn is_at_limit(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: &Topic,
     partition: u32,
-    by: Deadline,
 ) -> Result<bool> {
     let credit = topic.credit(partition);
     if credit.is_available() {
@@ -154,12 +153,12 @@ pub(crate) fn is_at_limit(
         return Ok(latest.backlog.is_at_limit());
     }
 
-    let usage = Usage::read(c, topic, &[partition], by)?.remove(0)?;
+    let usage = Usage::read(client, topic, &[partition])?.remove(0)?;
     if grant_if_small(topic, &usage) {
         return Ok(false);
     }
 
-    let measured = Partition::measure(c, topic, partition, by)?;
+    let measured = Partition::measure(client, topic, partition)?;
     measured.grant_before_trim(topic);
     Ok(measured.backlog.is_at_limit())
 }

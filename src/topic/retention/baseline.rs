@@ -8,14 +8,13 @@
 
 use super::low_watermark::ReadPartition;
 use crate::{
-    base::Deadline,
     error::Result,
     net::{
-        Connection,
         commands::{self, StreamInfo, if_available},
         scripts::scripts,
     },
-    wire::{Keys, MAX_ORDINAL_BYTES, Ordinal, StreamId, topic::field},
+    topic::TopicClient,
+    wire::{MAX_ORDINAL_BYTES, Ordinal, StreamId, topic::field},
 };
 
 scripts! {
@@ -32,15 +31,13 @@ pub(super) struct Baseline {
 
 impl Baseline {
     pub(super) fn read(
-        c: &mut Connection,
-        keys: &Keys,
+        client: &mut TopicClient<'_>,
         partition: &ReadPartition<'_>,
-        by: Deadline,
     ) -> Result<Self> {
         let location = partition.location;
-        let meta = keys.topic_meta(location.topic);
+        let meta = client.keys.topic_meta(location.topic);
         let field = format!("{}:{}", location.partition, field::BACKLOG_BASELINE);
-        let value = if_available(commands::hget::<Vec<u8>>(&meta, &field).run(c, by))?;
+        let value = if_available(client.run(&commands::hget::<Vec<u8>>(&meta, &field)))?;
 
         // The stream may have been recreated, or lost its newest entries.
         let stream = partition.info;
@@ -62,12 +59,7 @@ impl Baseline {
 
     /// Moves the baseline to the end of the stream, if it is missing or the low watermark `low` has passed it. It
     /// stays as it is if Redis rejects the write.
-    pub(super) fn advance(
-        &mut self,
-        c: &mut Connection,
-        low: StreamId,
-        by: Deadline,
-    ) -> Result<()> {
+    pub(super) fn advance(&mut self, client: &mut TopicClient<'_>, low: StreamId) -> Result<()> {
         if self.stored.is_some() && !self.is_before(low) {
             return Ok(());
         }
@@ -79,7 +71,7 @@ impl Baseline {
         let mut buf = [0; MAX_ORDINAL_BYTES];
         let args = (&self.field, end.encode(&mut buf));
         let store = commands::script::<bool>(&STORE_BASELINE, &self.meta, args);
-        if if_available(store.run(c, by))? == Some(true) {
+        if if_available(client.run(&store))? == Some(true) {
             self.stored = Some(end);
         }
         Ok(())

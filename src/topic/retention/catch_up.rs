@@ -10,19 +10,17 @@
 //!
 //! The end is stored in the consumer's position metadata, so it is copied and deleted with the consumer.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use super::low_watermark::{PartitionReader, ReadPartition, ReaderProgress, read_partitions};
 use crate::{
-    base::Deadline,
     error::Result,
     net::{
-        Connection,
-        commands::{self, RequestTuple, StreamInfo, Work, if_available, run_each},
+        commands::{self, StreamInfo, Work, if_available},
         scripts::write_despite_oom,
     },
-    topic::{CommitMode, Registry, progress::GroupSample},
-    wire::{Keys, Ordinal, PartitionStream, StreamId},
+    topic::{CommitMode, Registry, TopicClient, progress::GroupSample},
+    wire::{Ordinal, PartitionStream, StreamId},
 };
 
 /// The last message of a catch-up range. Stored as `<id> <ordinal>`, or as `<id>` if the ordinal is unknown.
@@ -61,16 +59,14 @@ impl CatchUpEnd {
 /// Returns the readers of each partition as the backlog counts them: a reader within its catch-up range is at its end.
 /// Takes one round trip, unless `is_needed` rejects the index of every partition.
 pub(super) fn skip_catch_ups(
-    c: &mut Connection,
-    keys: &Keys,
+    client: &mut TopicClient<'_>,
     partitions: &[ReadPartition<'_>],
     is_needed: impl Fn(usize) -> bool,
-    by: impl Into<Deadline> + Copy,
 ) -> Result<Vec<Vec<PartitionReader>>> {
     let mut all: Vec<_> = partitions.iter().map(|p| p.readers.clone()).collect();
     let mut behind = Vec::new();
     for (i, (p, readers)) in partitions.iter().zip(&mut all).enumerate() {
-        if is_needed(i) && !keys.is_existing(p.location.key) {
+        if is_needed(i) && !client.keys.is_existing(p.location.key) {
             let is_behind = |id| id < p.newest();
             let readers = readers.iter_mut();
             let readers = readers.filter(|r| r.progress.position().is_some_and(is_behind));
@@ -82,10 +78,10 @@ pub(super) fn skip_catch_ups(
     }
 
     let requests = behind.iter().map(|(p, reader)| {
-        let meta = keys.positions_meta(p.location.topic, &reader.name);
+        let meta = client.keys.positions_meta(p.location.topic, &reader.name);
         commands::hget::<Vec<u8>>(meta, CatchUpEnd::field(p.location.partition))
     });
-    let values = run_each(c, requests, by)?;
+    let values = client.run_each(requests)?;
 
     for ((p, reader), value) in behind.into_iter().zip(values) {
         let value = if_available(value)?.flatten();
@@ -107,24 +103,24 @@ pub(super) fn skip_catch_ups(
 /// Stores the catch-up range of a consumer, unless it has started before. Call it before the consumer registers, which makes
 /// it count. Takes one round trip, unless the consumer is new and the topic has others or `keep_latest`.
 pub(crate) fn record_new_catch_up(
-    c: &mut Connection,
-    keys: &Keys,
-    topic: &str,
+    client: &mut TopicClient<'_>,
     consumer: &str,
     streams: &[impl AsRef<[u8]>],
     keeps_latest: bool,
-    timeout: Duration,
 ) -> Result<()> {
-    let Some(first) = streams.first().filter(|s| !keys.is_existing(s.as_ref())) else {
+    let Some(first) = streams
+        .first()
+        .filter(|s| !client.keys.is_existing(s.as_ref()))
+    else {
         return Ok(());
     };
 
     let requests = (
-        commands::hgetall::<BTreeMap<String, String>>(keys.consumers(topic)),
-        commands::exists(keys.positions(topic, consumer)),
+        commands::hgetall::<BTreeMap<String, String>>(client.keys.consumers(client.topic)),
+        commands::exists(client.keys.positions(client.topic, consumer)),
         commands::xinfo_groups(first),
     );
-    let Some((entries, has_positions, groups)) = if_reachable(requests.run(c, timeout))? else {
+    let Some((entries, has_positions, groups)) = if_reachable(client.pipeline(requests))? else {
         return Ok(());
     };
     let registry = Registry::parse(entries);
@@ -141,39 +137,32 @@ pub(crate) fn record_new_catch_up(
     }
 
     let locations = (0..).zip(streams).map(|(partition, key)| PartitionStream {
-        topic,
+        topic: client.topic,
         partition,
         key: key.as_ref(),
     });
     let locations: Vec<_> = locations.collect();
     let start = Start::New { keeps_latest };
-    record(c, keys, consumer, &locations, &registry, start, timeout)
+    record(client, consumer, &locations, &registry, start)
 }
 
 /// Extends the catch-up range of a consumer to its current progress. Call it before a reset rewinds the consumer.
 #[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) fn record_rewound_catch_up(
-    c: &mut Connection,
-    keys: &Keys,
+    client: &mut TopicClient<'_>,
     consumer: &str,
     locations: &[PartitionStream<'_>],
-    timeout: Duration,
 ) -> Result<()> {
-    let Some(first) = locations.first().filter(|l| !keys.is_existing(l.key)) else {
+    if locations
+        .first()
+        .is_none_or(|l| client.keys.is_existing(l.key))
+    {
         return Ok(());
-    };
+    }
 
-    let mut registry = Registry::read(c, keys, first.topic, timeout)?;
+    let mut registry = Registry::read(client)?;
     registry.add_scanned(&[consumer.to_owned()].into());
-    record(
-        c,
-        keys,
-        consumer,
-        locations,
-        &registry,
-        Start::Rewound,
-        timeout,
-    )
+    record(client, consumer, locations, &registry, Start::Rewound)
 }
 
 /// Decides where a catch-up range ends.
@@ -188,20 +177,18 @@ enum Start {
 /// Stores the end of the catch-up range of `consumer`. If Redis rejects a command permanently, or a cluster node is down, the
 /// range counts as backlog.
 fn record(
-    c: &mut Connection,
-    keys: &Keys,
+    client: &mut TopicClient<'_>,
     consumer: &str,
     locations: &[PartitionStream<'_>],
     registry: &Registry,
     start: Start,
-    timeout: Duration,
 ) -> Result<()> {
     let keeps_latest = start == Start::New { keeps_latest: true };
     let is_selected = |name: &str| start != Start::Rewound || name == consumer;
     for chunk in locations.chunks(Work::SCRIPT.per_round_trip()) {
-        let partitions = read_partitions(c, keys, chunk, registry, keeps_latest, timeout);
+        let partitions = read_partitions(client, chunk, registry, keeps_latest);
         let partitions = if_reachable(partitions)?.unwrap_or_default();
-        let readers = skip_catch_ups(c, keys, &partitions, |_| true, timeout)?;
+        let readers = skip_catch_ups(client, &partitions, |_| true)?;
 
         let mut fields = Vec::new();
         for (p, readers) in partitions.iter().zip(&readers) {
@@ -211,9 +198,14 @@ fn record(
         }
 
         if !fields.is_empty() {
-            let meta = keys.positions_meta(chunk[0].topic, consumer);
+            let meta = client.keys.positions_meta(chunk[0].topic, consumer);
             let write = commands::hset(&meta, &fields).into_cmd();
-            if_available(write_despite_oom(c, meta.as_bytes(), &[write], timeout))?;
+            if_available(write_despite_oom(
+                client.connection,
+                meta.as_bytes(),
+                &[write],
+                client.timeout(),
+            ))?;
         }
     }
     Ok(())

@@ -12,7 +12,7 @@ use crate::{
     base::{clock, log},
     error::Result,
     net::{Connection, commands::if_available},
-    topic::{ConsumerScan, ScanRecord, Topic, register_found},
+    topic::{ConsumerScan, ScanRecord, Topic, TopicClient, register_found},
     wire::Keys,
 };
 
@@ -115,7 +115,7 @@ impl Discovery {
 
     /// Registers the topic's consumers and records the scan if it is complete. Otherwise postpones the scans of other
     /// processes.
-    pub(super) fn apply(&self, c: &mut Connection, topic: &Topic, timeout: Duration) -> Result<()> {
+    pub(super) fn apply(&self, client: &mut TopicClient<'_>, topic: &Topic) -> Result<()> {
         let Some(scan) = &self.scan else {
             return Ok(());
         };
@@ -127,7 +127,7 @@ impl Discovery {
                 ..scan.record()
             };
             if let Some(names) = scan.found.get(&topic.name) {
-                register_found(c, &topic.keys, &topic.name, names, timeout)?;
+                register_found(client, names)?;
             }
         } else if record.next_ms < scan.at_ms + CLAIM_MS / 2 {
             record.next_ms = scan.at_ms + CLAIM_MS;
@@ -137,7 +137,7 @@ impl Discovery {
 
         // Another process may have the permission to scan.
         if !scan.is_denied {
-            if_available(record.write(c, &topic.keys, &topic.name, timeout))?;
+            if_available(record.write(client))?;
         }
         topic.set_scan(record);
         Ok(())

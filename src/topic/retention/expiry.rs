@@ -1,6 +1,6 @@
 //! Loads and applies age limits, expires dead letters, and decides whether a consumer may delete as it acknowledges.
 
-use std::{iter, time::Duration};
+use std::iter;
 
 use super::{
     discovery::Discovery,
@@ -12,15 +12,12 @@ use super::{
 };
 use crate::{
     background::RoundErrors,
-    base::{Deadline, Escaped, LogThrottle, log},
+    base::{Escaped, LogThrottle, log},
     config::AckDelete,
     error::Result,
     metrics::DeadLetterStats,
-    net::{
-        Connection,
-        commands::{self, TrimOptions, run_all, trim},
-    },
-    topic::{Cleanup, RetentionLimits, Topic, read_partition_count},
+    net::commands::{self, TrimOptions, trim},
+    topic::{Cleanup, RetentionLimits, Topic, TopicClient, read_partition_count},
     wire::StreamId,
 };
 
@@ -34,59 +31,45 @@ pub(super) struct AgeLimit {
 
 impl AgeLimit {
     /// Reloads a topic's limits and partition count. Returns `None` if it has no age limit.
-    pub(super) fn load(
-        c: &mut Connection,
-        topic: &Topic,
-        timeout: Duration,
-    ) -> Result<Option<Self>> {
-        let Some(stored) = read_partition_count(topic).run(c, timeout)? else {
+    pub(super) fn load(client: &mut TopicClient<'_>, topic: &Topic) -> Result<Option<Self>> {
+        let Some(stored) = client.run(&read_partition_count(topic))? else {
             return Ok(None);
         };
         topic.note_streams(stored);
 
-        let limits = topic.limits.load(c, stored, Deadline::after(timeout))?;
+        let limits = topic.limits.load(&mut client.for_one_call(), stored)?;
         let Some(age) = limits.age_limit() else {
             return Ok(None);
         };
-        let cutoff = expiry_cutoff(commands::time().run(c, timeout)?, age);
+        let cutoff = expiry_cutoff(client.run(&commands::time())?, age);
         Ok(Some(Self { limits, cutoff }))
     }
 
     /// Reloads the topic's limits, and returns whether they are unchanged.
-    pub(super) fn is_current(
-        self,
-        c: &mut Connection,
-        topic: &Topic,
-        timeout: Duration,
-    ) -> Result<bool> {
-        let current = Self::load(c, topic, timeout)?;
+    pub(super) fn is_current(self, client: &mut TopicClient<'_>, topic: &Topic) -> Result<bool> {
+        let current = Self::load(client, topic)?;
         Ok(current.is_some_and(|current| current.limits == self.limits))
     }
 
     /// Trims a partition, and logs if a consumer holds that back. In a `drop_oldest` topic, it can delete unread messages.
     pub(super) fn sweep(
         self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         topic: &Topic,
         partition: u32,
         report_log: &mut ReportLog,
         should_continue: &mut dyn FnMut(u64) -> bool,
-        timeout: Duration,
     ) -> Result<()> {
         let key = topic.stream(partition);
         let counts = topic.trims(partition);
-        let indexed = read_indexed(c, topic, iter::once(partition), timeout)?;
-        let mut job = TrimJob {
-            connection: c,
-            keys: &topic.keys,
-            topic: &topic.name,
+        let indexed = read_indexed(client, topic, iter::once(partition))?;
+        let job = TrimJob {
             partition,
             stream: key.as_bytes(),
             indexed: indexed.map(|all| all[0]),
             counts: &counts,
-            timeout,
         };
-        let report = sweep(&mut job, &self.limits, self.cutoff, should_continue)?;
+        let report = sweep(client, &job, &self.limits, self.cutoff, should_continue)?;
 
         let is_newly_released = report_log.log(&topic.name, &report);
         if is_newly_released {
@@ -106,36 +89,37 @@ pub(super) fn deletes_acknowledged(topic: &Topic) -> bool {
         .any(|c| c.ack_delete != AckDelete::None)
 }
 
-fn delete_before(c: &mut Connection, key: &str, id: StreamId, timeout: Duration) -> Result<u64> {
+fn delete_before(client: &mut TopicClient<'_>, key: &str, id: StreamId) -> Result<u64> {
     let options = TrimOptions {
         exact: true,
-        timeout,
+        timeout: client.timeout(),
     };
 
-    trim(c, key.as_bytes(), id, options, &mut |_| true)
+    trim(client.connection, key.as_bytes(), id, options, &mut |_| {
+        true
+    })
 }
 
 /// Lets a starting consumer with [`AckDelete::Immediate`] delete as it acknowledges, if the topic has no other
 /// consumer. The janitor decides later if a shared topic needs more than one step of a scan.
 pub(crate) fn start_deleting_on_ack(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: &Topic,
     cleanup: &Cleanup,
-    timeout: Duration,
 ) -> Result<()> {
     let mut errors = RoundErrors::default();
     let mut discovery = Discovery::default();
-    errors.check(topic.load_scan(c, timeout))?;
+    errors.check(topic.load_scan(client))?;
     if topic.scan().is_shared {
-        errors.check(discovery.step(c, &topic.keys, timeout))?;
+        errors.check(discovery.step(client.connection, &topic.keys, client.timeout()))?;
         let is_complete = discovery.next_step().is_none();
-        if is_complete && errors.check(discovery.apply(c, topic, timeout))?.is_none() {
+        if is_complete && errors.check(discovery.apply(client, topic))?.is_none() {
             return Ok(());
         }
     }
 
     if topic.knows_consumers() {
-        let other = errors.check(find_other_consumer(c, topic, cleanup, timeout))?;
+        let other = errors.check(find_other_consumer(client, topic, cleanup))?;
         // `None` means that the check has failed, which does not rule out another consumer.
         cleanup.set_deletes_on_ack(other == Some(None));
     }
@@ -144,17 +128,16 @@ pub(crate) fn start_deleting_on_ack(
 
 /// Decides whether consumers with [`AckDelete::Immediate`] may delete as they acknowledge.
 pub(super) fn update_deleting_on_ack(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: &Topic,
     throttle: &mut LogThrottle,
-    timeout: Duration,
 ) -> Result<()> {
     for cleanup in topic.cleanups() {
         if cleanup.ack_delete != AckDelete::Immediate {
             continue;
         }
 
-        let other = find_other_consumer(c, topic, &cleanup, timeout)?;
+        let other = find_other_consumer(client, topic, &cleanup)?;
         cleanup.set_deletes_on_ack(other.is_none());
         if let Some(other) = other {
             log::warn_throttled!(
@@ -173,27 +156,23 @@ pub(super) fn update_deleting_on_ack(
 }
 
 fn find_other_consumer(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: &Topic,
     cleanup: &Cleanup,
-    timeout: Duration,
 ) -> Result<Option<String>> {
-    let readers = readers_of(c, topic, 0, timeout)?
-        .into_iter()
-        .map(|r| r.name);
+    let readers = readers_of(client, topic, 0)?.into_iter().map(|r| r.name);
     let requests = (1..topic.readable()).map(|p| commands::xinfo_groups(topic.stream(p)));
-    let groups = run_all(c, requests, timeout)?.into_iter().flatten();
+    let groups = client.run_all(requests)?.into_iter().flatten();
     let mut names = readers.chain(groups.map(|group| group.display_name()));
     Ok(names.find(|name| *name != cleanup.consumer))
 }
 
 /// Deletes a consumer's dead letters that are older than its `dead_letters_max_age`.
 pub(super) fn expire_dead_letters(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: &Topic,
     cleanup: &Cleanup,
     stats: &DeadLetterStats,
-    timeout: Duration,
 ) -> Result<()> {
     let consumer = &cleanup.consumer;
     let Some(age) = cleanup.dead_letters_max_age else {
@@ -201,8 +180,8 @@ pub(super) fn expire_dead_letters(
     };
 
     let key = topic.keys.dead_letters(&topic.name, consumer);
-    let cutoff = expiry_cutoff(commands::time().run(c, timeout)?, age);
-    let count = delete_before(c, &key, cutoff, timeout).map_err(|e| e.with_key(&key))?;
+    let cutoff = expiry_cutoff(client.run(&commands::time())?, age);
+    let count = delete_before(client, &key, cutoff).map_err(|e| e.with_key(&key))?;
     if count == 0 {
         return Ok(());
     }

@@ -3,12 +3,9 @@
 //! Those entries are no backlog. Appends and the upkeep apply them soon, and turning the setting on for a long topic
 //! must not stop its publishers.
 
-use std::time::Duration;
-
 use crate::{
     error::Result,
-    net::Connection,
-    topic::{Topic, latest::read_heads_of},
+    topic::{Topic, TopicClient, latest::read_heads_of},
     wire::StreamId,
 };
 
@@ -17,15 +14,14 @@ use crate::{
 ///
 /// Call it before the readers are read. A consumer that is missing from those has then registered after that entry.
 pub(super) fn read_indexed(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: &Topic,
     partitions: impl Iterator<Item = u32>,
-    timeout: Duration,
 ) -> Result<Option<Vec<StreamId>>> {
     if !topic.limits.keeps_latest() {
         return Ok(None);
     }
 
-    let heads = read_heads_of(c, topic.to_ref(), partitions, timeout)?;
+    let heads = read_heads_of(client, topic.to_ref(), partitions)?;
     Ok(Some(heads.iter().map(|head| head.last).collect()))
 }

@@ -32,9 +32,9 @@ use crate::{
     metrics::{Backlog, DeadLetterStats},
     net::{
         Connection,
-        commands::{self, StreamInfo, run_each},
+        commands::{self, StreamInfo},
     },
-    topic::{ActiveTopics, RetentionLimits, ServedTopic, Size, Topic, TopicStates},
+    topic::{ActiveTopics, RetentionLimits, ServedTopic, Size, Topic, TopicClient, TopicStates},
 };
 
 /// How often a topic that has nothing to delete checks whether a scan is due.
@@ -145,13 +145,13 @@ struct Expiry {
 }
 
 /// The time for the trim of one partition.
-struct TimeLimit {
+struct TrimTime {
     until: Option<Instant>,
     /// Whether the trim was stopped, and may have left messages to delete.
     has_interrupted: bool,
 }
 
-impl TimeLimit {
+impl TrimTime {
     /// A plain topic has no limit. Its steps are larger, and over a distant link each interruption would cost more round
     /// trips than the steps in between.
     fn new(topic: &Topic, round_end: Instant) -> Self {
@@ -271,7 +271,7 @@ impl Janitor {
             }
 
             for ServedTopic { topic, state } in &mut *topics {
-                state.find_work(c, topic, memory_threshold, timeout)?;
+                state.find_work(&mut topic.client(c, timeout), topic, memory_threshold)?;
             }
 
             let discovery = self.discoveries.entry(c.endpoint().into()).or_default();
@@ -280,8 +280,9 @@ impl Janitor {
             }
 
             for ServedTopic { topic, state } in topics {
-                state.apply_scan(c, topic, discovery, timeout)?;
-                state.delete(c, topic, &self.dead_letters, round_end, timeout)?;
+                let client = &mut topic.client(c, timeout);
+                state.apply_scan(client, topic, discovery)?;
+                state.delete(client, topic, &self.dead_letters, round_end)?;
                 state.log(topic);
             }
             Ok(())
@@ -317,7 +318,7 @@ fn check_memory(
         return Ok(None);
     };
     let key = topic.keys.topic_meta(&topic.name);
-    let reply = Memory::read(c, key.as_bytes(), 1, timeout.into());
+    let reply = Memory::read(&mut topic.client(c, timeout), key.as_bytes(), 1);
     let Some(memory) = RoundErrors::default().check(reply)?.flatten() else {
         return Ok(None);
     };
@@ -454,26 +455,25 @@ impl TopicState {
 
     fn find_work(
         &mut self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         topic: &Topic,
         memory_threshold: Option<u64>,
-        timeout: Duration,
     ) -> Result<()> {
         // Unused payloads are deleted first, because they would count as messages.
         let mut partitions = mem::take(&mut self.work.payloads);
         if self.work.detects_payloads {
-            detect_payloads(c, topic, timeout)?;
+            detect_payloads(client, topic)?;
             partitions.extend(self.partitions(topic));
         }
-        self.sweep_payloads(c, topic, |p| partitions.contains(&p), timeout)?;
+        self.sweep_payloads(client, topic, |p| partitions.contains(&p))?;
 
-        let measured = self.find_large(c, topic, memory_threshold, timeout);
+        let measured = self.find_large(client, topic, memory_threshold);
         if measured.is_err() {
             self.settled.clear();
         }
         self.errors.check(measured)?;
 
-        let found = self.find_expired(c, topic, timeout);
+        let found = self.find_expired(client, topic);
         self.errors.check(found)?;
 
         let has_work = !self.work.partitions.is_empty() || self.work.checks_immediate;
@@ -483,7 +483,7 @@ impl TopicState {
             // A topic that is not shared has no next scan, so this also notices when it is marked.
             let may_be_outdated = topic.scan().is_due() || !topic.knows_consumers();
             if may_be_outdated && (has_work || topic.count() > 0) {
-                self.errors.check(topic.load_scan(c, timeout))?;
+                self.errors.check(topic.load_scan(client))?;
                 let scan = topic.scan();
                 self.scan_due = (scan.is_shared && scan.is_due()).then(clock::now);
             }
@@ -496,10 +496,9 @@ impl TopicState {
     /// messages to trim.
     fn find_large(
         &mut self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         topic: &Topic,
         memory_threshold: Option<u64>,
-        timeout: Duration,
     ) -> Result<()> {
         let partitions = mem::take(&mut self.selected);
         let Some(limits) = self.limits else {
@@ -510,7 +509,7 @@ impl TopicState {
             .iter()
             .map(|p| topic.credit(*p).debited())
             .collect();
-        let lengths = run_each(c, partitions.iter().map(|p| topic.length(*p)), timeout)?;
+        let lengths = client.run_each(partitions.iter().map(|p| topic.length(*p)))?;
         let mut changed = Vec::new();
         for ((partition, debited), length) in partitions.into_iter().zip(debits).zip(lengths) {
             // Publishers and lanes report a stream that cannot be read.
@@ -532,7 +531,7 @@ impl TopicState {
             }
         }
 
-        let usages = Usage::read(c, topic, &changed, timeout)?;
+        let usages = Usage::read(client, topic, &changed)?;
         for (partition, usage) in changed.into_iter().zip(usages) {
             let is_done =
                 usage.is_ok_and(|u| grant_if_small(topic, &u) && !has_surplus(&u, &limits));
@@ -544,7 +543,7 @@ impl TopicState {
     }
 
     /// If a deletion by acknowledgement or age is due, adds the partitions that it may affect to the work.
-    fn find_expired(&mut self, c: &mut Connection, topic: &Topic, timeout: Duration) -> Result<()> {
+    fn find_expired(&mut self, client: &mut TopicClient<'_>, topic: &Topic) -> Result<()> {
         let by_ack = self.work.requested.by_ack || is_due(self.last.acknowledged_due(topic));
         if by_ack {
             self.last.acknowledged = clock::now();
@@ -559,9 +558,9 @@ impl TopicState {
         let interrupted = self.work.age_limit.take();
         if self.work.requested.by_age || is_due(self.last.age_due(topic)) {
             self.last.age = clock::now();
-            self.work.age_limit = AgeLimit::load(c, topic, timeout)?;
+            self.work.age_limit = AgeLimit::load(client, topic)?;
         } else if let Some(limit) = interrupted
-            && limit.is_current(c, topic, timeout)?
+            && limit.is_current(client, topic)?
         {
             self.work.age_limit = Some(limit);
         }
@@ -571,7 +570,7 @@ impl TopicState {
 
         let partitions = self.partitions(topic);
         let requests = partitions.iter().map(|p| commands::xlen(topic.stream(*p)));
-        let lengths = run_each(c, requests, timeout)?;
+        let lengths = client.run_each(requests)?;
         for (partition, length) in partitions.into_iter().zip(lengths) {
             if matches!(length, Ok(0)) {
                 continue;
@@ -581,7 +580,8 @@ impl TopicState {
             if let Some(limit) = self.work.age_limit {
                 let key = topic.stream(partition);
                 let known = self.streams.get(&partition);
-                let info = StreamInfo::update(c, key.as_bytes(), known, timeout);
+                let info =
+                    StreamInfo::update(client.connection, key.as_bytes(), known, client.timeout());
                 let info = self.errors.check(info.map_err(|e| e.with_key(key)))?;
                 self.streams.insert(partition, info.unwrap_or_default());
                 by_age = info
@@ -600,17 +600,16 @@ impl TopicState {
 
     fn apply_scan(
         &mut self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         topic: &Topic,
         discovery: &Discovery,
-        timeout: Duration,
     ) -> Result<()> {
         if self.scan_due.is_none() {
             return Ok(());
         }
 
         self.scan_due = discovery.next_step();
-        let applied = self.errors.check(discovery.apply(c, topic, timeout))?;
+        let applied = self.errors.check(discovery.apply(client, topic))?;
         if applied.is_none() {
             // The low watermark would ignore the consumers that could not be registered.
             self.work = Work::default();
@@ -623,21 +622,19 @@ impl TopicState {
     /// Trims the partitions of `work`. One that may need more work, even if it does not change, is no longer settled.
     fn trim(
         &mut self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         topic: &Arc<Topic>,
         work: &Work,
         round_end: Instant,
-        timeout: Duration,
     ) -> Result<()> {
         let knows_consumers = topic.knows_consumers();
         let rejects = topic.limits.current().rejects();
         let mut to_measure = Vec::new();
         for (&partition, expiry) in &work.partitions {
             if let Some(limit) = work.age_limit.filter(|_| expiry.by_age && knows_consumers) {
-                let mut time = TimeLimit::new(topic, round_end);
+                let mut time = TrimTime::new(topic, round_end);
                 let has_time = &mut |_| time.should_continue();
-                let swept =
-                    limit.sweep(c, topic, partition, &mut self.report_log, has_time, timeout);
+                let swept = limit.sweep(client, topic, partition, &mut self.report_log, has_time);
                 self.errors
                     .check(swept.map_err(|e| e.with_key(topic.stream(partition))))?;
 
@@ -655,16 +652,16 @@ impl TopicState {
             return Ok(());
         }
 
-        let Some(now_ms) = self.errors.check(server_time(c, timeout))? else {
+        let Some(now_ms) = self.errors.check(server_time(client))? else {
             self.settled.clear();
             return Ok(());
         };
-        Partition::measure_each(c, topic, &to_measure, timeout, |c, partition, measured| {
+        Partition::measure_each(client, topic, &to_measure, |client, partition, measured| {
             let expiry = work.partitions[&partition];
-            let mut time = TimeLimit::new(topic, round_end);
+            let mut time = TrimTime::new(topic, round_end);
             let trimmed = measured.and_then(|measured| {
                 let has_time = &mut |_| time.should_continue();
-                measured.trim_and_grant(c, topic, expiry.by_ack, now_ms, has_time, timeout)
+                measured.trim_and_grant(client, topic, expiry.by_ack, now_ms, has_time)
             });
             let trimmed = trimmed.map_err(|e| e.with_key(topic.stream(partition)));
             if self.errors.check(trimmed)? != Some(true) {
@@ -687,10 +684,9 @@ impl TopicState {
     /// Deletes the unused payloads of the selected partitions. A later round repeats a deletion that has failed.
     fn sweep_payloads(
         &mut self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         topic: &Topic,
         is_selected: impl Fn(u32) -> bool,
-        timeout: Duration,
     ) -> Result<()> {
         if !topic.has_payloads() {
             return Ok(());
@@ -702,7 +698,7 @@ impl TopicState {
         }
         let selected = self.sweepers.iter_mut().filter(|(p, _)| is_selected(**p));
         let sweepers = selected.map(|(_, sweeper)| sweeper).collect();
-        for result in PayloadSweeper::sweep_each(c, sweepers, timeout)? {
+        for result in PayloadSweeper::sweep_each(client, sweepers)? {
             self.errors.check(result)?;
         }
         Ok(())
@@ -710,17 +706,16 @@ impl TopicState {
 
     fn delete(
         &mut self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         topic: &Arc<Topic>,
         dead_letters: &DeadLetterStats,
         round_end: Instant,
-        timeout: Duration,
     ) -> Result<()> {
         let work = mem::take(&mut self.work);
         if work.checks_immediate {
             let mut is_decided = false;
             if topic.knows_consumers() {
-                let updated = update_deleting_on_ack(c, topic, &mut self.deferred_log, timeout);
+                let updated = update_deleting_on_ack(client, topic, &mut self.deferred_log);
                 is_decided = self.errors.check(updated)?.is_some();
             }
             if !is_decided {
@@ -728,20 +723,15 @@ impl TopicState {
             }
         }
 
-        self.trim(c, topic, &work, round_end, timeout)?;
+        self.trim(client, topic, &work, round_end)?;
         // A trim deletes only entries. The memory of their payloads is freed here.
-        self.sweep_payloads(c, topic, |p| work.partitions.contains_key(&p), timeout)?;
+        self.sweep_payloads(client, topic, |p| work.partitions.contains_key(&p))?;
 
         if is_due(self.last.dead_letters_due(topic)) {
             self.last.dead_letters = clock::now();
             for cleanup in topic.cleanups() {
-                self.errors.check(expire_dead_letters(
-                    c,
-                    topic,
-                    &cleanup,
-                    dead_letters,
-                    timeout,
-                ))?;
+                self.errors
+                    .check(expire_dead_letters(client, topic, &cleanup, dead_letters))?;
             }
         }
 

@@ -8,12 +8,9 @@ use redis::{Cmd, Value};
 use crate::{
     base::Escaped,
     error::Result,
-    net::{
-        Connection,
-        commands::{self, GroupInfo, Request, StreamInfo, Work},
-    },
+    net::commands::{self, GroupInfo, Request, StreamInfo, Work},
     topic::{
-        CommitMode, Registry, Topic,
+        CommitMode, Registry, Topic, TopicClient,
         progress::{GroupSample, StoredProgress, read_position},
         read_existing, stream_users,
     },
@@ -96,53 +93,50 @@ struct PositionLookup<'a> {
 /// registered consumers, and the consumers of other topics that list the stream. A caller that has
 /// scanned without registering the result passes it as `unregistered`.
 pub(crate) fn readers(
-    connection: &mut Connection,
-    keys: &Keys,
+    client: &mut TopicClient<'_>,
     location: PartitionStream<'_>,
     unregistered: &BTreeSet<String>,
-    timeout: Duration,
 ) -> Result<Vec<PartitionReader>> {
-    let mut partitions = read_topic(connection, keys, &[location], unregistered, false, timeout)?;
+    let mut partitions = read_topic(client, &[location], unregistered, false)?;
     Ok(partitions.remove(0).readers)
 }
 
 /// Like [`read_partitions`], but also reads the registry.
 pub(super) fn read_topic<'a>(
-    c: &mut Connection,
-    keys: &Keys,
+    client: &mut TopicClient<'_>,
     locations: &[PartitionStream<'a>],
     unregistered: &BTreeSet<String>,
     keeps_latest: bool,
-    timeout: Duration,
 ) -> Result<Vec<ReadPartition<'a>>> {
     let Some(PartitionStream { topic, .. }) = locations.first() else {
         return Ok(Vec::new());
     };
 
-    commands::require_stable_slot(c, &keys.topic_meta(topic), timeout)?;
-    let mut registry = Registry::read(c, keys, topic, timeout)?;
+    commands::require_stable_slot(
+        client.connection,
+        &client.keys.topic_meta(topic),
+        client.timeout(),
+    )?;
+    let mut registry = Registry::read(client)?;
     registry.add_scanned(unregistered);
-    read_partitions(c, keys, locations, &registry, keeps_latest, timeout)
+    read_partitions(client, locations, &registry, keeps_latest)
 }
 
 /// Like [`readers`], for several partitions of one topic. They share each round trip, except those that find the other
 /// users of an existing stream.
 pub(crate) fn read_partitions<'a>(
-    c: &mut Connection,
-    keys: &Keys,
+    client: &mut TopicClient<'_>,
     locations: &[PartitionStream<'a>],
     registry: &Registry,
     keeps_latest: bool,
-    timeout: Duration,
 ) -> Result<Vec<ReadPartition<'a>>> {
     let streams: Vec<_> = locations.iter().map(|location| location.key).collect();
-    let groups = commands::run_all(c, streams.iter().map(commands::xinfo_groups), timeout)?;
+    let groups = client.run_all(streams.iter().map(commands::xinfo_groups))?;
     let search = |(&location, groups)| ReaderSearch {
-        keys,
+        keys: client.keys,
         location,
         registry,
         groups,
-        timeout,
     };
     let searches: Vec<_> = locations.iter().zip(groups).map(search).collect();
     let Some(lowest) = searches.first() else {
@@ -155,20 +149,20 @@ pub(crate) fn read_partitions<'a>(
         .collect();
     let mut positions = Vec::new();
     for part in requests.chunks(Work::COMMAND.per_round_trip()) {
-        positions.extend(c.pipeline(part, timeout)?);
+        positions.extend(client.connection.pipeline(part, client.timeout())?);
     }
     let mut positions = positions.into_iter();
 
     let requests = searches.iter().flat_map(ReaderSearch::pending_requests);
-    let mut oldest_pending = commands::run_all(c, requests, timeout)?.into_iter();
-    let first_groups = lowest.groups_of_first_partition(c)?;
+    let mut oldest_pending = client.run_all(requests)?.into_iter();
+    let first_groups = lowest.groups_of_first_partition(client)?;
 
     let mut found = Vec::new();
     for search in searches {
         let mut readers = search.readers_without_progress();
         readers.extend(search.position_readers(&mut positions)?);
         readers.extend(search.group_readers(&mut oldest_pending));
-        readers.extend(search.readers_of_other_topics(c)?);
+        readers.extend(search.readers_of_other_topics(client)?);
 
         // An unregistered group may not exist yet on a partition that was added later.
         for name in &first_groups {
@@ -180,7 +174,7 @@ pub(crate) fn read_partitions<'a>(
     }
 
     // Query the streams last, so that a concurrent commit does not appear to be beyond their end.
-    let infos = StreamInfo::all_without_bodies(c, &streams, timeout)?;
+    let infos = StreamInfo::all_without_bodies(client.connection, &streams, client.timeout())?;
     let mut partitions = Vec::new();
     for ((&location, (mut readers, groups)), info) in locations.iter().zip(found).zip(infos) {
         let info = info.unwrap_or_default();
@@ -208,7 +202,6 @@ struct ReaderSearch<'a> {
     registry: &'a Registry,
     /// The groups on the partition's stream.
     groups: Vec<GroupInfo>,
-    timeout: Duration,
 }
 
 impl ReaderSearch<'_> {
@@ -325,19 +318,22 @@ impl ReaderSearch<'_> {
     }
 
     /// Returns the consumers of other topics that list the same existing stream.
-    fn readers_of_other_topics(&self, c: &mut Connection) -> Result<Vec<PartitionReader>> {
+    fn readers_of_other_topics(
+        &self,
+        client: &mut TopicClient<'_>,
+    ) -> Result<Vec<PartitionReader>> {
         let mut readers = Vec::new();
         if !self.keys.is_existing(self.location.key) {
             return Ok(readers);
         }
 
-        for user in stream_users(c, self.location.key, self.timeout)? {
+        for user in stream_users(client, self.location.key)? {
             let progress = match user.mode {
                 _ if user.is_of_topic(self.keys, self.location.topic) => continue,
                 CommitMode::Untracked => ReaderProgress::Untracked,
                 CommitMode::Positions => {
                     let request = read_position(&user.positions_key()?, user.partition);
-                    let position = request.run(c, self.timeout)?;
+                    let position = client.run(&request)?;
                     position.map_or(ReaderProgress::Missing, |id| ReaderProgress::At(id, None))
                 }
                 _ if self.has_group(&user.consumer) => continue,
@@ -351,7 +347,7 @@ impl ReaderSearch<'_> {
     }
 
     /// Returns the names of the groups on partition 0.
-    fn groups_of_first_partition(&self, c: &mut Connection) -> Result<Vec<String>> {
+    fn groups_of_first_partition(&self, client: &mut TopicClient<'_>) -> Result<Vec<String>> {
         let PartitionStream {
             topic,
             partition,
@@ -363,23 +359,22 @@ impl ReaderSearch<'_> {
 
         let mut first = self.keys.first_stream(topic, partition, key);
         if self.keys.is_existing(key) {
-            let recorded = read_existing(self.keys, topic).run(c, self.timeout)?;
+            let recorded = client.run(&read_existing(self.keys, topic))?;
             first = recorded
                 .and_then(|e| e.keys.into_iter().next())
                 .unwrap_or(first);
         }
 
-        let groups = commands::xinfo_groups(first).run(c, self.timeout)?;
+        let groups = client.run(&commands::xinfo_groups(first))?;
         Ok(groups.iter().map(GroupInfo::display_name).collect())
     }
 }
 
 /// Like [`readers`], for a topic that this process uses.
 pub(super) fn readers_of(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: &Topic,
     partition: u32,
-    timeout: Duration,
 ) -> Result<Vec<PartitionReader>> {
     let key = topic.stream(partition);
     let location = PartitionStream {
@@ -387,7 +382,7 @@ pub(super) fn readers_of(
         partition,
         key: key.as_bytes(),
     };
-    readers(c, &topic.keys, location, &BTreeSet::new(), timeout)
+    readers(client, location, &BTreeSet::new())
 }
 
 /// Returns the lowest position and the readers at it. A missing position or group counts as 0-0.
@@ -446,7 +441,6 @@ mod tests {
             },
             registry,
             groups,
-            timeout: Duration::ZERO,
         })?;
         Ok(readers.iter().map(|reader| reader.progress).collect())
     }

@@ -9,13 +9,10 @@
 //! deleted.
 
 use crate::{
-    base::Deadline,
     error::Result,
     metrics::{Backlog, ServerMemory},
-    net::{
-        Connection,
-        commands::{self, MemoryInfo, if_available},
-    },
+    net::commands::{self, MemoryInfo, if_available},
+    topic::TopicClient,
 };
 
 /// Leaves memory for the reserves of other topics.
@@ -64,12 +61,12 @@ impl Memory {
 
     /// Reads the memory of the node that has `key`. Returns `None` if it has no limit or does not report it.
     pub(super) fn read(
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         key: &[u8],
         partitions: u64,
-        by: Deadline,
     ) -> Result<Option<Self>> {
-        let reply = if_available(commands::server_memory(c.routing_key(key)).run(c, by))?;
+        let reply =
+            if_available(client.run(&commands::server_memory(client.connection.routing_key(key))))?;
         Ok(reply.and_then(|info| Self::from_info(info, partitions)))
     }
 

@@ -11,16 +11,15 @@ use super::{
     usage::{Purpose, Usage, measure_backlogs},
 };
 use crate::{
-    base::{Deadline, clock, log},
+    base::{clock, log},
     config::WhenFull,
     error::{Error, Result},
     metrics::Backlog,
     net::{
-        Connection,
         commands::{self, Work},
         scripts::write_despite_oom,
     },
-    topic::{RetentionLimits, Size, Topic},
+    topic::{RetentionLimits, Size, Topic, TopicClient},
     wire::{PartitionStream, StreamId, topic::field},
 };
 
@@ -73,8 +72,8 @@ fn enforced_limits(topic: &Topic) -> RetentionLimits {
 }
 
 /// Returns the server's time, or this host's if `TIME` is denied. Only `retention` needs that permission.
-pub(super) fn server_time(c: &mut Connection, timeout: Duration) -> Result<u64> {
-    match commands::time().run(c, timeout) {
+pub(super) fn server_time(client: &mut TopicClient<'_>) -> Result<u64> {
+    match client.run(&commands::time()) {
         Err(e) if e.is_denied() => Ok(clock::unix_ms(clock::wall())),
         time => time,
     }
@@ -91,25 +90,23 @@ pub(super) struct Partition {
 
 impl Partition {
     pub(super) fn measure(
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         topic: &Topic,
         partition: u32,
-        by: Deadline,
     ) -> Result<Self> {
-        Self::measure_all(c, topic, &[partition], by)?.remove(0)
+        Self::measure_all(client, topic, &[partition])?.remove(0)
     }
 
     /// Measures several partitions at a time, and passes the result of each to `f`, which may trim it. Fails if `f` does,
     /// or if the connection becomes unusable.
     pub(super) fn measure_each(
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         topic: &Topic,
         mut partitions: &[u32],
-        timeout: Duration,
-        mut f: impl FnMut(&mut Connection, u32, Result<Self>) -> Result<()>,
+        mut f: impl FnMut(&mut TopicClient<'_>, u32, Result<Self>) -> Result<()>,
     ) -> Result<()> {
         while let Some(chunk) = partitions.chunks(MAX_MEASURED_PARTITIONS).next() {
-            let all = Self::measure_all(c, topic, chunk, timeout)?;
+            let all = Self::measure_all(client, topic, chunk)?;
             let outdated = clock::after(MAX_MEASUREMENT_AGE);
 
             // No publisher waits for the trim of another partition.
@@ -118,7 +115,7 @@ impl Partition {
             }
 
             for (&partition, measured) in chunk.iter().zip(all) {
-                f(c, partition, measured)?;
+                f(client, partition, measured)?;
                 partitions = &partitions[1..];
                 // The outer loop measures the remaining partitions again. Checking after `f` guarantees progress.
                 if clock::now() >= outdated {
@@ -131,14 +128,17 @@ impl Partition {
 
     /// The partitions share most round trips. The outer error is a connection failure.
     fn measure_all(
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         topic: &Topic,
         partitions: &[u32],
-        by: impl Into<Deadline> + Copy,
     ) -> Result<Vec<Result<Self>>> {
-        let usages = Usage::read(c, topic, partitions, by)?;
+        let usages = Usage::read(client, topic, partitions)?;
         let readable = usages.iter().flatten().copied().collect();
-        let mut completed = match Self::with_readers(c, topic, readable, by.into().io_timeout()) {
+        let mut completed = match Self::with_readers(
+            &mut client.with_limit(client.deadline().io_timeout()),
+            topic,
+            readable,
+        ) {
             Err(e) if !e.is_connection_reusable() => return Err(e),
             completed => completed.map(Vec::into_iter),
         };
@@ -153,10 +153,9 @@ impl Partition {
 
     /// Completes measurements with the progress of the readers.
     fn with_readers(
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         topic: &Topic,
         mut usages: Vec<Usage>,
-        timeout: Duration,
     ) -> Result<Vec<Self>> {
         let streams: Vec<_> = usages.iter().map(|u| topic.stream(u.partition)).collect();
         let mut locations = Vec::new();
@@ -168,24 +167,15 @@ impl Partition {
             });
         }
 
-        let indexed = read_indexed(c, topic, usages.iter().map(|u| u.partition), timeout)?;
+        let indexed = read_indexed(client, topic, usages.iter().map(|u| u.partition))?;
         let keeps_latest = indexed.is_some();
-        let read = read_topic(
-            c,
-            &topic.keys,
-            &locations,
-            &BTreeSet::new(),
-            keeps_latest,
-            timeout,
-        )?;
+        let read = read_topic(client, &locations, &BTreeSet::new(), keeps_latest)?;
         for (usage, partition) in usages.iter_mut().zip(&read) {
             usage.newest = Some(partition.newest());
         }
 
         let limits = enforced_limits(topic);
-        let keys = &topic.keys;
-        let backlogs =
-            measure_backlogs(c, keys, &read, &usages, &limits, Purpose::Credit, timeout)?;
+        let backlogs = measure_backlogs(client, &read, &usages, &limits, Purpose::Credit)?;
         share_excess(&mut usages, &backlogs, &limits);
 
         let mut indexed = indexed.into_iter().flatten();
@@ -239,12 +229,11 @@ impl Partition {
     /// grows.
     pub(super) fn trim_and_grant(
         &self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         topic: &Topic,
         by_ack: bool,
         now_ms: u64,
         should_continue: &mut dyn FnMut(u64) -> bool,
-        timeout: Duration,
     ) -> Result<bool> {
         let facts = Facts {
             usage: self.usage,
@@ -257,15 +246,16 @@ impl Partition {
         let cuts = plan(&facts);
         let mut deleted = 0;
         for cut in &cuts {
-            deleted += self.apply(c, topic, *cut, should_continue, timeout)?;
+            deleted += self.apply(client, topic, *cut, should_continue)?;
         }
 
         if self.lacks_memory() {
-            let has_payloads = self.free_payloads(c, topic, timeout)?;
+            let has_payloads = self.free_payloads(client, topic)?;
             match cuts.last() {
-                Some(cut) => self.grant_after_trim(c, topic, *cut, deleted, timeout)?,
+                Some(cut) => self.grant_after_trim(client, topic, *cut, deleted)?,
                 None if has_payloads => {
-                    Self::measure(c, topic, self.usage.partition, timeout.into())?.grant(topic);
+                    Self::measure(&mut client.for_one_call(), topic, self.usage.partition)?
+                        .grant(topic);
                 }
                 None => self.grant(topic),
             }
@@ -276,31 +266,30 @@ impl Partition {
 
     /// Deletes unused payloads without waiting for the janitor, because they count towards the reserve. Returns `false`
     /// if the partition has no payloads.
-    fn free_payloads(&self, c: &mut Connection, topic: &Topic, timeout: Duration) -> Result<bool> {
+    fn free_payloads(&self, client: &mut TopicClient<'_>, topic: &Topic) -> Result<bool> {
         if self.usage.payload_bytes == 0 {
             return Ok(false);
         }
 
         let mut sweeper = PayloadSweeper::new(topic.payload_keys(self.usage.partition));
-        sweeper.sweep(c, timeout.into(), timeout)?;
+        sweeper.sweep(client, client.deadline())?;
         Ok(true)
     }
 
     /// Renews the credit of a partition that had used up its reserve, unless the trim has to continue.
     fn grant_after_trim(
         &self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         topic: &Topic,
         last_cut: Cut,
         deleted: u64,
-        timeout: Duration,
     ) -> Result<()> {
         let partition = self.usage.partition;
 
         // Another thread or process may have made the cuts first.
         let has_shrunk =
             |after: &Self| deleted > 0 || after.usage.stored.messages < self.usage.stored.messages;
-        let mut after = Self::measure(c, topic, partition, timeout.into())?;
+        let mut after = Self::measure(&mut client.for_one_call(), topic, partition)?;
 
         if last_cut.reason == Reason::Memory && after.is_full_of_processed() && !has_shrunk(&after)
         {
@@ -309,9 +298,9 @@ impl Partition {
                 keep: 0,
                 ..last_cut
             };
-            self.apply(c, topic, all_processed, &mut |_| true, timeout)?;
-            self.free_payloads(c, topic, timeout)?;
-            after = Self::measure(c, topic, partition, timeout.into())?;
+            self.apply(client, topic, all_processed, &mut |_| true)?;
+            self.free_payloads(client, topic)?;
+            after = Self::measure(&mut client.for_one_call(), topic, partition)?;
         }
 
         if after.is_full_of_processed() && has_shrunk(&after) {
@@ -332,11 +321,10 @@ impl Partition {
     /// Applies one cut, and returns the number of deleted messages.
     fn apply(
         &self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         topic: &Topic,
         cut: Cut,
         should_continue: &mut dyn FnMut(u64) -> bool,
-        timeout: Duration,
     ) -> Result<u64> {
         let key = topic.stream(self.usage.partition);
         let trimmer = Trimmer {
@@ -344,10 +332,9 @@ impl Partition {
             is_packed: topic.is_packed(),
             trim: self.limits.effective_trim(topic.has_payloads()),
             counts: &topic.trims(self.usage.partition),
-            timeout,
         };
 
-        let deleted = trimmer.apply(c, cut, should_continue)?;
+        let deleted = trimmer.apply(client, cut, should_continue)?;
         if cut.reason == Reason::Memory && deleted > 0 {
             log::warn_throttled!(
                 topic.memory_log.lock(),
@@ -356,18 +343,23 @@ impl Partition {
                 self.backlog.memory_percent().unwrap_or_default(),
                 topic.name
             );
-            record_memory_trim(c, topic, timeout)?;
+            record_memory_trim(client, topic)?;
         }
         Ok(deleted)
     }
 }
 
 /// Stores the time of a trim for memory. The trim ends the shortage, so operators would otherwise see no sign of it.
-fn record_memory_trim(c: &mut Connection, topic: &Topic, timeout: Duration) -> Result<()> {
+fn record_memory_trim(client: &mut TopicClient<'_>, topic: &Topic) -> Result<()> {
     let meta = topic.keys.topic_meta(&topic.name);
     let now = clock::unix_ms(clock::wall());
     let write = commands::hset(&meta, (field::MEMORY_TRIMMED, now)).into_cmd();
-    match write_despite_oom(c, meta.as_bytes(), &[write], timeout) {
+    match write_despite_oom(
+        client.connection,
+        meta.as_bytes(),
+        &[write],
+        client.timeout(),
+    ) {
         // Publishers wait for the trim, so a rejection of this note must not fail it.
         Err(e) if e.is_connection_reusable() => Ok(()),
         written => written.map(drop),

@@ -8,17 +8,16 @@
 //!
 //! Only a process with `claim_check_above` does this work, or one whose consumer has read a payload or found an index.
 
-use std::{mem, time::Duration};
+use std::mem;
 
 use crate::{
     base::Deadline,
     error::Result,
     net::{
-        Connection,
-        commands::{self, Request, Work, run_each},
+        commands::{self, Request, Work},
         scripts::scripts,
     },
-    topic::Topic,
+    topic::{Topic, TopicClient},
     wire::{PayloadKeys, indexed_payload_bytes, indexed_payload_id},
 };
 
@@ -63,13 +62,8 @@ impl PayloadSweeper {
     }
 
     /// Deletes the oldest payloads while they are unused, but starts no further page after `until`. Safe to retry.
-    pub(crate) fn sweep(
-        &mut self,
-        c: &mut Connection,
-        until: Deadline,
-        timeout: Duration,
-    ) -> Result<()> {
-        let swept = self.delete_pages(c, until, timeout);
+    pub(crate) fn sweep(&mut self, client: &mut TopicClient<'_>, until: Deadline) -> Result<()> {
+        let swept = self.delete_pages(client, until);
         swept.map_err(|e| {
             e.with_operation("delete external payloads")
                 .with_key(&self.keys.index)
@@ -79,15 +73,14 @@ impl PayloadSweeper {
     /// Like [`Self::sweep`] for several partitions, of which those without work share round trips. The outer error is a connection
     /// failure.
     pub(super) fn sweep_each(
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         sweepers: Vec<&mut Self>,
-        timeout: Duration,
     ) -> Result<Vec<Result<()>>> {
         let probes = sweepers
             .iter()
             .map(|s| find_unused_payloads(&s.keys, 0, PROBE));
-        let probes = run_each(c, probes, timeout)?;
-        let until = Deadline::after(timeout);
+        let probes = client.run_each(probes)?;
+        let until = client.deadline();
 
         let mut results = Vec::new();
         for (sweeper, probe) in sweepers.into_iter().zip(probes) {
@@ -95,7 +88,7 @@ impl PayloadSweeper {
                 continue;
             }
 
-            match sweeper.sweep(c, until, timeout) {
+            match sweeper.sweep(client, until) {
                 Err(e) if !e.is_connection_reusable() => return Err(e),
                 result => results.push(result),
             }
@@ -105,21 +98,16 @@ impl PayloadSweeper {
 
     /// Entries are usually deleted from the start. `XDEL` can also leave unused payloads behind any number of others, so
     /// a sweep that finds a whole page in use jumps to where the last one ended. That bounds its cost.
-    fn delete_pages(
-        &mut self,
-        c: &mut Connection,
-        until: Deadline,
-        timeout: Duration,
-    ) -> Result<()> {
+    fn delete_pages(&mut self, client: &mut TopicClient<'_>, until: Deadline) -> Result<()> {
         let mut resume_at = Some(mem::take(&mut self.resume_at));
         let mut skip = 0;
         loop {
-            let page = find_unused_payloads(&self.keys, skip, PAGE).run(c, timeout)?;
+            let page = client.run(&find_unused_payloads(&self.keys, skip, PAGE))?;
             let mut removed = 0;
             for members in Work::split(&page.members, |m| {
                 Work::of_deleting(indexed_payload_bytes(m))
             }) {
-                removed += self.delete(c, members, timeout)?;
+                removed += self.delete(client, members)?;
             }
             if !page.has_more {
                 return Ok(());
@@ -144,7 +132,7 @@ impl PayloadSweeper {
     }
 
     /// Deletes the payloads of these index members, and returns their number.
-    fn delete(&self, c: &mut Connection, members: &[String], timeout: Duration) -> Result<u64> {
+    fn delete(&self, client: &mut TopicClient<'_>, members: &[String]) -> Result<u64> {
         let mut keys = vec![self.keys.stream.clone(), self.keys.index.clone()];
         let mut valid = Vec::new();
         for member in members {
@@ -157,12 +145,12 @@ impl PayloadSweeper {
         if valid.is_empty() {
             return Ok(0);
         }
-        DELETE_PAYLOADS.invoke(c, keys, valid, timeout)
+        client.invoke(&DELETE_PAYLOADS, keys, valid)
     }
 }
 
 /// Checks whether other processes have stored payloads in a topic, and records that.
-pub(super) fn detect_payloads(c: &mut Connection, topic: &Topic, timeout: Duration) -> Result<()> {
+pub(super) fn detect_payloads(client: &mut TopicClient<'_>, topic: &Topic) -> Result<()> {
     let indexes: Vec<_> = topic
         .reachable_partitions()
         .map(|p| topic.payload_keys(p).index)
@@ -175,7 +163,7 @@ pub(super) fn detect_payloads(c: &mut Connection, topic: &Topic, timeout: Durati
 
     // A check that is rejected, as during a slot migration, is repeated later.
     let exists = |keys: &[String]| commands::exists(keys).with_work(Work::KEY.times(keys.len()));
-    let replies = run_each(c, indexes.chunks(per_slot).map(exists), timeout)?;
+    let replies = client.run_each(indexes.chunks(per_slot).map(exists))?;
     if replies.iter().any(|exists| matches!(exists, Ok(true))) {
         topic.note_payloads();
     }

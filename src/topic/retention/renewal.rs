@@ -19,10 +19,10 @@ use super::{
 };
 use crate::{
     background::{NextStep, RoundErrors, Task},
-    base::{Deadline, MIN_SILENCE, clock},
+    base::{MIN_SILENCE, clock},
     error::{Error, ErrorKind, Result},
-    net::{Connection, PooledConnection, STOP, signals::WAKE},
-    topic::{RenewalSignal, Topic},
+    net::{PooledConnection, STOP, signals::WAKE},
+    topic::{RenewalSignal, Topic, TopicClient},
 };
 
 /// How long one renewal trims a partition that has used up its reserve.
@@ -40,10 +40,9 @@ const IDLE_TIME: Duration = Duration::from_hours(1);
 ///
 /// Fails only if the connection becomes unusable, or a thread cannot be started.
 pub(crate) fn grant_first_credit(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: &Arc<Topic>,
     count: u32,
-    by: Deadline,
 ) -> Result<()> {
     if !topic.limits.current().rejects() {
         return Ok(());
@@ -58,10 +57,10 @@ pub(crate) fn grant_first_credit(
     }
 
     // Many partitions on a slow network could use up the time, so the renewer measures the rest.
-    let until = clock::after(by.remaining() / 8);
+    let until = clock::after(client.timeout() / 8);
     let mut chunks = partitions.chunks(MAX_MEASURED_PARTITIONS);
     for chunk in &mut chunks {
-        grant_credit(c, topic, chunk, by)?;
+        grant_credit(client, topic, chunk)?;
         if clock::now() >= until {
             break;
         }
@@ -73,13 +72,12 @@ pub(crate) fn grant_first_credit(
 }
 
 fn grant_credit(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: &Arc<Topic>,
     partitions: &[u32],
-    by: Deadline,
 ) -> Result<()> {
     // The first publish to a partition requests a renewal, which reports the error.
-    let usages = RoundErrors::default().check(Usage::read(c, topic, partitions, by))?;
+    let usages = RoundErrors::default().check(Usage::read(client, topic, partitions))?;
     let mut large = Vec::new();
     for usage in usages.into_iter().flatten().flatten() {
         if !grant_if_small(topic, &usage) {
@@ -88,7 +86,12 @@ fn grant_credit(
         notify_janitor(topic, &usage);
     }
 
-    Partition::measure_each(c, topic, &large, by.io_timeout(), |_, _, _| Ok(()))
+    Partition::measure_each(
+        &mut client.with_limit(client.deadline().io_timeout()),
+        topic,
+        &large,
+        |_, _, _| Ok(()),
+    )
 }
 
 /// Starts the task that renews a partition's credit, unless it is running.
@@ -242,7 +245,7 @@ fn renew(
     if !large.is_empty() {
         let dial_timeout = connection.target().options().add_turn_wait(timeout);
         let c = connection.get_or_connect(dial_timeout)?;
-        match renew_large(c, topic, &large, &mut failures, timeout) {
+        match renew_large(&mut topic.client(c, timeout), topic, &large, &mut failures) {
             Ok(()) => {}
             Err(e) if e.is_connection_reusable() => {
                 failures.extend(large.iter().map(|usage| (usage.partition, e.clone())));
@@ -263,7 +266,11 @@ fn measure(
     timeout: Duration,
 ) -> Result<Vec<Result<Usage>>> {
     if let Some(c) = connection.get() {
-        match Usage::read(c, topic, partitions, timeout.min(MIN_SILENCE)) {
+        match Usage::read(
+            &mut topic.client(c, timeout.min(MIN_SILENCE)),
+            topic,
+            partitions,
+        ) {
             Err(e) if !e.is_connection_reusable() => connection.close(),
             usages => return usages,
         }
@@ -271,32 +278,31 @@ fn measure(
 
     let dial_timeout = connection.target().options().add_turn_wait(timeout);
     let c = connection.get_or_connect(dial_timeout)?;
-    Usage::read(c, topic, partitions, timeout)
+    Usage::read(&mut topic.client(c, timeout), topic, partitions)
 }
 
 /// Renews the credit of partitions that are near a limit. Adds the errors that affect only one of them to `failures`.
 fn renew_large(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: &Arc<Topic>,
     large: &[Usage],
     failures: &mut Vec<(u32, Error)>,
-    timeout: Duration,
 ) -> Result<()> {
     // Processed messages count towards the reserve, so on a full server the next credit would depend on the janitor.
     let is_on_full_server = |usage: &Usage| usage.memory.is_some_and(Memory::is_full);
     let mut trim_time = None;
     if large.iter().any(is_on_full_server) {
         if !topic.knows_consumers() {
-            topic.load_scan(c, timeout)?;
+            topic.load_scan(client)?;
         }
-        trim_time = Some(server_time(c, timeout)?);
+        trim_time = Some(server_time(client)?);
     }
 
     let partitions: Vec<_> = large.iter().map(|usage| usage.partition).collect();
-    Partition::measure_each(c, topic, &partitions, timeout, |c, partition, measured| {
+    Partition::measure_each(client, topic, &partitions, |client, partition, measured| {
         let renewed = measured.and_then(|measured| {
             if let Some(now_ms) = trim_time.filter(|_| is_on_full_server(&measured.usage)) {
-                trim_briefly(c, topic, &measured, now_ms, timeout)?;
+                trim_briefly(client, topic, &measured, now_ms)?;
             }
             notify_janitor(topic, &measured.usage);
             Ok(())
@@ -311,15 +317,14 @@ fn renew_large(
 }
 
 fn trim_briefly(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: &Topic,
     partition: &Partition,
     now_ms: u64,
-    timeout: Duration,
 ) -> Result<()> {
     let until = clock::after(MAX_TRIM_TIME);
     let has_time = &mut |_| clock::now() < until;
-    match partition.trim_and_grant(c, topic, false, now_ms, has_time, timeout) {
+    match partition.trim_and_grant(client, topic, false, now_ms, has_time) {
         // A publisher receives this error, although it has not requested a trim.
         Err(e) if e.is_denied() => {
             let cause = e.message();

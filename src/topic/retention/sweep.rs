@@ -1,6 +1,6 @@
 //! Trims one partition by age. `plan` and `forced` decide the cuts.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use super::{
     forced::forced_cuts,
@@ -11,9 +11,9 @@ use super::{
 use crate::{
     error::Result,
     metrics::PartitionTrims,
-    net::{Connection, commands},
-    topic::RetentionLimits,
-    wire::{Keys, PartitionStream, StreamId},
+    net::commands,
+    topic::{RetentionLimits, TopicClient},
+    wire::{PartitionStream, StreamId},
 };
 
 /// The result of applying retention to one partition.
@@ -37,16 +37,11 @@ pub(super) struct RetentionReport {
 
 /// A stream that is being trimmed.
 pub(super) struct TrimJob<'a> {
-    pub(super) connection: &'a mut Connection,
-    pub(super) keys: &'a Keys,
-    pub(super) topic: &'a str,
     pub(super) partition: u32,
     pub(super) stream: &'a [u8],
     /// With `keep_latest`, the last entry that the index has. Not even a forced trim deletes a later one.
     pub(super) indexed: Option<StreamId>,
     pub(super) counts: &'a PartitionTrims,
-    /// The timeout of one request.
-    pub(super) timeout: Duration,
 }
 
 /// Deletes the messages before `cutoff`. After an error, some entries may have been deleted.
@@ -54,29 +49,20 @@ pub(super) struct TrimJob<'a> {
 /// `should_continue` is called between the steps of the first cut. A forced trim always runs to its end, because it
 /// would not resume below its threshold.
 pub(super) fn sweep(
-    job: &mut TrimJob<'_>,
+    client: &mut TopicClient<'_>,
+    job: &TrimJob<'_>,
     limits: &RetentionLimits,
     cutoff: StreamId,
     should_continue: &mut dyn FnMut(u64) -> bool,
 ) -> Result<RetentionReport> {
-    let c = &mut *job.connection;
     let stream = job.stream;
-    let timeout = job.timeout;
     let location = PartitionStream {
-        topic: job.topic,
+        topic: client.topic,
         partition: job.partition,
         key: stream,
     };
     let keeps_latest = job.indexed.is_some();
-    let read = read_topic(
-        c,
-        job.keys,
-        &[location],
-        &BTreeSet::new(),
-        keeps_latest,
-        timeout,
-    )?
-    .remove(0);
+    let read = read_topic(client, &[location], &BTreeSet::new(), keeps_latest)?.remove(0);
 
     let (low_watermark, names) = slowest(&read.readers).unzip();
     let low = match low_watermark {
@@ -90,7 +76,6 @@ pub(super) fn sweep(
         is_packed: read.info.is_packed,
         trim: limits.trim,
         counts: job.counts,
-        timeout,
     };
     let first_kept = job.indexed.map_or(StreamId::MAX, StreamId::next);
     let bound = |cut: Cut| Cut {
@@ -98,27 +83,27 @@ pub(super) fn sweep(
         ..cut
     };
     let by_age = bound(age_cut(low, read.newest(), cutoff));
-    let mut trimmed = trimmer.apply(c, by_age, should_continue)?;
+    let mut trimmed = trimmer.apply(client, by_age, should_continue)?;
 
     // A position before the cutoff holds nothing back, unless an expired message follows it.
     let first_held = commands::first_id(stream, low.next(), cutoff.before());
-    let is_held = low < cutoff && first_held.run(c, timeout)?.is_some();
+    let is_held = low < cutoff && client.run(&first_held)?.is_some();
     let length = commands::length(stream, read.info.is_packed);
     let mut forced = Vec::new();
-    if is_held && !forced_cuts(limits, length.run(c, timeout)?, cutoff).is_empty() {
+    if is_held && !forced_cuts(limits, client.run(&length)?, cutoff).is_empty() {
         // Only unprocessed messages count towards the threshold.
         let processed = Cut {
             before: low.next(),
             keep: 0,
             reason: Reason::BeforeForced,
         };
-        trimmed += trimmer.apply(c, bound(processed), &mut |_| true)?;
-        forced = forced_cuts(limits, length.run(c, timeout)?, cutoff);
+        trimmed += trimmer.apply(client, bound(processed), &mut |_| true)?;
+        forced = forced_cuts(limits, client.run(&length)?, cutoff);
     }
 
     let mut unread = 0;
     for cut in &forced {
-        let deleted = trimmer.apply(c, bound(*cut), &mut |_| true)?;
+        let deleted = trimmer.apply(client, bound(*cut), &mut |_| true)?;
         job.counts.add_unread(deleted);
         unread += deleted;
     }
@@ -126,7 +111,7 @@ pub(super) fn sweep(
     let holders = names.filter(|_| is_held).unwrap_or_default();
     Ok(RetentionReport {
         partition: job.partition,
-        length: length.run(c, timeout)?,
+        length: client.run(&length)?,
         trimmed: trimmed + unread,
         unread,
         low_watermark,

@@ -1,7 +1,5 @@
 //! Applies cuts to a stream, and counts the deleted messages.
 
-use std::time::Duration;
-
 use super::plan::{Cut, Reason};
 use crate::{
     config::Trim,
@@ -12,6 +10,7 @@ use crate::{
         commands::{self, StreamInfo, TrimOptions},
         scripts::scripts,
     },
+    topic::TopicClient,
     wire::StreamId,
 };
 
@@ -27,8 +26,6 @@ pub(super) struct Trimmer<'a> {
     pub(super) is_packed: bool,
     pub(super) trim: Trim,
     pub(super) counts: &'a PartitionTrims,
-    /// The timeout of one request.
-    pub(super) timeout: Duration,
 }
 
 impl Trimmer<'_> {
@@ -36,7 +33,7 @@ impl Trimmer<'_> {
     /// between steps.
     pub(super) fn apply(
         &self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         cut: Cut,
         should_continue: &mut dyn FnMut(u64) -> bool,
     ) -> Result<u64> {
@@ -50,12 +47,13 @@ impl Trimmer<'_> {
         };
 
         let Self {
-            stream,
-            is_packed,
-            timeout,
-            ..
+            stream, is_packed, ..
         } = *self;
-        let options = TrimOptions { exact, timeout };
+        let options = TrimOptions {
+            exact,
+            timeout: client.timeout(),
+        };
+        let c = &mut *client.connection;
         let deleted = if cut.keep == 0 && !is_packed {
             commands::trim(c, stream, cut.before, options, should_continue)?
         } else {

@@ -9,15 +9,14 @@ use super::{
     usage::Usage,
 };
 use crate::{
-    base::{Deadline, clock},
+    base::clock,
     config::Trim,
     error::Result,
     net::{
-        Connection,
         commands::{self, if_available},
         scripts::{EvalMode, scripts},
     },
-    topic::{RetentionLimits, Size, TopicRef, limits::RetentionRecord},
+    topic::{RetentionLimits, Size, TopicClient, TopicRef, limits::RetentionRecord},
 };
 
 scripts! {
@@ -30,19 +29,18 @@ type Sample = (u64, usize, bool, u64);
 /// Describes the problem and its remedy, if the topic has `keep_latest` and nothing frees its memory. Blocks for one round
 /// trip, or a few with `keep_latest`.
 pub(crate) fn describe_untrimmed(
-    c: &mut Connection,
+    client: &mut TopicClient<'_>,
     topic: TopicRef<'_>,
     partitions: u32,
-    by: Deadline,
 ) -> Result<Option<String>> {
     let name = topic.name;
-    let record = RetentionRecord::request(&topic.keys.topic_meta(name)).run(c, by)?;
+    let record = client.run(&RetentionRecord::request(&topic.keys.topic_meta(name)))?;
     let Some(limits) = record.table_limits() else {
         return Ok(None);
     };
 
     // A consumer can hold back any number of messages, which is reported as its backlog.
-    let has_consumer = commands::exists(topic.keys.consumers(name)).run(c, by)?;
+    let has_consumer = client.run(&commands::exists(topic.keys.consumers(name)))?;
     let longest = match limits.trim {
         Trim::None => u64::MAX,
         _ => limits.max_len_with_slack(),
@@ -55,8 +53,7 @@ pub(crate) fn describe_untrimmed(
 
     let start_process =
         "keep a streamlane publisher or consumer of the topic running, even an idle one";
-    for (partition, reply) in (0_u32..).zip(commands::run_each(c, (0..partitions).map(sample), by)?)
-    {
+    for (partition, reply) in (0_u32..).zip(client.run_each((0..partitions).map(sample))?) {
         let (length, entry_bytes, has_group, deletions) = if_available(reply)?.unwrap_or_default();
         let is_held_back = limits.rejects() && (has_consumer || has_group);
         if !is_held_back && is_too_long(length, entry_bytes, &limits) {

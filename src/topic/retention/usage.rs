@@ -11,18 +11,12 @@ use super::{
     sizes::{measure_range, measure_stream},
 };
 use crate::{
-    base::Deadline,
     config::Trim,
     error::Result,
     metrics::Backlog,
-    net::{
-        Connection,
-        commands::{
-            self, MemoryInfo, Request, RequestTuple, StreamInfo, Work, if_available, run_each,
-        },
-    },
-    topic::{RetentionLimits, Size, Topic},
-    wire::{Keys, PartitionStream, StreamId},
+    net::commands::{self, MemoryInfo, Request, StreamInfo, Work, if_available},
+    topic::{RetentionLimits, Size, Topic, TopicClient},
+    wire::{PartitionStream, StreamId},
 };
 
 /// More than a stream node of the default size, which trimming can leave behind.
@@ -52,10 +46,9 @@ pub(super) struct Usage {
 impl Usage {
     /// Measures partitions. One or two take a single round trip. The outer error is a connection failure.
     pub(super) fn read(
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         topic: &Topic,
         partitions: &[u32],
-        by: impl Into<Deadline> + Copy,
     ) -> Result<Vec<Result<Self>>> {
         let unmeasured = |&partition: &u32| Self {
             partition,
@@ -77,7 +70,8 @@ impl Usage {
             commands::sampled_memory_usage(topic.keys.delay_items(owner))
         };
 
-        let read_memory = |key: &String| commands::server_memory(c.routing_key(key.as_bytes()));
+        let read_memory =
+            |key: &String| commands::server_memory(client.connection.routing_key(key.as_bytes()));
         let read_memories = servers.into_iter().map(read_memory).collect();
         let with_payloads = if topic.has_payloads() {
             partitions
@@ -88,12 +82,12 @@ impl Usage {
 
         let requests: (Vec<_>, Vec<_>, Vec<_>, Vec<_>, Vec<_>) = (
             partitions.iter().map(|p| topic.length(*p)).collect(),
-            size_requests(c, &streams, by)?,
+            size_requests(client, &streams)?,
             read_memories,
             queues.into_iter().map(measure_queue).collect(),
             with_payloads.iter().map(measure_payloads).collect(),
         );
-        let (lengths, sizes, memories, queue_sizes, payload_sizes) = requests.run(c, by)?;
+        let (lengths, sizes, memories, queue_sizes, payload_sizes) = client.pipeline(requests)?;
 
         let mut all = Vec::new();
         for (i, (length, size)) in lengths.into_iter().zip(sizes).enumerate() {
@@ -101,7 +95,7 @@ impl Usage {
                 let bytes = match if_available(size)? {
                     Some(bytes) => bytes,
                     None if messages == 0 => 0,
-                    None => commands::sampled_memory_usage(&streams[i]).run(c, by)?,
+                    None => client.run(&commands::sampled_memory_usage(&streams[i]))?,
                 };
                 let payload_bytes = payload_sizes.get(i).cloned().unwrap_or(Ok(0));
                 let payload_bytes = if_available(payload_bytes)?.unwrap_or(0);
@@ -183,14 +177,10 @@ impl Usage {
 
 /// Returns the requests that measure `streams`. If long streams would not fit into one round trip, it reads their lengths
 /// first, so that many short ones can still share one.
-fn size_requests(
-    c: &mut Connection,
-    streams: &[String],
-    by: impl Into<Deadline> + Copy,
-) -> Result<Vec<Request<u64>>> {
+fn size_requests(client: &mut TopicClient<'_>, streams: &[String]) -> Result<Vec<Request<u64>>> {
     let mut lengths = Vec::new();
     if streams.len() > Work::LONG_STREAM.per_round_trip() {
-        lengths = run_each(c, streams.iter().map(commands::xlen), by)?;
+        lengths = client.run_each(streams.iter().map(commands::xlen))?;
     }
 
     let mut lengths = lengths.into_iter();
@@ -271,12 +261,11 @@ impl<'a> UnprocessedPart<'a> {
     /// of messages if neither those entries nor the stored counts determine it.
     fn measure(
         &self,
-        c: &mut Connection,
-        by: impl Into<Deadline> + Copy,
-        estimate: impl FnOnce(&mut Connection) -> Result<Option<u64>>,
+        client: &mut TopicClient<'_>,
+        estimate: impl FnOnce(&mut TopicClient<'_>) -> Result<Option<u64>>,
     ) -> Result<Size> {
         let mut read = |command, from, to| {
-            measure_range(self.stream, command, from, to, SHORT_RANGE).run(c, by)
+            client.run(&measure_range(self.stream, command, from, to, SHORT_RANGE))
         };
 
         let newest = read("XREVRANGE", self.info.last, self.low.next())?;
@@ -296,7 +285,7 @@ impl<'a> UnprocessedPart<'a> {
                     size.messages = self.stored.messages.saturating_sub(processed.messages);
                     size.bytes = self.stored.bytes.saturating_sub(processed.bytes);
                 } else if self.count().is_none() {
-                    let count = estimate(c)?;
+                    let count = estimate(client)?;
                     let count = count.map(|n| n.max(sample.messages).min(self.stored.messages));
                     size = self.extrapolate(count, sample);
                 }
@@ -318,21 +307,19 @@ impl<'a> UnprocessedPart<'a> {
 /// a connection failure.
 #[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) fn with_payload_bytes(
-    c: &mut Connection,
-    keys: &Keys,
+    client: &mut TopicClient<'_>,
     locations: &[PartitionStream<'_>],
     sizes: Vec<Request<u64>>,
-    by: Deadline,
 ) -> Result<Vec<Result<u64>>> {
     // Either all partitions are existing streams, which have no payloads, or none is.
-    let payloads = locations.iter().filter_map(|l| keys.payloads_of(l));
+    let payloads = locations.iter().filter_map(|l| client.keys.payloads_of(l));
     let requests: (Vec<_>, Vec<_>) = (
         sizes,
         payloads
             .map(|keys| commands::payload_bytes(&keys))
             .collect(),
     );
-    let (streams, payloads) = requests.run(c, by)?;
+    let (streams, payloads) = client.pipeline(requests)?;
 
     let mut payloads = payloads.into_iter();
     let add = |stream: Result<u64>| {
@@ -346,19 +333,17 @@ pub(crate) fn with_payload_bytes(
 /// the server of each.
 #[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) fn measure(
-    c: &mut Connection,
-    keys: &Keys,
+    client: &mut TopicClient<'_>,
     partitions: &[ReadPartition<'_>],
     servers: &[Option<MemoryInfo>],
     limits: &RetentionLimits,
     count: u64,
-    by: Deadline,
 ) -> Result<Vec<Backlog>> {
     let locations: Vec<_> = partitions.iter().map(|p| p.location).collect();
     let sizes = partitions
         .iter()
         .map(|p| measure_stream(p.location.key, p.info.entries));
-    let sizes = with_payload_bytes(c, keys, &locations, sizes.collect(), by)?;
+    let sizes = with_payload_bytes(client, &locations, sizes.collect())?;
 
     let mut usages = Vec::new();
     for ((p, server), bytes) in partitions.iter().zip(servers).zip(sizes) {
@@ -373,7 +358,7 @@ pub(crate) fn measure(
         });
     }
 
-    measure_backlogs(c, keys, partitions, &usages, limits, Purpose::Report, by)
+    measure_backlogs(client, partitions, &usages, limits, Purpose::Report)
 }
 
 /// Decides how the backlog of a [small](Usage::is_small) partition is estimated without reading its entries. A
@@ -388,31 +373,29 @@ pub(super) enum Purpose {
 
 /// Returns the backlog of each partition.
 pub(super) fn measure_backlogs(
-    c: &mut Connection,
-    keys: &Keys,
+    client: &mut TopicClient<'_>,
     partitions: &[ReadPartition<'_>],
     usages: &[Usage],
     limits: &RetentionLimits,
     purpose: Purpose,
-    by: impl Into<Deadline> + Copy,
 ) -> Result<Vec<Backlog>> {
     let is_measured = |i: usize| purpose == Purpose::Report || !usages[i].is_small(limits);
     let is_limited = |i| limits.rejects() && is_measured(i);
-    let counted = skip_catch_ups(c, keys, partitions, is_limited, by)?;
+    let counted = skip_catch_ups(client, partitions, is_limited)?;
 
     let mut backlogs = Vec::new();
     for ((p, usage), readers) in partitions.iter().zip(usages).zip(&counted) {
         let part = UnprocessedPart::new(p, usage, readers);
 
         let is_small = usage.is_small(limits);
-        let count_from_baseline = |c: &mut Connection| {
+        let count_from_baseline = |client: &mut TopicClient<'_>| {
             if is_small || !limits.rejects() {
                 return Ok(None);
             }
 
-            let mut baseline = Baseline::read(c, keys, p, by.into())?;
+            let mut baseline = Baseline::read(&mut client.for_one_call(), p)?;
             if purpose == Purpose::Credit {
-                baseline.advance(c, part.low, by.into())?;
+                baseline.advance(&mut client.for_one_call(), part.low)?;
             } else if baseline.is_before(part.low) {
                 return Ok(Some(0)); // The next publisher advances it.
             }
@@ -425,7 +408,7 @@ pub(super) fn measure_backlogs(
             (None, Purpose::Report) if is_small && part.count().is_some() => {
                 part.extrapolate(part.count(), usage.stored)
             }
-            (None, _) => part.measure(c, by, count_from_baseline)?,
+            (None, _) => part.measure(client, count_from_baseline)?,
         };
 
         let with_catch_up = UnprocessedPart::new(p, usage, &p.readers);
