@@ -44,7 +44,7 @@ mod tail;
 pub(crate) use self::{
     active::{ActiveTopics, ServedTopic, TopicStates},
     cleanup::Cleanup,
-    client::{TimeLimit, TopicClient},
+    client::TopicClient,
     consumer_registry::{CommitMode, Registry, register_found},
     consumer_scan::{ConsumerScan, ScanRecord},
     create::{ensure_topic, inspect_topic, restore_metadata},
@@ -61,6 +61,7 @@ pub(crate) use self::{
 };
 #[cfg(feature = "admin")]
 pub(crate) use self::{
+    client::TimeLimit,
     create::infer_partition_count,
     existing::{require_time_ids, verify_existing},
     limits::{LIFTED, RetentionRecord, UNLIMITED},

@@ -29,8 +29,5 @@ pub(crate) use self::{
     offsets::{Offsets, commit_error, wait_for_dead_letter},
     replay_signal::ReplaySignal,
     start::Positions,
-    store::{MarkChange, PositionCommit, PositionStore},
+    store::{KNOWN_PARTITIONS_FIELD, MarkChange, PositionCommit, PositionStore},
 };
-
-#[cfg(feature = "admin")]
-pub(crate) use self::store::KNOWN_PARTITIONS_FIELD;

@@ -33,12 +33,8 @@ fn trimmed() -> Findings {
     }
 }
 
-fn failed_wait() -> Option<Result<()>> {
-    Some(Err(Error::new(
-        ErrorKind::NotDurable,
-        "publish",
-        "no replica",
-    )))
+fn failed_wait() -> Result<()> {
+    Err(Error::new(ErrorKind::NotDurable, "publish", "no replica"))
 }
 
 fn refusal() -> Error {
@@ -96,7 +92,7 @@ fn evidence_decides_the_result() {
     #[rustfmt::skip]
     let table = [
         (sent(), Evidence { last: found(1), ..on(A) }, "stored as 7-0", true, false),
-        (sent(), Evidence { last: found(1), wait: failed_wait(), ..on(A) }, "unconfirmed", true, false),
+        (sent(), Evidence { last: found(1), wait: Some(failed_wait()), ..on(A) }, "unconfirmed", true, false),
         (sent(), Evidence { last: found(9), ..on(A) }, "unsent, NotApplied", false, false),
         (sent(), on(B), "missed, Unknown", false, false),
         (sent(), Evidence::new(Server::default()), "missed, Unknown", false, false),
@@ -159,7 +155,7 @@ fn miss_holds_until_the_server_changes() {
 fn message_that_is_found_by_its_first_token_keeps_the_second_until_it_is_confirmed() {
     let evidence = Evidence {
         earlier: found(1),
-        wait: failed_wait(),
+        wait: Some(failed_wait()),
         ..Evidence::new(server(A))
     };
     let routed = resent_to_b(3).decide(&evidence).routed;

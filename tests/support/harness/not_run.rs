@@ -10,8 +10,9 @@ pub fn not_run(reason: &str) {
             "{reason}\t{}\n",
             thread::current().name().unwrap_or_default()
         );
-        let mut file = File::options().append(true).open(path).unwrap();
-        file.write_all(line.as_bytes()).unwrap();
+        let file = File::options().append(true).open(path);
+        file.and_then(|mut file| file.write_all(line.as_bytes()))
+            .expect("cannot append to $STREAMLANE_NOT_RUN");
     }
 }
 

@@ -162,6 +162,7 @@ impl Wait {
 
 /// A failed call, and what follows it.
 pub(crate) struct FailureReport<'a> {
+    #[cfg_attr(not(feature = "testing"), allow(dead_code))]
     pub(crate) failed: &'a [IndexEntry],
     /// The indexes of those that stay unprocessed or are skipped, unless the call is split or has processed all. If they
     /// stay, only one of them may be the cause.
