@@ -66,16 +66,21 @@ pub(super) fn inquire(
         evidence.last = search.find(&last)?;
     }
 
-    let earlier =
-        not_located(&doubts, &evidence).flat_map(|doubt| doubt.earlier_sends(&evidence.server));
-    let earlier: Vec<_> = earlier.cloned().collect();
-    let old = close_all(
-        search,
-        closed,
-        earlier.iter().filter_map(|send| send.lost.as_ref()),
-    )?;
-    evidence.old = evidence.old.max(old);
-    evidence.earlier = search.find(&Vec::from_iter(earlier.iter().map(|send| send.wanted)))?;
+    let mut earlier = Vec::new();
+    for doubt in &doubts {
+        let mut sends = doubt.earlier_sends(&evidence.server).to_vec();
+        sends.retain(|send| search.is_on_node(send.wanted));
+        let old = close_all(
+            search,
+            closed,
+            sends.iter().filter_map(|send| send.lost.as_ref()),
+        )?;
+        evidence.old = evidence.old.max(old);
+        if evidence.locate(doubt).is_none() {
+            earlier.extend(sends.iter().map(|send| send.wanted));
+        }
+    }
+    evidence.earlier = search.find(&earlier)?;
 
     if not_located(&doubts, &evidence).count() < doubts.len() {
         evidence.wait = Some(search.wait_until_durable(&mut evidence.socket));

@@ -168,19 +168,22 @@ impl Search<'_> {
         Ok(OldConnection::MayBeOpen)
     }
 
-    /// Searches for messages, which may be stored in any order and in any partition. Omits those of other cluster nodes.
-    pub(super) fn find(&mut self, wanted: &[Wanted]) -> Result<Findings> {
+    /// Returns whether a message was sent to a partition of the same cluster node, as all are outside a cluster.
+    pub(super) fn is_on_node(&self, message: Wanted) -> bool {
         let node = self.encoder.target(self.partition);
+        self.encoder
+            .target(message.stamp.partition)
+            .same_node(&node)
+    }
+
+    /// Searches for messages, which may be stored in any order and in any partition of this node.
+    pub(super) fn find(&mut self, wanted: &[Wanted]) -> Result<Findings> {
         let mut findings = Findings::default();
         let mut rest = wanted.to_vec();
         while let Some(partition) = rest.first().map(|message| message.stamp.partition) {
             let wanted: Vec<_> = rest
                 .extract_if(.., |message| message.stamp.partition == partition)
                 .collect();
-            if !self.encoder.target(partition).same_node(&node) {
-                continue;
-            }
-
             match self.scan(partition, &wanted, &mut findings) {
                 Err(e) if e.is_permanent_rejection() && !e.is_node_failure() => {
                     findings.incomplete = Some(e.reason().to_string());

@@ -371,11 +371,17 @@ impl Doubt {
         let result = match incomplete {
             Some(reason) if !self.is_deduplicated => SendResult::Undecided(self.explain(reason)),
             _ => {
-                let missed = self.to_missed(&evidence.server);
+                let was_sent_elsewhere = !self.was_sent_only_to(&evidence.server);
                 // A consumer may have received a copy that this server lacks.
-                let may_be_elsewhere = missed.is_some() || self.ack.is_some() || self.may_be_stored;
-                let is_unknown = may_be_elsewhere || may_arrive || incomplete.is_some();
-                SendResult::Unsent(self.miss_error(is_unknown), missed)
+                let may_be_stored = was_sent_elsewhere || self.ack.is_some() || self.may_be_stored;
+                let error = self.miss_error(may_be_stored || may_arrive || incomplete.is_some());
+
+                // A server that has a deduplicated message also has its marker.
+                let needs_tokens = was_sent_elsewhere && !self.is_deduplicated;
+                SendResult::Unsent(
+                    error,
+                    needs_tokens.then(|| self.missed_on(&evidence.server)),
+                )
             }
         };
 
@@ -398,18 +404,17 @@ impl Doubt {
         })
     }
 
-    /// Keeps the doubt for other servers, unless `server` is the only one that the message was sent to.
-    fn to_missed(&self, server: &Server) -> Missed {
+    fn was_sent_only_to(&self, server: &Server) -> bool {
         let client = self.error.details::<ClientId>();
-        let is_final =
-            self.earlier.is_empty() && client.is_some_and(|client| server.has_served(client));
-        (!is_final && !self.is_deduplicated).then(|| {
-            Box::new(Self {
-                searched: Some(server.clone()),
-                socket: None,
-                cause: None,
-                ..self.clone()
-            })
+        self.earlier.is_empty() && client.is_some_and(|client| server.has_served(client))
+    }
+
+    fn missed_on(&self, server: &Server) -> Box<Self> {
+        Box::new(Self {
+            searched: Some(server.clone()),
+            socket: None,
+            cause: None,
+            ..self.clone()
         })
     }
 }

@@ -181,7 +181,7 @@ impl Publisher {
     /// - [`NotApplied`](crate::Outcome::NotApplied): the message was rejected, too large or not
     ///   sent. [`ErrorKind::TopicFull`] means that a consumer is too far behind.
     /// - [`Unknown`](crate::Outcome::Unknown): the reply was lost, and the publisher could not find out in time
-    ///   whether the message is stored. A retry can duplicate it unless it has a
+    ///   whether any server has the message. A retry can duplicate it unless it has a
     ///   [dedupe ID](Record::dedupe). The same applies if the primary has stored the message, but the
     ///   replicas have not confirmed it in time ([`ErrorKind::NotDurable`]).
     pub fn publish(
