@@ -97,7 +97,7 @@ impl AdminContext {
 }
 
 impl AdminClient<'_> {
-    /// Lends the connection to a function of `topic`.
+    /// Lends the connection to a function of the `topic` module.
     pub(super) fn without_context(&mut self) -> TopicClient<'_> {
         self.with_limit(self.limit)
     }

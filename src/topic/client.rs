@@ -1,4 +1,4 @@
-//! What each request about a topic needs: a connection, the keys and a time limit.
+//! The connection, keys and time limit of requests about a topic.
 
 use std::time::Duration;
 

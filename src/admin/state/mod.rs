@@ -14,6 +14,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+pub use self::change::{ChangeState, ChangeStatePreview};
 use super::{
     Admin,
     context::AdminContext,
@@ -31,8 +32,6 @@ use crate::{
     state::{INVALID_NAME, is_valid_name, key_hash},
     wire::escape_glob,
 };
-
-pub use self::change::{ChangeState, ChangeStatePreview};
 
 const DELETE: &str = "delete a state table";
 /// Keys per round trip.

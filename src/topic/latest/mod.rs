@@ -33,6 +33,17 @@ mod upkeep;
 
 use std::time::Duration;
 
+pub(super) use self::growth::grow_indexes;
+#[cfg(feature = "admin")]
+pub(crate) use self::{
+    index_scan::LISTING,
+    listing::{Listing, ListingIo},
+    lookup::find_latest,
+};
+pub(crate) use self::{
+    lookup::{LOOKUP, Latest, Lookup},
+    upkeep::Upkeep,
+};
 use super::metadata::TopicRef;
 use crate::{
     base::{clock, counted, log},
@@ -46,18 +57,6 @@ use crate::{
         Keys, StreamId, partition_of,
         topic::{LATEST_VERSION, field},
     },
-};
-
-pub(super) use self::growth::grow_indexes;
-#[cfg(feature = "admin")]
-pub(crate) use self::{
-    index_scan::LISTING,
-    listing::{Listing, ListingIo},
-    lookup::find_latest,
-};
-pub(crate) use self::{
-    lookup::{LOOKUP, Latest, Lookup},
-    upkeep::Upkeep,
 };
 
 scripts! {

@@ -66,6 +66,7 @@ impl Upkeep {
     }
 
     /// Continues the pass, and starts no search after `time`. The pass lasts as long as `keep_latest` is being turned on.
+    /// The limit of `client` should be for each round trip.
     ///
     /// # Errors
     ///
