@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::Range,
+    ops::{Deref, DerefMut, Range},
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -77,29 +77,34 @@ impl StoredLayout {
 }
 
 /// The client of one admin call.
-pub(super) type AdminClient<'a> = TopicClient<'a, &'a AdminContext>;
+pub(super) struct AdminClient<'a> {
+    pub(super) context: &'a AdminContext,
+    client: TopicClient<'a>,
+}
 
-impl AdminContext {
-    pub(super) fn client<'a>(
-        &'a self,
-        topic: &'a str,
-        connection: &'a mut Connection,
-        limit: impl Into<TimeLimit>,
-    ) -> AdminClient<'a> {
-        TopicClient {
-            connection,
-            keys: &self.keys,
-            topic,
-            limit: limit.into(),
-            context: self,
-        }
+impl<'a> Deref for AdminClient<'a> {
+    type Target = TopicClient<'a>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.client
     }
 }
 
-impl AdminClient<'_> {
-    /// Lends the connection to a function of the `topic` module.
-    pub(super) fn without_context(&mut self) -> TopicClient<'_> {
-        self.with_limit(self.limit)
+impl DerefMut for AdminClient<'_> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.client
+    }
+}
+
+impl<'a> AdminClient<'a> {
+    pub(super) fn new(
+        context: &'a AdminContext,
+        topic: &'a str,
+        connection: &'a mut Connection,
+        limit: impl Into<TimeLimit>,
+    ) -> Self {
+        let client = TopicClient::new(connection, &context.keys, topic, limit);
+        Self { context, client }
     }
 
     /// Calls `f` with a connection to the server of `key`, which may be another cluster node.
@@ -186,12 +191,12 @@ impl AdminClient<'_> {
         let co_located = self.resolve_co_location(&record)?;
         let stream = |p| keys.stream(topic, p, co_located);
         let partitions = if let Some(n) = record.partitions {
-            count_streams(&mut self.without_context(), stream, n)?
+            count_streams(self, stream, n)?
         } else {
             let settings = TopicSettings::default().co_locate_partitions(co_located);
             let topic = TopicRef::new(keys, topic, &settings);
             let role = ClientRole::Operator;
-            infer_partition_count(&mut self.without_context(), topic, role)?.unwrap_or(0)
+            infer_partition_count(self, topic, role)?.unwrap_or(0)
         };
 
         Ok(StoredLayout {
@@ -214,11 +219,16 @@ impl AdminClient<'_> {
         &mut self,
         recorded: Option<ExistingStreams>,
     ) -> Result<Option<ExistingStreams>> {
-        verify_existing(&mut self.without_context(), recorded)
+        verify_existing(self, recorded)
+    }
+
+    pub(super) fn metadata(&mut self) -> Result<TopicRecord> {
+        let request = read_metadata(self.keys, self.topic);
+        self.run(&request)
     }
 
     pub(super) fn is_co_located(&mut self) -> Result<bool> {
-        let record = self.run(&read_metadata(self.keys, self.topic))?;
+        let record = self.metadata()?;
         self.resolve_co_location(&record)
     }
 
@@ -241,7 +251,7 @@ impl AdminClient<'_> {
     /// Reads the recorded retention limits.
     pub(super) fn retention(&mut self) -> Result<RetentionRecord> {
         let meta = self.keys.topic_meta(self.topic);
-        RetentionRecord::read(&mut self.without_context(), &meta)
+        RetentionRecord::read(self, &meta)
     }
 
     /// Returns the key of each partition. Fails if the topic does not exist.
@@ -285,7 +295,8 @@ impl AdminClient<'_> {
     }
 
     pub(super) fn stream_info(&mut self, stream: &str) -> Result<StreamInfo> {
-        StreamInfo::without_bodies(self.connection, stream.as_bytes(), self.timeout())
+        let timeout = self.timeout();
+        StreamInfo::without_bodies(self.connection, stream.as_bytes(), timeout)
     }
 
     /// Returns the number of messages in a stream, without transferring any.
@@ -309,7 +320,7 @@ impl AdminClient<'_> {
     }
 
     pub(super) fn registry(&mut self) -> Result<Registry> {
-        Registry::read(&mut self.without_context())
+        Registry::read(self)
     }
 
     /// Returns the memory of the server that has `key`, unless the server does not report it.
@@ -338,7 +349,7 @@ impl AdminClient<'_> {
             partition,
             key: stream.as_bytes(),
         };
-        readers(&mut self.without_context(), location, scanned)
+        readers(self, location, scanned)
     }
 
     /// Measures the backlogs of the partitions from `first` on. Their reserves depend on the number of `streams`.
@@ -502,7 +513,11 @@ impl AdminClient<'_> {
             }
 
             Interrupt::default().pause(pause);
-            let found = scan.step(self.connection, self.keys, deadline.remaining())?;
+            let found = scan.step(
+                self.client.connection,
+                self.client.keys,
+                deadline.remaining(),
+            )?;
             for (topic, consumer) in found {
                 names.entry(topic).or_default().insert(consumer);
             }
@@ -513,7 +528,8 @@ impl AdminClient<'_> {
 
     /// Returns the RedisEvents consumers for a listing. Scans only on request, or if the topic is known to be shared.
     pub(super) fn discover_consumers(&mut self, registry: &Registry) -> Result<BTreeSet<String>> {
-        let record = self.run(&ScanRecord::request(self.keys, self.topic))?;
+        let request = ScanRecord::request(self.keys, self.topic);
+        let record = self.run(&request)?;
         let is_shared = record.with_registry(registry).is_shared
             || self.context.settings.has_redis_events_defaults;
         if is_shared || self.context.require_complete_scan {
@@ -550,7 +566,7 @@ impl AdminClient<'_> {
         // A timeout makes a connection unusable, so the scan has its own.
         let mut connection = context.connect(topic, self.deadline())?;
         let half = Deadline::after(self.timeout() / 2);
-        let mut client = context.client(topic, &mut connection, half);
+        let mut client = AdminClient::new(context, topic, &mut connection, half);
 
         Ok(client.scan(only, "").unwrap_or_else(|e| {
             log::error!(

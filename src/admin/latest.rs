@@ -11,7 +11,6 @@ use crate::{
     topic::{
         TopicClient, TopicRef,
         latest::{self, IndexChange, IndexHead, Upkeep},
-        read_metadata,
         retention::describe_untrimmed,
     },
     wire::topic::{check_version, field},
@@ -119,7 +118,8 @@ fn read_heads(client: &mut AdminClient<'_>, layout: &StoredLayout) -> Result<Vec
 }
 
 pub(super) fn count_keys(client: &mut AdminClient<'_>, layout: &StoredLayout) -> Result<u64> {
-    let lengths = client.run_all(index_keys(client, layout).iter().map(commands::hlen))?;
+    let keys = index_keys(client, layout);
+    let lengths = client.run_all(keys.iter().map(commands::hlen))?;
     Ok(lengths.iter().map(|n| n.saturating_sub(1)).sum()) // One field is the head.
 }
 
@@ -135,11 +135,8 @@ pub(super) fn describe(
         return Ok(None);
     }
 
-    let sizes = client.run_each(
-        index_keys(client, layout)
-            .iter()
-            .map(commands::sampled_memory_usage),
-    )?;
+    let keys = index_keys(client, layout);
+    let sizes = client.run_each(keys.iter().map(commands::sampled_memory_usage))?;
     let missed = count_missed(client, layout)?;
     Ok(Some(LatestDescription {
         keys: count_keys(client, layout)?,
@@ -208,7 +205,8 @@ pub(super) fn clear(client: &mut AdminClient<'_>, layout: &StoredLayout) -> Resu
     if layout.keeps_latest {
         change(client, layout, IndexChange::Restart)?;
     } else {
-        client.run_all(index_keys(client, layout).iter().map(commands::unlink))?;
+        let keys = index_keys(client, layout);
+        client.run_all(keys.iter().map(commands::unlink))?;
     }
     Ok(())
 }
@@ -227,7 +225,7 @@ pub(super) fn preview(client: &mut AdminClient<'_>, keeps: bool) -> Result<Lates
             "topic {topic:?} has no metadata; record it with `{command}`"
         )));
     }
-    check_version(topic, &client.run(&read_metadata(client.keys, topic))?)?;
+    check_version(topic, &client.metadata()?)?;
     layout.format.require_plain(topic, "keep_latest")?;
 
     Ok(if !keeps {
@@ -290,11 +288,14 @@ pub(super) fn turn_off(client: &mut AdminClient<'_>) -> Result<()> {
             &[write.into_cmd()],
             timeout,
         )?;
-    } else if !client
-        .run_all(index_keys(client, &layout).iter().map(commands::exists))?
-        .contains(&true)
-    {
-        return Ok(());
+    } else {
+        let keys = index_keys(client, &layout);
+        if !client
+            .run_all(keys.iter().map(commands::exists))?
+            .contains(&true)
+        {
+            return Ok(());
+        }
     }
 
     // A publisher recreates an index until its next refresh, which can be late.
@@ -307,7 +308,8 @@ pub(super) fn turn_off(client: &mut AdminClient<'_>) -> Result<()> {
         )));
     }
 
-    client.run_all(index_keys(client, &layout).iter().map(commands::unlink))?;
+    let keys = index_keys(client, &layout);
+    client.run_all(keys.iter().map(commands::unlink))?;
     log::warn!(
         "the topic no longer keeps the latest message of each key (event=admin_change topic={topic})"
     );

@@ -86,7 +86,7 @@ pub(super) fn require_own_group(
         return Ok(());
     }
 
-    let users = stream_users(&mut client.without_context(), stream.as_bytes())?;
+    let users = stream_users(client, stream.as_bytes())?;
     let is_shared = match users.iter().find(|user| user.has_group(name)) {
         Some(user) if !user.is_of_topic(keys, client.topic) => return Err(user.group_conflict()),
         Some(_) => {

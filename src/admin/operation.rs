@@ -177,7 +177,7 @@ impl Operation {
             TimeLimit::Call(deadline)
         };
         let result = context.connect(topic, deadline).and_then(|mut connection| {
-            let mut client = context.client(topic, &mut connection, limit);
+            let mut client = AdminClient::new(context, topic, &mut connection, limit);
             let value = f(&mut client)?;
             context.release(connection);
             Ok(value)

@@ -5,7 +5,7 @@
 //! Each layer uses only the layers listed before it:
 //!
 //! 1. `transport`: sockets, TLS, DNS, interrupts and the circuit breaker.
-//! 2. `handshake`: authentication, and checks of the server's role and version.
+//! 2. `handshake`: authentication, checks of the server's role and version, and the ID of its history.
 //! 3. `replicas`: the replicas that are in sync with each primary.
 //! 4. `connection`: requests and replies.
 //! 5. `routing`: finds the server of a [`Target`], and routes commands in a cluster.
@@ -47,10 +47,9 @@ mod transport;
 pub(crate) use self::transport::{check_tls_options, is_certificate_error};
 pub(crate) use self::{
     connection::{
-        Connection, Duplex, HistoryId, IDLE_CHECK_MS, Pacer, Routing, RunId, WriteSocket,
-        add_encoded_context,
+        Connection, Duplex, IDLE_CHECK_MS, Pacer, Routing, WriteSocket, add_encoded_context,
     },
-    handshake::ClientId,
+    handshake::{ClientId, HistoryId, RunId},
     pool::{
         IdleConnection, Pool, PooledConnection, Repeat, SURPLUS_TIMEOUT, is_silent,
         retry_on_dead_socket,

@@ -5,10 +5,10 @@ use std::{mem, sync::Arc};
 use super::{
     call_slots::{CallSlot, CallSlots, MAX_CONCURRENT_CALLS, SlotGuard},
     context::{EncodeBuffers, PublishContext},
-    durability::not_durable,
     encoder::Encoder,
     record::Record,
     topic_connection::{FirstWait, TopicConnection, release_if_large},
+    unconfirmed::not_durable,
 };
 use crate::{
     base::Deadline,

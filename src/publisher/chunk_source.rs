@@ -3,11 +3,8 @@
 use std::ops::ControlFlow;
 
 use super::{
-    chunk::CHUNK_BYTES,
-    encoder::Encoder,
-    pipeline::Pipeline,
-    send_result::RoutedResult,
-    topic_connection::{Timeouts, TopicConnection},
+    chunk::CHUNK_BYTES, encoder::Encoder, pipeline::Pipeline, send_result::RoutedResult,
+    timeouts::Timeouts, topic_connection::TopicConnection,
 };
 use crate::{base::Deadline, error::Error, trace::OpenSpan};
 

@@ -8,7 +8,6 @@ use std::{slice, sync::Arc, time::Duration};
 
 use super::{
     delayed::{self, DeliveryTime, ScheduledMessage, ScriptReply},
-    durability::not_durable,
     encoder::Encoder,
     marker::Dedupe,
     pipeline::Pipeline,
@@ -16,8 +15,10 @@ use super::{
     recovery::count_possible_duplicate,
     search::{LostConnection, OldConnection, Search},
     send_result::LATE_REQUEST_WAIT,
-    topic_connection::{FirstWait, Timeouts, TopicConnection, release_if_large},
+    timeouts::Timeouts,
+    topic_connection::{FirstWait, TopicConnection, release_if_large},
     topic_writer::{TopicWriter, error_of},
+    unconfirmed::not_durable,
 };
 use crate::{
     base::{Deadline, random},

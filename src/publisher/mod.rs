@@ -22,7 +22,7 @@
 // Input: `record` and `body`, validated by `context` and `marker`. `routing` selects the
 // partition.
 // Commands and replies: `encoder` (`XADD`), `claim_check`, `dedupe`, `delayed`,
-// `packer` and `durability`.
+// `packer`, `durability` and `unconfirmed`.
 // Delayed messages: `delay_calls` for publishers, and `delay_changes` for transactions.
 // `atomic_write` has the common steps of the outbox, the forwarder and transactional handlers.
 // `transactional_call` refuses a publish that bypasses a handler's transaction.
@@ -56,10 +56,12 @@ mod search;
 mod send_result;
 pub(crate) mod shared;
 mod shared_search;
+mod timeouts;
 mod topic_connection;
 mod topic_writer;
 mod traits;
 mod transactional_call;
+mod unconfirmed;
 
 #[cfg(feature = "admin")]
 pub(crate) use self::dedupe::PUBLISH_DEDUPED;
@@ -72,8 +74,7 @@ pub(crate) use self::{
     context::{EncodeBuffers, PublishContext},
     delay_changes::{DelayChange, QueueUpdate},
     durability::{
-        Barrier, DurableWait, encode_first_wait, exchange_write, needs_wait, not_durable,
-        replicas_of_node,
+        Barrier, DurableWait, encode_first_wait, exchange_write, needs_wait, replicas_of_node,
     },
     encoder::{APPEND, APPEND_ARGS, Encoder, encode_script_entry, protocol_error},
     marker::{check_marker, check_ttl},
@@ -83,15 +84,16 @@ pub(crate) use self::{
     topic_connection::{FORWARD, release_if_large, requires_reconnect},
     topic_writer::error_of,
     transactional_call::run_transactional_call,
+    unconfirmed::not_durable,
 };
 pub use self::{
     buffered::{BufferedPublisher, CloseReport, FlushReport, Receipt},
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
-    durability::Unconfirmed,
     encoder::append_script,
     record::IntoBytes,
     traits::{Enqueue, Publish},
+    unconfirmed::Unconfirmed,
 };
 #[cfg(feature = "testing")]
 pub(crate) use self::{

@@ -18,9 +18,8 @@ use super::{
     encoder::{Encoder, ScriptCall, protocol_error},
     packer::Slot,
     send_result::{Doubt, RoutedResult, SendResult},
-    topic_connection::{
-        FirstWait, Timeouts, TopicConnection, release_if_large, requires_reconnect,
-    },
+    timeouts::Timeouts,
+    topic_connection::{FirstWait, TopicConnection, release_if_large, requires_reconnect},
 };
 use crate::{
     base::{Deadline, clock, log},

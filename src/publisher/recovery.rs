@@ -21,7 +21,8 @@ use super::{
     encoder::Encoder,
     search::{LostConnection, OldConnection, Search},
     send_result::{Doubt, Evidence, RoutedResult, SendResult},
-    topic_connection::{Timeouts, TopicConnection},
+    timeouts::Timeouts,
+    topic_connection::TopicConnection,
 };
 use crate::{
     base::log,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     durability::{DurableWait, needs_wait},
     encoder::Encoder,
-    topic_connection::Timeouts,
+    timeouts::Timeouts,
 };
 use crate::{
     base::Deadline,

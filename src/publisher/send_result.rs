@@ -11,8 +11,8 @@ use std::{error::Error as _, time::Duration};
 
 use super::{
     dedupe::PublishAck,
-    durability::not_durable,
     search::{Findings, LostConnection, OldConnection, Server, Wanted},
+    unconfirmed::not_durable,
 };
 use crate::{
     base::Deadline,

@@ -17,13 +17,14 @@ use super::{
     dedupe::PublishAck,
     delay_calls,
     delayed::{DeliveryTime, ScheduledMessage},
-    durability::{not_sent_behind_wait, without_margin},
+    durability::without_margin,
     encoder::Encoder,
     multiplexer::Waiter,
     record::Record,
     send_result::{Doubt, RoutedResult, SendResult},
     topic_connection::TopicConnection,
     topic_writer::{TopicWriter, error_of},
+    unconfirmed::not_sent_behind_wait,
 };
 use crate::{
     base::{Deadline, lock::Mutex},

@@ -13,7 +13,7 @@ use super::{
     recovery::{conclude, inquire},
     search::Search,
     send_result::{Doubt, Evidence, RoutedResult, SendResult},
-    topic_connection::Timeouts,
+    timeouts::Timeouts,
 };
 use crate::{
     base::{Deadline, clock, lock::Mutex},

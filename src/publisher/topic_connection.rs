@@ -1,9 +1,8 @@
 //! A connection to one topic: connecting, creating the topic, and waiting for durability.
 
-use std::{sync::Arc, thread, time::Duration};
+use std::{sync::Arc, thread};
 
 use super::{
-    chunk::CHUNK_BYTES,
     context::PublishContext,
     dedupe::PUBLISH_DEDUPED,
     durability::{DurableWait, encode_first_wait, needs_wait},
@@ -50,38 +49,6 @@ static PUBLISH_SCRIPTS: [&Script; 6] = [
     &CANCEL_SCHEDULED,
     &FORWARD,
 ];
-
-/// The time limits of one attempt.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Timeouts {
-    /// For a request and its replies.
-    pub(super) reply: Deadline,
-    /// For the wait for durability, if the server does not reply.
-    pub(super) call: Deadline,
-    /// For the wait for durability, if the server replies.
-    pub(super) max_wait: Duration,
-}
-
-impl Timeouts {
-    /// Returns the limits for sending `bytes` of messages in a blocking call. Large ones may need all its time.
-    #[inline]
-    pub(super) fn of_call(bytes: usize, deadline: Deadline) -> Self {
-        Self {
-            reply: if bytes > 2 * CHUNK_BYTES {
-                deadline
-            } else {
-                deadline.for_attempt()
-            },
-            call: deadline,
-            max_wait: Duration::MAX,
-        }
-    }
-
-    /// Returns the end of a wait for durability that starts now.
-    pub(super) fn start_wait(self) -> Deadline {
-        Deadline::after(self.max_wait.min(self.call.remaining()))
-    }
-}
 
 /// The reply to the wait that was sent with a write, if there was one.
 #[derive(Default)]

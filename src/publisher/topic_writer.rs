@@ -18,7 +18,8 @@ use super::{
     record::Record,
     recovery::resolve,
     send_result::{RoutedResult, SendResult, merge_errors},
-    topic_connection::{Timeouts, TopicConnection},
+    timeouts::Timeouts,
+    topic_connection::TopicConnection,
 };
 use crate::{
     base::Deadline,

@@ -46,14 +46,12 @@ impl From<TimeLimit> for Deadline {
     }
 }
 
-/// A borrowed connection to the server of a topic. An admin call adds its `context`.
-pub(crate) struct TopicClient<'a, C = ()> {
+/// A borrowed connection to the server of a topic.
+pub(crate) struct TopicClient<'a> {
     pub(crate) connection: &'a mut Connection,
     pub(crate) keys: &'a Keys,
     pub(crate) topic: &'a str,
     pub(crate) limit: TimeLimit,
-    #[cfg_attr(not(feature = "admin"), allow(dead_code))]
-    pub(crate) context: C,
 }
 
 impl<'a> TopicClient<'a> {
@@ -68,12 +66,9 @@ impl<'a> TopicClient<'a> {
             keys,
             topic,
             limit: limit.into(),
-            context: (),
         }
     }
-}
 
-impl<C> TopicClient<'_, C> {
     /// Lends the connection with another limit.
     pub(crate) fn with_limit(&mut self, limit: impl Into<TimeLimit>) -> TopicClient<'_> {
         TopicClient::new(self.connection, self.keys, self.topic, limit)

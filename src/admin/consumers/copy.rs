@@ -206,7 +206,7 @@ impl CopyConsumer {
         let to = &self.to;
 
         // Register first, so that an incomplete copy is listed.
-        register_consumer(&mut client.without_context(), to, streams, source.mode)?;
+        register_consumer(client, to, streams, source.mode)?;
 
         let old_keys = progress_hashes(keys, topic, self.operation.consumer(), streams);
         let new_keys = progress_hashes(keys, topic, to, streams);

@@ -209,7 +209,7 @@ impl DeleteConsumer {
             }
 
             client.run_all(found.keys.iter().map(commands::unlink))?;
-            leave_streams(&mut client.without_context(), Some(consumer), &streams)?;
+            leave_streams(client, Some(consumer), &streams)?;
 
             // Unregister last, so that a partly deleted consumer is still listed.
             let registry = client.keys.consumers(client.topic);

@@ -6,7 +6,7 @@ use crate::{
     admin::{Admin, members::Leases, operation::Operation},
     config::Assignment,
     error::Result,
-    topic::{LeaseState, Member, Ownership, read_metadata},
+    topic::{LeaseState, Member, Ownership},
 };
 
 impl Admin {
@@ -27,7 +27,7 @@ impl Admin {
         let operation = Operation::new(self, topic).with_consumer(consumer);
         let (leases, record) = operation.run("read leases", |client| {
             let leases = Leases::load(client, consumer)?;
-            Ok((leases, client.run(&read_metadata(client.keys, topic))?))
+            Ok((leases, client.metadata()?))
         })?;
 
         let topic = topic.into();

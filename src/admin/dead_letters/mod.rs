@@ -726,10 +726,8 @@ impl DeadLetters {
         }
 
         let ids = entries.iter().map(|(id, _)| id.to_string());
-        let (records, existing) = client.pipeline((
-            commands::hmget(records, ids),
-            read_existing(client.keys, client.topic),
-        ))?;
+        let existing = read_existing(client.keys, client.topic);
+        let (records, existing) = client.pipeline((commands::hmget(records, ids), existing))?;
         let existing = client.verify_existing(existing)?.map(Arc::new);
 
         let parse = |((id, fields), record): (StreamEntry, Option<Vec<u8>>)| {

@@ -8,7 +8,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{Target, commands},
     server::WriteKind,
-    topic::{RetentionRecord, read_metadata},
+    topic::RetentionRecord,
     wire::{
         slot_of,
         topic::{DEFAULT_PARTITIONS, excess_partitions_error},
@@ -36,7 +36,7 @@ impl StoredTopic {
     /// Fails if the name is invalid, or the metadata cannot be read.
     pub fn read(admin: &Admin, topic: &str) -> Result<Self> {
         Operation::new(admin, topic).run(OPERATION, |client| {
-            let record = client.run(&read_metadata(client.keys, topic))?;
+            let record = client.metadata()?;
             let has_metadata = record.partitions.is_some() || record.has_excess_partitions;
 
             // Streams can be on other cluster nodes, which may be down. The publisher then checks the layout itself.
@@ -138,10 +138,7 @@ impl TopicDiagnosis {
 
     fn add_stored(&mut self, client: &mut AdminClient<'_>) -> Result<()> {
         // `layout` takes corrupt metadata for none.
-        if client
-            .run(&read_metadata(client.keys, &self.name))?
-            .has_excess_partitions
-        {
+        if client.metadata()?.has_excess_partitions {
             return Err(excess_partitions_error(&self.name));
         }
 

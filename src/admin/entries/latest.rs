@@ -91,7 +91,8 @@ impl Admin {
         let start = || -> Result<_> {
             let deadline = context.deadline();
             let mut connection = context.connect(&topic, deadline)?;
-            let mut client = context.client(&topic, &mut connection, deadline.timeout());
+            let mut client =
+                AdminClient::new(&context, &topic, &mut connection, deadline.timeout());
             let layout = require_table(&mut client)?;
             let is_hashed = layout
                 .partitioner
@@ -160,7 +161,8 @@ impl LatestEntries {
     fn read_page(&mut self, limit: usize) -> Result<Vec<StoredEntry>> {
         let (context, layout, listing) = (&*self.context, &self.layout, &mut self.listing);
         let (topic, deadline) = (&self.topic, context.deadline());
-        let client = &mut context.client(topic, &mut self.connection, deadline.timeout());
+        let client =
+            &mut AdminClient::new(context, topic, &mut self.connection, deadline.timeout());
 
         let mut bytes: usize = self.unread.iter().map(StoredEntry::size).sum();
         let mut needs_check = false;

@@ -301,7 +301,8 @@ fn read_recent(
     }
 
     if client.context.fetch_payloads {
-        fetch_page(client.connection, &mut newest, client.timeout())?;
+        let timeout = client.timeout();
+        fetch_page(client.connection, &mut newest, timeout)?;
     }
     Ok(newest)
 }

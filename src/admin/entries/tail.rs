@@ -118,7 +118,7 @@ impl Admin {
         let begin = || -> Result<Tail> {
             let deadline = self.context.deadline();
             let mut connection = self.context.connect(topic, deadline)?;
-            let mut client = self.context.client(topic, &mut connection, deadline);
+            let mut client = AdminClient::new(&self.context, topic, &mut connection, deadline);
             let (layout, is_closed) = read_layout(&mut client, until, AdminClient::require_layout)?;
             let infos = client.stream_infos(&layout.streams)?.into_iter();
             let infos: Vec<_> = infos.map(Option::unwrap_or_default).collect();
@@ -335,7 +335,8 @@ impl Tail {
         let read = || {
             let deadline = self.context.deadline();
             let mut connection = self.context.connect(&self.topic, deadline)?;
-            let mut client = self.context.client(&self.topic, &mut connection, deadline);
+            let mut client =
+                AdminClient::new(&self.context, &self.topic, &mut connection, deadline);
             let layout = client.require_layout()?;
 
             let ends = (self.positions.iter().zip(&self.counters))
@@ -390,7 +391,7 @@ impl Tail {
     /// Adds the new partitions, and checks whether the end has passed.
     fn refresh(&mut self, connection: &mut Connection) -> Result<()> {
         let deadline = self.context.deadline();
-        let mut client = self.context.client(&self.topic, connection, deadline);
+        let mut client = AdminClient::new(&self.context, &self.topic, connection, deadline);
         let read = match self.until {
             Some(_) => AdminClient::require_layout,
             None => AdminClient::layout,
@@ -480,7 +481,7 @@ impl Tail {
             .map(|p| self.streams[*p].clone())
             .collect();
         let deadline = self.context.deadline();
-        let mut client = self.context.client(&self.topic, connection, deadline);
+        let mut client = AdminClient::new(&self.context, &self.topic, connection, deadline);
         let infos = client.stream_infos(&keys)?;
 
         for (partition, info) in partitions.into_iter().zip(infos) {

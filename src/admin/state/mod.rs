@@ -17,6 +17,7 @@ use std::{
 pub use self::change::{ChangeState, ChangeStatePreview};
 use super::{
     Admin,
+    client::AdminClient,
     context::AdminContext,
     members::Leases,
     operation::{Effects, Operation, write_warnings},
@@ -419,7 +420,7 @@ impl<'a> TableClient<'a> {
         let mut running = Vec::new();
         for (topic, consumer) in consumers {
             let deadline = context.deadline();
-            let mut client = context.client(&topic, connection, deadline);
+            let mut client = AdminClient::new(context, &topic, connection, deadline);
             if Leases::load(&mut client, &consumer)?.exist {
                 running.push(format!(
                     "consumer {consumer} of topic {topic}, which is transactional and may write to any table"

@@ -423,11 +423,13 @@ impl DeleteTopic {
             return Ok(n);
         }
         if !layout.co_located && !layout.has_existing_streams() {
-            n += client.run(&commands::unlink(keys.stream(client.topic, 0, false)))?;
+            let stream = keys.stream(client.topic, 0, false);
+            n += client.run(&commands::unlink(stream))?;
         }
 
-        leave_streams(&mut client.without_context(), None, &layout.streams)?;
-        n += client.run(&commands::unlink(keys.topic_meta(client.topic)))?;
+        leave_streams(client, None, &layout.streams)?;
+        let meta = keys.topic_meta(client.topic);
+        n += client.run(&commands::unlink(meta))?;
         client.run_on_registry(&commands::zrem(keys.topics(), client.topic))?;
         Ok(n)
     }
@@ -477,8 +479,8 @@ fn scan_keys(
     let topic = escape_glob(client.topic);
     let co_located = format!("{prefix}*{{{topic}}}*");
     let spread = format!("{prefix}*s:{topic}:*");
-    commands::require_stable_slot(client.connection, &keys.topic_meta(client.topic), timeout)?;
     let name = client.topic;
+    commands::require_stable_slot(client.connection, &keys.topic_meta(name), timeout)?;
 
     let mut scan = |c: &mut Connection, pattern: &str| {
         commands::scan(c, pattern, timeout, |c, found| {

@@ -17,7 +17,7 @@ use crate::{
     base::{Deadline, Escaped, clock, log},
     error::{Error, ErrorKind, Result},
     net::{Interrupt, commands},
-    topic::{ClientRole, Ranges, TopicRef, ensure_topic, read_metadata},
+    topic::{ClientRole, Ranges, TopicRef, ensure_topic},
     wire::{
         XXH3,
         topic::{MAX_PARTITIONS, field, read_only_error},
@@ -289,7 +289,7 @@ impl GrowTopic {
                 ..TopicRef::new(client.keys, client.topic, &settings)
             };
 
-            ensure_topic(&mut client.without_context(), topic, ClientRole::Operator)?;
+            ensure_topic(client, topic, ClientRole::Operator)?;
             client.run_on_registry(&register_topic(client.keys, client.topic))
         })?;
         Ok(())
@@ -304,7 +304,7 @@ impl GrowTopic {
         self.check_count(client, &layout)?;
 
         // Publishers route by the recorded count, even if there are more streams.
-        let record = client.run(&read_metadata(client.keys, client.topic))?;
+        let record = client.metadata()?;
         let before = record.partitions.unwrap_or(layout.partitions);
         let is_hashed = layout
             .partitioner

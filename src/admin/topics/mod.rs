@@ -226,7 +226,7 @@ impl Admin {
             }
             if is_new {
                 let new = TopicRef::new(client.keys, topic, &settings);
-                ensure_topic(&mut client.without_context(), new, ClientRole::Operator)?;
+                ensure_topic(client, new, ClientRole::Operator)?;
                 if settings.keep_latest && layout.partitions > 0 && !client.layout()?.keeps_latest {
                     latest::turn_on(client)?; // The streams already have messages.
                 }
@@ -330,7 +330,7 @@ fn partition_memory(
     }
 
     let sizes = layout.streams.iter().map(commands::memory_usage).collect();
-    with_payload_bytes(&mut client.without_context(), &locations, sizes)
+    with_payload_bytes(client, &locations, sizes)
 }
 
 /// Returns whether the topic is in the registry, if that can be read. Fails only if the client's connection is unusable.

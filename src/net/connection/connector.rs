@@ -7,7 +7,6 @@ use std::{
 
 use super::{
     Connection,
-    history_id::{HistoryId, RunId},
     node::{ErrorListener, NodeConnection},
 };
 use crate::{
@@ -15,7 +14,7 @@ use crate::{
     config::{Address, ConnectOptions},
     error::{Error, ErrorKind, Result},
     net::{
-        handshake::{CredentialsCache, Handshake, RequiredRole},
+        handshake::{CredentialsCache, Handshake, HistoryId, RequiredRole, RunId},
         replicas::{NamedServer, ReplicaSets},
         transport::{CircuitBreaker, Interrupt, circuit_breaker, dial},
     },

@@ -5,14 +5,12 @@
 //! - `error_context` adds the command, key and advice to errors.
 //! - `connector` opens connections, `set` closes them after a failover, and `duplex` shares one between
 //!   a reader and a writer.
-//! - `history_id` identifies the data that a server holds.
 //! - `pacer` leaves gaps between the requests of periodic work.
 
 mod channel;
 mod connector;
 mod duplex;
 mod error_context;
-mod history_id;
 mod node;
 mod pacer;
 mod set;
@@ -38,14 +36,10 @@ pub(super) use self::{
     set::ConnectionSet,
 };
 pub(crate) use self::{
-    channel::Routing,
-    duplex::Duplex,
-    error_context::add_encoded_context,
-    history_id::{HistoryId, RunId},
-    pacer::Pacer,
+    channel::Routing, duplex::Duplex, error_context::add_encoded_context, pacer::Pacer,
 };
 use super::{
-    handshake::ClientId,
+    handshake::{ClientId, HistoryId, RunId},
     replicas::{ReplicaSet, WaitCommand, WaitReply, WaitStart, WaitStep},
     transport::Interrupt,
 };

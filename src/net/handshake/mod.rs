@@ -5,12 +5,14 @@
 //! version that the server reports.
 
 mod credentials;
+mod history_id;
 pub(super) mod server_bugs;
 
 use std::time::{Duration, Instant};
 
 pub(super) use self::credentials::{CredentialsCache, Login};
-use super::{HistoryId, transport::Socket};
+pub(crate) use self::history_id::{HistoryId, RunId};
+use super::transport::Socket;
 use crate::{
     base::{clock, escape::Escaped, log},
     config::{Address, ConnectOptions},

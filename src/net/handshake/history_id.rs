@@ -65,7 +65,7 @@ impl HistoryId {
 pub(crate) struct RunId(u64);
 
 impl RunId {
-    pub(super) fn from_info(info: &str) -> Option<Self> {
+    pub(in crate::net) fn from_info(info: &str) -> Option<Self> {
         Info(info)
             .field("run_id")
             .map(|id| Self(xxh3_64(id.as_bytes())))
