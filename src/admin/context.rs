@@ -14,7 +14,7 @@ use crate::{
     error::Result,
     metrics::{DeadLetterStats, TrimCounters},
     net::{
-        Connection, Pool, Target,
+        Connection, IdleCheck, Pool, PooledConnection, Target,
         commands::{self, MemoryInfo},
         follow_redirects,
     },
@@ -124,8 +124,8 @@ impl AdminContext {
             return target.connect(&self.client_name, None, timeout());
         };
 
-        let mut pooled = cache.pool.connection(target, &Arc::default());
-        pooled.borrow_unless_silent(deadline);
+        let mut pooled = PooledConnection::new(&cache.pool, target);
+        pooled.get(IdleCheck::Replies(deadline));
         pooled.take_or_connect(timeout())
     }
 

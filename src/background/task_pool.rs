@@ -192,7 +192,7 @@ impl TaskPool {
         target: &Arc<Target>,
         interrupt: &Arc<Interrupt>,
     ) -> PooledConnection {
-        self.connections.connection(target, interrupt)
+        PooledConnection::for_task(&self.connections, target, interrupt)
     }
 
     /// Adds a task that is due immediately. Fails if it needs a thread that cannot be started.

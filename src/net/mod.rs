@@ -9,7 +9,7 @@
 //! 3. `replicas`: the replicas that are in sync with each primary.
 //! 4. `connection`: requests and replies.
 //! 5. `routing`: finds the server of a [`Target`], and routes commands in a cluster.
-//! 6. `pool`: keeps connections for reuse.
+//! 6. `pool` and `pooled_connection`: keep connections for reuse, and lend them.
 //! 7. `scripts`: declares and runs Lua scripts.
 //! 8. `commands`: typed Redis commands, for use outside the hot paths.
 //!
@@ -28,8 +28,7 @@
 //! add the command, key and server to errors. A lane's reads bypass the reader, so that they arrive directly in the arena.
 //!
 //! Idle connections are kept in a `Pool`. Each kind of background task has its own, and so do the publishers. A
-//! `PooledConnection` borrows from a pool, replaces a socket that was closed while idle, and connects if the pool has none.
-//! Handles call `Pool::take` and `Pool::put` directly, and publishers skip that check for a socket that was just used.
+//! `PooledConnection` borrows from a pool, replaces a dead socket, and returns it.
 
 pub(crate) mod commands;
 mod connection;
@@ -38,11 +37,14 @@ pub(crate) mod fuzzing;
 mod handshake;
 mod info;
 mod pool;
+mod pooled_connection;
 mod replicas;
 mod routing;
 pub(crate) mod scripts;
 mod transport;
 
+#[cfg(feature = "admin")]
+pub(crate) use self::pooled_connection::is_silent;
 #[cfg(feature = "tls")]
 pub(crate) use self::transport::{check_tls_options, is_certificate_error};
 pub(crate) use self::{
@@ -50,10 +52,8 @@ pub(crate) use self::{
         Connection, Duplex, IDLE_CHECK_MS, Pacer, Routing, WriteSocket, add_encoded_context,
     },
     handshake::{ClientId, HistoryId, RunId},
-    pool::{
-        IdleConnection, Pool, PooledConnection, Repeat, SURPLUS_TIMEOUT, is_silent,
-        retry_on_dead_socket,
-    },
+    pool::{Pool, SURPLUS_TIMEOUT},
+    pooled_connection::{IdleCheck, PooledConnection, Repeat, requires_reconnect},
     replicas::{
         Evidence, FIRST_WAIT, PeerList, REPLICA_POLL_INTERVAL, Refusal, ReplicaSet,
         ReplicationReport, Wait, WaitCommand, WaitReply, WaitStep, encode_barrier,

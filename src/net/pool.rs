@@ -9,15 +9,10 @@ use std::{
 };
 
 use super::{
-    commands,
     connection::{Connection, Routing},
     routing::Target,
-    transport::Interrupt,
 };
-use crate::{
-    base::{Deadline, clock, lock::Mutex},
-    error::{Error, ErrorKind, Outcome, Result},
-};
+use crate::base::{Deadline, clock, lock::Mutex};
 
 /// How long the additional connections and threads of a busy period stay unused before they are released.
 /// With a much shorter time, periodic work would recreate them in each round.
@@ -25,9 +20,10 @@ pub(crate) const SURPLUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection that had a reply within this time stays open when another one fails. That failure may only have been a
 /// short timeout.
-const RECENT_USE_MS: u64 = 1000;
+pub(super) const RECENT_USE_MS: u64 = 1000;
 
-/// Idle connections to any servers of one deployment. Most callers use it through a [`PooledConnection`].
+/// Idle connections to any servers of one deployment. Callers borrow them through a
+/// [`PooledConnection`](super::PooledConnection).
 #[derive(Debug)]
 pub(crate) struct Pool {
     client_name: Box<str>,
@@ -58,10 +54,10 @@ impl PoolState {
 }
 
 #[derive(Debug)]
-pub(crate) struct IdleConnection {
-    pub(crate) connection: Connection,
+pub(super) struct IdleConnection {
+    pub(super) connection: Connection,
     /// The coarse time of the last use.
-    pub(crate) used_ms: u64,
+    pub(super) used_ms: u64,
 }
 
 impl Pool {
@@ -76,23 +72,8 @@ impl Pool {
         &self.client_name
     }
 
-    /// Returns a handle that borrows connections to `target`. Does not connect.
-    pub(crate) fn connection(
-        self: &Arc<Self>,
-        target: &Arc<Target>,
-        interrupt: &Arc<Interrupt>,
-    ) -> PooledConnection {
-        PooledConnection {
-            pool: Arc::clone(self),
-            target: Arc::clone(target),
-            interrupt: Arc::clone(interrupt),
-            borrowed: None,
-            used_ms: 0,
-        }
-    }
-
     /// Removes the suitable connection that was added last. The server may have closed it.
-    pub(crate) fn take(&self, is_suitable: impl Fn(&Connection) -> bool) -> Option<IdleConnection> {
+    pub(super) fn take(&self, is_suitable: impl Fn(&Connection) -> bool) -> Option<IdleConnection> {
         self.state.lock().take(|c| is_suitable(&c.connection))
     }
 
@@ -196,13 +177,12 @@ impl Pool {
         Some(idle.remove(at))
     }
 
-    /// After a connection has failed, closes the affected ones that have not been used recently. They could be silent
-    /// too, and each would cost another timeout.
+    /// Closes the affected connections that have been unused for at least `age_ms`.
     #[cold]
-    pub(crate) fn close_stale(&self, is_affected: impl Fn(&mut Connection) -> bool) {
+    pub(super) fn close_unused(&self, age_ms: u64, is_affected: &dyn Fn(&mut Connection) -> bool) {
         let now_ms = clock::coarse_ms();
         let is_stale = |c: &mut IdleConnection| {
-            now_ms.saturating_sub(c.used_ms) >= RECENT_USE_MS && is_affected(&mut c.connection)
+            now_ms.saturating_sub(c.used_ms) >= age_ms && is_affected(&mut c.connection)
         };
         let stale: Vec<_> = self.state.lock().idle.extract_if(.., is_stale).collect();
         drop(stale); // The lock is not held here.
@@ -210,206 +190,13 @@ impl Pool {
 
     /// Closes the unused connections that the server has closed.
     pub(crate) fn close_dead(&self) {
-        self.close_stale(|connection| connection.check_idle().is_err());
+        self.close_unused(RECENT_USE_MS, &|connection| {
+            connection.check_idle().is_err()
+        });
     }
 
     /// Closes all idle connections.
     pub(crate) fn clear(&self) {
         self.state.lock().idle.clear();
-    }
-}
-
-/// When a request may be sent again after its connection has failed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Repeat {
-    /// It only reads, or its effect is the same the second time.
-    Always,
-    /// It is a write.
-    IfNotApplied,
-}
-
-/// Runs `request`, and once more if its socket turns out to be dead. `request` must then use a new connection.
-///
-/// The server or a NAT can drop an idle socket, which no check detects if it happens silently. On a socket that
-/// `was_idle`, a request that can be repeated therefore leaves half of the time for its second attempt.
-pub(crate) fn retry_on_dead_socket<T>(
-    repeat: Repeat,
-    was_idle: bool,
-    deadline: Deadline,
-    mut request: impl FnMut(Deadline) -> Result<T>,
-) -> Result<T> {
-    let first_attempt = if was_idle && repeat == Repeat::Always {
-        deadline.for_attempt()
-    } else {
-        deadline
-    };
-    let e = match request(first_attempt) {
-        Err(e) => e,
-        done => return done,
-    };
-
-    let is_dead = match e.kind() {
-        ErrorKind::Io => true,
-        ErrorKind::Timeout => first_attempt.timeout() < deadline.timeout(),
-        _ => false,
-    };
-    let is_safe = repeat == Repeat::Always || e.outcome() == Outcome::NotApplied;
-    if is_dead && is_safe {
-        request(deadline)
-    } else {
-        Err(e)
-    }
-}
-
-/// Returns `true` if a connection that was last used at `used_ms` does not reply. Call before a request that cannot be
-/// repeated, and replace a silent connection.
-///
-/// Only a connection that was unused for longer than the call's timeout is checked, so a warm call has no additional round
-/// trip. The check takes at most half of that timeout.
-pub(crate) fn is_silent(connection: &mut Connection, used_ms: u64, deadline: Deadline) -> bool {
-    let idle = Duration::from_millis(deadline.started_ms().saturating_sub(used_ms));
-    if idle <= deadline.timeout() {
-        return false;
-    }
-
-    let by = deadline.for_attempt();
-    let has_time = by.timeout() < deadline.timeout();
-    let is_dead = |e: Error| matches!(e.kind(), ErrorKind::Io | ErrorKind::Timeout);
-    has_time && commands::ping().run(connection, by).is_err_and(is_dead)
-}
-
-/// Borrows one connection at a time from a [`Pool`], and connects if the pool has none.
-///
-/// It keeps the connection until [`Self::release`]. Dropping it closes the connection.
-#[derive(Debug)]
-pub(crate) struct PooledConnection {
-    pool: Arc<Pool>,
-    target: Arc<Target>,
-    interrupt: Arc<Interrupt>,
-    borrowed: Option<Connection>,
-    /// The coarse time of the last use of the connection that was last taken from the pool.
-    used_ms: u64,
-}
-
-impl PooledConnection {
-    /// Creates a handle with its own pool, which cannot be interrupted.
-    pub(crate) fn private(client_name: &str, target: &Arc<Target>) -> Self {
-        Pool::new(client_name).connection(target, &Arc::default())
-    }
-
-    /// Returns the interrupt that aborts the connection while it is borrowed.
-    pub(crate) fn interrupt(&self) -> &Arc<Interrupt> {
-        &self.interrupt
-    }
-
-    pub(crate) fn target(&self) -> &Arc<Target> {
-        &self.target
-    }
-
-    /// Makes the next connection one to `target`.
-    pub(crate) fn set_target(&mut self, target: Arc<Target>) {
-        self.release();
-        self.target = target;
-    }
-
-    /// Closes this connection and all idle ones.
-    pub(crate) fn close_all(&mut self) {
-        self.borrowed = None;
-        self.pool.clear();
-    }
-
-    /// Returns an open connection, if one is available without connecting. No reply may be outstanding.
-    ///
-    /// Checking it costs one system call, and keeps a connection that was closed while idle from
-    /// causing an unknown outcome.
-    pub(crate) fn get(&mut self) -> Option<&mut Connection> {
-        if let Some(connection) = &mut self.borrowed
-            && (!self.target.can_reuse(connection) || connection.check_idle().is_err())
-        {
-            self.borrowed = None;
-        }
-
-        // An aborted interrupt would shut down a connection that others can still use.
-        while self.borrowed.is_none() && !self.interrupt.is_aborted() {
-            let idle = self.pool.take(|c| self.target.can_reuse(c))?;
-            let mut connection = idle.connection;
-            self.used_ms = idle.used_ms;
-            if connection.check_idle().is_ok() {
-                self.target.adopt(&mut connection);
-                connection.attach(&self.interrupt);
-                self.borrowed = Some(connection);
-            }
-        }
-
-        self.borrowed.as_mut()
-    }
-
-    /// Borrows an idle connection, unless it [is silent](is_silent). Call while none is borrowed.
-    #[cfg_attr(not(feature = "admin"), allow(dead_code))]
-    pub(crate) fn borrow_unless_silent(&mut self, deadline: Deadline) {
-        self.get();
-        if let Some(connection) = &mut self.borrowed
-            && is_silent(connection, self.used_ms, deadline)
-        {
-            self.close();
-        }
-    }
-
-    /// Returns the borrowed connection without checking or replacing it.
-    pub(crate) fn current(&mut self) -> Option<&mut Connection> {
-        self.borrowed.as_mut()
-    }
-
-    pub(crate) fn get_or_connect(&mut self, timeout: Duration) -> Result<&mut Connection> {
-        let connection = self.take_or_connect(timeout)?;
-        Ok(self.borrowed.insert(connection))
-    }
-
-    /// Like [`Self::get_or_connect`], but the caller must [restore](Self::restore) the connection.
-    pub(crate) fn take_or_connect(&mut self, timeout: Duration) -> Result<Connection> {
-        self.get();
-        if let Some(connection) = self.borrowed.take() {
-            return Ok(connection);
-        }
-        self.target
-            .connect(&self.pool.client_name, Some(&self.interrupt), timeout)
-    }
-
-    pub(crate) fn restore(&mut self, connection: Connection) {
-        self.borrowed = Some(connection);
-    }
-
-    /// Closes the connection, and the idle ones to its server, which could each cost another timeout.
-    ///
-    /// This affects all users of the pool. After a failed request, use [`Self::on_error`] instead.
-    pub(crate) fn close(&mut self) {
-        // An abort does not indicate a server failure.
-        if let Some(failed) = self.borrowed.take()
-            && !self.interrupt.is_aborted()
-        {
-            self.pool
-                .state
-                .lock()
-                .idle
-                .retain(|c| c.connection.address() != failed.address());
-        }
-    }
-
-    /// Closes the connection unless it is reusable after `error`.
-    pub(crate) fn on_error(&mut self, error: &Error) {
-        if !error.is_connection_reusable() {
-            self.close();
-        }
-    }
-
-    /// Returns the connection to the pool.
-    pub(crate) fn release(&mut self) {
-        if let Some(connection) = self.borrowed.take() {
-            self.interrupt.detach_all();
-            if !self.interrupt.is_aborted() {
-                self.pool.put(connection, clock::coarse_ms());
-                self.pool.shrink(SURPLUS_TIMEOUT);
-            }
-        }
     }
 }

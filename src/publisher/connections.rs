@@ -18,14 +18,14 @@ use super::{
     multiplexer::{Multiplexer, Transport},
     search::Server,
     shared_search::SharedSearch,
-    topic_connection::{check_waits, requires_reconnect},
+    topic_connection::check_waits,
 };
 use crate::{
     base::{Deadline, MIN_SILENCE, attempt_timeout, lock::Mutex},
     client::Context,
     config::{Address, Durability},
     error::{Error, Result},
-    net::{Connection, Dialer, Duplex, Pool, Target, Wait, WaitStep},
+    net::{Connection, Dialer, Duplex, Pool, Target, Wait, WaitStep, requires_reconnect},
     wire::{
         StreamId,
         resp::{Head, RawReply},

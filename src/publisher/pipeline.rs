@@ -19,13 +19,13 @@ use super::{
     packer::Slot,
     send_result::{Doubt, RoutedResult, SendResult},
     timeouts::Timeouts,
-    topic_connection::{FirstWait, TopicConnection, release_if_large, requires_reconnect},
+    topic_connection::{FirstWait, TopicConnection, release_if_large},
 };
 use crate::{
     base::{Deadline, clock, log},
     error::{Error, ErrorKind, Outcome, Result},
     net::{
-        Connection, Interrupt, WaitCommand, WriteSocket,
+        Connection, Interrupt, WaitCommand, WriteSocket, requires_reconnect,
         scripts::{EvalMode, Script, is_missing_script},
     },
     topic::Stamp,

@@ -1,6 +1,6 @@
 //! A connection to one topic: connecting, creating the topic, and waiting for durability.
 
-use std::{sync::Arc, thread};
+use std::sync::Arc;
 
 use super::{
     context::PublishContext,
@@ -10,14 +10,13 @@ use super::{
     search::Server,
 };
 use crate::{
-    base::{Deadline, clock},
+    base::Deadline,
     client::{SetUp, background_setup_deadline},
     config::Durability,
     error::{Error, ErrorKind, Result, ServerErrorKind},
     net::{
-        Connection, Dialer, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Repeat, Routing,
-        Target, WaitCommand, WaitReply, WriteSocket, commands, follow_redirects,
-        retry_on_dead_socket,
+        Connection, Dialer, IdleCheck, Interrupt, Pool, PooledConnection, Repeat, Routing, Target,
+        WaitCommand, WaitReply, WriteSocket, commands, follow_redirects, requires_reconnect,
         scripts::{self, Script, scripts},
     },
     server::WriteKind,
@@ -60,52 +59,83 @@ pub(crate) struct TopicConnection {
     context: Arc<PublishContext>,
     /// None until the topic is known to exist.
     encoder: Option<Arc<Encoder>>,
-    connection: Option<Connection>,
-    dialer: Dialer,
-    /// Holds the socket between calls, unless this connection has its own.
-    pool: Option<Arc<Pool>>,
-    /// The ID of the socket that the current call took from the pool.
-    borrowed: Option<u64>,
+    connection: PooledConnection,
+    opener: Opener,
     /// Whether a reply of the current call was lost. A connection survives the failure of one cluster node.
     has_lost_reply: bool,
     /// The wait that follows the last writes in their pipeline.
     first_wait: Option<WaitCommand>,
     /// The last result of [`Self::needs_wait`] with a socket.
     needed_wait: bool,
-    used_ms: u64,
+}
+
+/// Opens the sockets of a [`TopicConnection`].
+#[derive(Default, Debug)]
+struct Opener {
+    dialer: Dialer,
+    /// Whether other calls can put a socket into the pool.
+    shares_pool: bool,
     interrupt: Option<Arc<Interrupt>>,
 }
 
-impl TopicConnection {
-    pub(crate) fn new(context: Arc<PublishContext>) -> Self {
-        Self {
-            context,
-            encoder: None,
-            connection: None,
-            dialer: Dialer::default(),
-            pool: None,
-            borrowed: None,
-            has_lost_reply: false,
-            first_wait: None,
-            needed_wait: false,
-            used_ms: 0,
-            interrupt: None,
+impl Opener {
+    /// Connects to the topic's server, or to any reachable node if the topic `is_spread`.
+    #[cold]
+    fn open(
+        &mut self,
+        context: &PublishContext,
+        pool: &Pool,
+        is_spread: bool,
+        deadline: Deadline,
+    ) -> Result<Connection> {
+        let nodes = if is_spread {
+            context.target.nodes()
+        } else {
+            Vec::new()
+        };
+        let reachable = nodes.iter().find(|node| node.outage().is_none());
+        let mut connection = context.dial(
+            &mut self.dialer,
+            reachable.unwrap_or(&context.target),
+            self.shares_pool.then_some(pool),
+            self.interrupt.as_ref(),
+            deadline,
+        )?;
+        if is_spread {
+            connection.set_routing(Routing::Unpinned);
         }
+        check_waits(context, &mut connection, deadline)?;
+        Ok(connection)
     }
+}
 
-    /// Creates a connection for a background thread. `interrupt` aborts blocking calls.
-    pub(super) fn background(context: Arc<PublishContext>, interrupt: Arc<Interrupt>) -> Self {
+impl TopicConnection {
+    /// Creates a connection that keeps its own socket. A background thread passes its `interrupt`, which aborts
+    /// blocking calls.
+    pub(super) fn new(context: &Arc<PublishContext>, interrupt: Option<Arc<Interrupt>>) -> Self {
+        let opener = Opener {
+            interrupt,
+            ..Opener::default()
+        };
         Self {
-            interrupt: Some(interrupt),
-            ..Self::new(context)
+            opener,
+            ..Self::pooled(context, &Pool::new(&context.client_name))
         }
     }
 
     /// Creates a connection that borrows a socket from `pool` for each call.
     pub(crate) fn pooled(context: &Arc<PublishContext>, pool: &Arc<Pool>) -> Self {
         Self {
-            pool: Some(Arc::clone(pool)),
-            ..Self::new(Arc::clone(context))
+            context: Arc::clone(context),
+            encoder: None,
+            connection: PooledConnection::new(pool, &context.target),
+            opener: Opener {
+                shares_pool: true,
+                ..Opener::default()
+            },
+            has_lost_reply: false,
+            first_wait: None,
+            needed_wait: false,
         }
     }
 
@@ -114,53 +144,17 @@ impl TopicConnection {
         if self.encoder.is_none() {
             self.encoder = Encoder::if_set_up(&self.context);
         }
-        self.borrowed = None;
         self.has_lost_reply = false;
-
-        let target = &self.context.target;
-        let is_spread = self.is_spread();
-        let is_suitable =
-            |connection: &Connection| is_spread || target.is_served_by(connection.address());
-        if let Some(pool) = &self.pool
-            && let Some(IdleConnection {
-                mut connection,
-                used_ms,
-            }) = pool.take(is_suitable)
-        {
-            let was_unpinned = !connection.needs_idle_home();
-            target.adopt(&mut connection);
-            connection.set_routing(if is_spread {
-                Routing::Unpinned
-            } else {
-                Routing::Pinned
-            });
-            // A spread topic may not have used the home socket, so force the idle check.
-            self.used_ms = if was_unpinned { 0 } else { used_ms };
-            self.borrowed = Some(connection.id());
-            self.connection = Some(connection);
-        }
+        self.connection.set_unpinned(self.is_spread());
+        self.connection.borrow();
     }
 
     /// Returns the socket to the pool after a call.
     pub(crate) fn check_in(&mut self) {
-        let Some(pool) = &self.pool else {
-            return;
-        };
-
-        let current = self.connection.as_ref().map(Connection::id);
-        let was_closed = self.borrowed.is_some() && self.borrowed != current;
-        if was_closed || self.has_lost_reply {
-            pool.close_stale(|idle| self.is_spread() || self.context.target.can_reuse(idle));
+        if self.has_lost_reply || self.connection.peek().is_none() {
+            self.connection.close_stale();
         }
-
-        if let Some(mut connection) = self.connection.take()
-            && !connection.has_unread_data()
-            && !thread::panicking()
-        {
-            // After a failed call, the next wait could include nodes that only this topic uses.
-            connection.forget_writes();
-            pool.put(connection, self.used_ms);
-        }
+        self.connection.release();
     }
 
     pub(super) fn is_spread(&self) -> bool {
@@ -175,26 +169,24 @@ impl TopicConnection {
     }
 
     pub(super) fn connection(&self) -> Result<&Connection> {
-        let connection = self.connection.as_ref();
+        let connection = self.connection.peek();
         connection.ok_or_else(|| self.context.add_context(not_connected()))
     }
 
     #[inline]
     pub(crate) fn connection_mut(&mut self) -> Result<&mut Connection> {
-        self.connection.as_mut().ok_or_else(not_connected)
+        self.connection.current().ok_or_else(not_connected)
     }
 
     /// Returns the server that the next command for a partition will reach.
     pub(super) fn server(&self, encoder: &Encoder, partition: u32) -> Server {
-        let connection = self.connection.as_ref();
+        let connection = self.connection.peek();
         connection.map_or_default(|connection| Server::of(connection, encoder, partition))
     }
 
     /// Closes the connection unless it is reusable after `e`.
     pub(super) fn on_error(&mut self, e: &Error) {
-        if requires_reconnect(e) {
-            self.disconnect();
-        }
+        self.connection.on_error(e);
     }
 
     #[inline]
@@ -207,7 +199,7 @@ impl TopicConnection {
     #[inline]
     pub(super) fn needs_wait(&mut self) -> bool {
         let durability = self.durability();
-        if let Some(connection) = &self.connection {
+        if let Some(connection) = self.connection.peek() {
             self.needed_wait = needs_wait(durability, connection);
         }
         self.needed_wait || durability.always_waits()
@@ -217,7 +209,7 @@ impl TopicConnection {
     #[inline]
     pub(super) fn skip_wait(&mut self) {
         self.context.counts.count_confirmation(true);
-        if let Some(connection) = &mut self.connection {
+        if let Some(connection) = self.connection.current() {
             connection.forget_writes();
         }
     }
@@ -302,7 +294,7 @@ impl TopicConnection {
     ) -> Option<WaitCommand> {
         let durability = self.durability();
         let needs_wait = self.needs_wait();
-        let connection = self.connection.as_ref().filter(|_| needs_wait);
+        let connection = self.connection.peek().filter(|_| needs_wait);
         self.first_wait = connection.and_then(|c| encode_first_wait(out, durability, c, deadline));
         self.first_wait
     }
@@ -353,7 +345,7 @@ impl TopicConnection {
     ) -> Result<T> {
         let durability = self.durability();
         let disconnected = || self.context.add_context(not_connected());
-        let connection = self.connection.as_mut().ok_or_else(disconnected)?;
+        let connection = self.connection.current().ok_or_else(disconnected)?;
         let encoder = self.encoder.as_ref().ok_or_else(disconnected)?;
 
         let mut wait = DurableWait::new(durability, connection);
@@ -372,33 +364,30 @@ impl TopicConnection {
 
     /// Returns the coarse time of the last use.
     pub(crate) fn used_ms(&self) -> u64 {
-        self.used_ms
+        self.connection.used_ms()
     }
 
     /// Records the end of a call.
     #[inline]
     pub(crate) fn mark_idle(&mut self) {
-        self.used_ms = clock::coarse_ms();
+        self.connection.mark_used();
     }
 
     pub(super) fn disconnect(&mut self) {
-        self.connection = None;
+        self.connection.close();
     }
 
     /// Closes the connection unless a call has used it after the coarse time `ms`.
     pub(super) fn disconnect_if_idle_since(&mut self, ms: u64) {
-        if self.used_ms <= ms {
+        if self.used_ms() <= ms {
             self.disconnect();
         }
     }
 
     /// Connects and waits for the set-up of the topic, each only if necessary.
     pub(crate) fn ensure_ready(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
-        if self.is_unusable(deadline) {
-            self.connection = None;
-        }
-
-        if self.connection.is_some()
+        self.connection.check(IdleCheck::UnlessWarm(deadline));
+        if self.connection.peek().is_some()
             && let Some(encoder) = &mut self.encoder
         {
             encoder.refresh()?;
@@ -406,24 +395,6 @@ impl TopicConnection {
         }
 
         self.prepare(deadline)
-    }
-
-    /// Returns whether there is a connection that must be replaced. Probes it only if it has been idle.
-    #[inline]
-    fn is_unusable(&mut self, deadline: Deadline) -> bool {
-        let Some(connection) = &mut self.connection else {
-            return false;
-        };
-        if connection.has_unread_data() {
-            return true;
-        }
-
-        let idle_ms = deadline.started_ms().saturating_sub(self.used_ms);
-        if idle_ms <= IDLE_CHECK_MS {
-            return false;
-        }
-        connection.check_idle().is_err()
-            || (connection.needs_idle_home() && !self.context.target.can_reuse(connection))
     }
 
     /// The steps of [`Self::ensure_ready`] that need round trips.
@@ -437,7 +408,7 @@ impl TopicConnection {
         let mut encoder = match self.encoder.take() {
             Some(encoder) => encoder,
             // No caller waits for a background thread, so it runs the set-up itself.
-            None if self.interrupt.is_some() => {
+            None if self.opener.interrupt.is_some() => {
                 self.set_up(background_setup_deadline(self.context.connect_timeout))?
             }
             None => {
@@ -503,72 +474,28 @@ impl TopicConnection {
     }
 
     fn set_encoder(&mut self, encoder: &Arc<Encoder>) {
-        if encoder.is_spread()
-            && let Some(connection) = &mut self.connection
-        {
-            connection.set_routing(Routing::Unpinned);
-        }
+        self.connection.set_unpinned(encoder.is_spread());
         self.encoder = Some(Arc::clone(encoder));
     }
 
     /// Connects if there is no socket.
     fn connect(&mut self, deadline: Deadline) -> Result<&mut Connection> {
-        if self.connection.is_none() {
-            let mut connection = self.dial(deadline)?;
-            self.used_ms = clock::coarse_ms();
-            check_waits(&self.context, &mut connection, deadline)?;
-            self.connection = Some(connection);
-        }
-        self.connection_mut()
+        let is_spread = self.is_spread();
+        self.connection.set_unpinned(is_spread);
+        self.connection
+            .current_or(&mut |pool| self.opener.open(&self.context, pool, is_spread, deadline))
     }
 
-    /// Connects to the topic's server. Once a spread topic is known to exist, connects to any reachable node.
-    #[cold]
-    fn dial(&mut self, deadline: Deadline) -> Result<Connection> {
-        let context = &self.context;
-        let interrupt = self.interrupt.as_ref();
-        if !self.is_spread() {
-            return context.dial(
-                &mut self.dialer,
-                &context.target,
-                self.pool.as_deref(),
-                interrupt,
-                deadline,
-            );
-        }
-
-        let reachable = context
-            .target
-            .nodes()
-            .into_iter()
-            .find(|node| node.outage().is_none());
-        let mut connection = context.dial(
-            &mut self.dialer,
-            reachable.as_ref().unwrap_or(&context.target),
-            self.pool.as_deref(),
-            interrupt,
-            deadline,
-        )?;
-        connection.set_routing(Routing::Unpinned);
-        Ok(connection)
-    }
-
-    /// Runs `request` on the current socket, or connects if there is none. See [`retry_on_dead_socket`].
+    /// See [`PooledConnection::request`].
     pub(crate) fn request<T>(
         &mut self,
         repeat: Repeat,
         deadline: Deadline,
-        mut request: impl FnMut(&mut Connection, Deadline) -> Result<T>,
+        request: impl FnMut(&mut Connection, Deadline) -> Result<T>,
     ) -> Result<T> {
-        let current = self.connection.as_ref().map(Connection::id);
-        let was_idle = current.is_some() && current == self.borrowed;
-
-        let result = retry_on_dead_socket(repeat, was_idle, deadline, |by| {
-            let result = request(self.connect(deadline)?, by);
-            result.inspect_err(|e| self.on_error(e))
-        });
-        self.mark_idle();
-        result
+        let is_spread = self.is_spread();
+        let connect = &mut |pool: &Pool| self.opener.open(&self.context, pool, is_spread, deadline);
+        self.connection.request(repeat, deadline, connect, request)
     }
 
     /// Fails if the server of a partition would lose dedupe markers. Sends nothing once that server has passed.
@@ -601,8 +528,7 @@ impl TopicConnection {
     }
 
     pub(crate) fn return_connection(&mut self, connection: Connection) {
-        self.connection = Some(connection);
-        self.used_ms = clock::coarse_ms();
+        self.connection.restore(connection);
     }
 
     #[inline]
@@ -618,7 +544,7 @@ impl TopicConnection {
 
     #[inline(always)]
     pub(super) fn read_reply(&mut self, deadline: Deadline) -> Result<RawReply<'_>> {
-        let connection = self.connection.as_mut().ok_or_else(not_connected)?;
+        let connection = self.connection.current().ok_or_else(not_connected)?;
         connection
             .read_reply(deadline)
             .inspect_err(|_| self.has_lost_reply = true)
@@ -636,7 +562,7 @@ impl SetUp for PublishContext {
     }
 
     fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
-        TopicConnection::new(self).set_up(deadline).map(drop)
+        TopicConnection::new(&self, None).set_up(deadline).map(drop)
     }
 }
 
@@ -657,11 +583,6 @@ pub(crate) fn release_if_large(buffer: &mut Vec<u8>) {
     if buffer.capacity() > MAX_RETAINED_BYTES {
         *buffer = Vec::new();
     }
-}
-
-pub(crate) fn requires_reconnect(e: &Error) -> bool {
-    use ErrorKind::{Argument, Config, TopicFull};
-    !e.is_connection_reusable() && !matches!(e.kind(), Config | Argument | TopicFull)
 }
 
 #[cold]

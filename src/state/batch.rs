@@ -20,10 +20,12 @@ use crate::{
     client::Context,
     config::{AclRole, AclRules, Durability},
     error::{Error, ErrorKind, Result},
-    net::{Connection, Target, add_encoded_context, commands, scripts::EvalMode},
+    net::{
+        Connection, Target, add_encoded_context, commands, requires_reconnect, scripts::EvalMode,
+    },
     publisher::{
         APPEND, DelayChange, DeliveryTime, DurableWait, EncodeBuffers, Encoder, MIN_SERVER_LIMIT,
-        PublishContext, QueueUpdate, Record, RoutedMessage, release_if_large, requires_reconnect,
+        PublishContext, QueueUpdate, Record, RoutedMessage, release_if_large,
     },
     server::{ServerWatch, WriteKind},
     wire::{

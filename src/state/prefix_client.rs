@@ -9,15 +9,15 @@ use crate::{
     base::{Deadline, clock},
     client::{Context, SetUp},
     config::{AclRole, AclRules, Durability},
-    error::{Error, ErrorKind, Result},
+    error::{Error, Result},
     net::{
-        Connection, Dialer, Pool, Repeat, Target, add_encoded_context, is_silent,
-        retry_on_dead_socket, retry_write,
+        Connection, Dialer, IdleCheck, Pool, PooledConnection, Repeat, Target, add_encoded_context,
+        retry_write,
         scripts::{self, Script},
     },
     publisher::{
-        Barrier, CallSlots, DurableWait, MAX_CONCURRENT_CALLS, encode_first_wait, exchange_write,
-        needs_wait, not_durable,
+        Barrier, CallSlot, CallSlots, DurableWait, MAX_CONCURRENT_CALLS, encode_first_wait,
+        exchange_write, needs_wait, not_durable,
     },
     server::{DurabilityCheck, ServerWatch, WriteKind},
     wire::client_name,
@@ -34,10 +34,20 @@ pub(crate) struct PrefixClient {
     /// The scripts that the set-up caches.
     scripts: Vec<&'static Script>,
     pool: Arc<Pool>,
-    /// A call takes a connection for each attempt, so its only state is an unfinished connection attempt.
-    slots: CallSlots<Dialer>,
+    slots: CallSlots<Call>,
     /// Closes the surplus connections, even if the handle outlives its `Streams`.
     _watcher: Arc<ServiceHandle>,
+}
+
+struct Call {
+    connection: PooledConnection,
+    dialer: Dialer,
+}
+
+impl CallSlot for Call {
+    fn check_in(&mut self) {
+        self.connection.take(); // Only a panic leaves one here.
+    }
 }
 
 impl SetUp for PrefixClient {
@@ -189,53 +199,40 @@ impl PrefixClient {
         deadline: Deadline,
         request: impl Fn(&mut Connection, Deadline) -> Result<T>,
     ) -> Result<T> {
-        let slot = self.slots.acquire(deadline, Dialer::default);
-        let mut dialer = slot.map_err(|e| self.add_context(e))?;
+        let create = || Call {
+            connection: PooledConnection::new(&self.pool, &self.target),
+            dialer: Dialer::default(),
+        };
+        let mut slot = self
+            .slots
+            .acquire(deadline, create)
+            .map_err(|e| self.add_context(e))?;
+        let Call { connection, dialer } = &mut *slot;
 
+        // A request that can be repeated needs no `PING`, because its second attempt replaces a dead socket.
+        let check = match repeat {
+            Repeat::Always => IdleCheck::Open,
+            Repeat::IfNotApplied => IdleCheck::Replies(deadline),
+        };
         retry_write(&self.target, deadline, || {
-            let mut idle = self.take_idle(repeat, deadline);
-            retry_on_dead_socket(repeat, idle.is_some(), deadline, |by| {
-                let mut connection = match idle.take() {
-                    Some(connection) => connection,
-                    None => self.connect(&mut dialer, deadline)?,
-                };
-
-                let reply = request(&mut connection, by);
-                match &reply {
-                    Err(e) if !e.is_connection_reusable() && e.kind() != ErrorKind::Config => {
-                        self.pool.close_stale(|_| true);
-                    }
-                    _ => self.pool.put(connection, clock::coarse_ms()),
-                }
-                reply
-            })
+            connection.get(check);
+            let connect = &mut |_: &Pool| self.connect(dialer, deadline);
+            let reply = connection.request(repeat, deadline, connect, &request);
+            connection.release();
+            reply
         })
     }
 
     /// Takes an open connection for requests that can be repeated, if one is idle. Does not block.
     pub(crate) fn try_borrow(&self) -> Option<Connection> {
-        self.take_idle(Repeat::Always, self.deadline())
+        let mut connection = PooledConnection::new(&self.pool, &self.target);
+        connection.get(IdleCheck::Open);
+        connection.take()
     }
 
     /// Returns a connection that has no outstanding replies.
     pub(crate) fn give_back(&self, connection: Connection) {
         self.pool.put(connection, clock::coarse_ms());
-    }
-
-    fn take_idle(&self, repeat: Repeat, deadline: Deadline) -> Option<Connection> {
-        loop {
-            let idle = self.pool.take(|_| true)?;
-            let mut connection = idle.connection;
-            if !self.target.can_reuse(&connection) || connection.check_idle().is_err() {
-                continue;
-            }
-
-            // A request that can be repeated needs no `PING`, because its second attempt replaces a dead socket.
-            if repeat == Repeat::Always || !is_silent(&mut connection, idle.used_ms, deadline) {
-                return Some(connection);
-            }
-            self.pool.close_stale(|_| true);
-        }
     }
 
     fn connect(&self, dialer: &mut Dialer, deadline: Deadline) -> Result<Connection> {

@@ -18,10 +18,10 @@ use super::{
 use crate::{
     base::Deadline,
     error::{Error, ErrorKind, Outcome, Result},
-    net::{Connection, Repeat, commands, retry_write, scripts::EvalMode},
+    net::{Connection, Repeat, commands, requires_reconnect, retry_write, scripts::EvalMode},
     publisher::{
         AtomicWriter, DelayChange, DeliveryTime, Encoder, PublishContext, QueueUpdate, Record,
-        RoutedMessage, ScheduledMessage, exchange_write, requires_reconnect,
+        RoutedMessage, ScheduledMessage, exchange_write,
     },
     wire::{StreamId, hash_tag, resp},
 };

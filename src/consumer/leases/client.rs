@@ -8,7 +8,7 @@ use super::lease::Lease;
 use crate::{
     base::clock,
     error::{Error, ErrorKind, Result},
-    net::{Connection, PooledConnection, scripts::Script},
+    net::{Connection, IdleCheck, PooledConnection, scripts::Script},
 };
 
 /// The last observed server time.
@@ -67,7 +67,7 @@ impl LeaseClient {
 
     /// Borrows an open connection if there is one.
     pub(super) fn readiness(&mut self) -> Readiness {
-        match (self.probed, self.connection.get()) {
+        match (self.probed, self.connection.get(IdleCheck::Open)) {
             (Some(probed), Some(open)) if probed == open.id() => Readiness::Ready,
             (Some(_), Some(_)) => Readiness::Replaced,
             _ => Readiness::Interrupted,

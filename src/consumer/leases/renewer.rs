@@ -29,7 +29,7 @@ use crate::{
     base::{clock, fence::RenewalTime, log},
     error::{Error, ErrorKind, Result},
     metrics::Cause,
-    net::PooledConnection,
+    net::{IdleCheck, PooledConnection},
     topic::{LeaseState, Member},
     wire::LeaseHolder,
 };
@@ -366,7 +366,7 @@ impl Renewer {
         if self.client.has_failed() {
             return false; // Reconnect at the next scheduled renewal.
         }
-        if self.client.connection.get().is_none() {
+        if self.client.connection.get(IdleCheck::Open).is_none() {
             return true; // The renewal connects.
         }
 

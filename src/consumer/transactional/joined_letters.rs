@@ -8,8 +8,7 @@ use std::mem;
 use crate::{
     consumer::lane::{Control, PendingDeadLetter, WhenLettersFull},
     error::Result,
-    net::scripts::scripts,
-    publisher::requires_reconnect,
+    net::{requires_reconnect, scripts::scripts},
     state::{BatchTransaction, Command, Condition, Reply},
 };
 

@@ -76,7 +76,7 @@ impl BatchSender {
         let context = Arc::clone(&shared.context);
         let interrupt = Arc::clone(&shared.interrupt);
         Self {
-            connection: TopicConnection::background(context, interrupt),
+            connection: TopicConnection::new(&context, Some(interrupt)),
             batch: Vec::with_capacity(shared.settings.batch_size as usize),
             deferred: DeferredMessages::default(),
             may_have_doubts: false,

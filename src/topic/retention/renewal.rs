@@ -21,7 +21,7 @@ use crate::{
     background::{NextStep, RoundErrors, Task},
     base::{MIN_SILENCE, clock},
     error::{Error, ErrorKind, Result},
-    net::{PooledConnection, STOP, signals::WAKE},
+    net::{IdleCheck, PooledConnection, STOP, signals::WAKE},
     topic::{RenewalSignal, Topic, TopicClient},
 };
 
@@ -203,7 +203,7 @@ impl CreditRenewer {
 
         for pool in &topic.retention_env().lenders {
             let mut borrowed = pool.connection(self.connection.target(), &Arc::default());
-            if borrowed.get().is_none() {
+            if borrowed.get(IdleCheck::Open).is_none() {
                 continue;
             }
 
@@ -265,7 +265,7 @@ fn measure(
     partitions: &[u32],
     timeout: Duration,
 ) -> Result<Vec<Result<Usage>>> {
-    if let Some(c) = connection.get() {
+    if let Some(c) = connection.get(IdleCheck::Open) {
         match Usage::read(
             &mut topic.client(c, timeout.min(MIN_SILENCE)),
             topic,
