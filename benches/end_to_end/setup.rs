@@ -12,6 +12,7 @@ use streamlane::{
 use crate::{
     Bench, BenchResult, TIMEOUT,
     baseline::{RawConnection, command, fields},
+    harness::replicas::link,
 };
 
 /// Returns a builder for a new consumer that starts at the beginning of the topic.
@@ -65,16 +66,8 @@ pub(crate) fn destroy_groups(bench: &Bench, key: &str) -> BenchResult<()> {
 
 /// Makes `replica` follow `primary`, and waits until it confirms writes.
 pub(crate) fn replicate(primary: &PrivateServer, replica: &PrivateServer) -> BenchResult<()> {
-    replica.command(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()])?;
-    if !eventually(TIMEOUT, || is_linked(replica)) {
-        return Err("the replica does not connect".into());
-    }
+    link(replica, primary.port())?;
     wait_for_replicas(primary)
-}
-
-fn is_linked(replica: &PrivateServer) -> bool {
-    let info = replica.command(&["INFO", "replication"]);
-    info.is_ok_and(|info| info.text().contains("master_link_status:up"))
 }
 
 /// Waits until every connected replica has confirmed all writes.

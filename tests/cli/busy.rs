@@ -1,8 +1,8 @@
 //! Reads a topic that changes between any two requests of a command, through a relay that delays replies.
 
 use std::{
-    io::{self, BufRead, BufReader, Read, Write},
-    net::{Shutdown, SocketAddr, TcpListener, TcpStream},
+    io::{self, BufRead, BufReader},
+    net::SocketAddr,
     process::{Command, Stdio},
     sync::mpsc::{self, RecvTimeoutError},
     thread::{self, JoinHandle},
@@ -17,7 +17,11 @@ use streamlane::{
     testing::{Client, Direction, Fault, PrivateServer, Relay},
 };
 
-use crate::{support::*, time::ms};
+use crate::{
+    harness::{no_hook, tap},
+    support::*,
+    time::ms,
+};
 
 struct DistantServer {
     server: PrivateServer,
@@ -50,38 +54,22 @@ impl DistantServer {
 
 /// Starts a relay that adds a message to the topic `t` before each request, so the traffic does not depend on time.
 fn publishing_relay(server: &PrivateServer) -> io::Result<Relay> {
-    let target = SocketAddr::from(([127, 0, 0, 1], server.port()));
-    let listener = TcpListener::bind("127.0.0.1:0")?;
-    let address = listener.local_addr()?;
-    thread::spawn(move || {
-        for tool in listener.incoming().map_while(Result::ok) {
-            thread::spawn(move || publish_and_forward(&tool, target));
-        }
-    });
-    Relay::to_addr(address)
-}
-
-fn publish_and_forward(mut tool: &TcpStream, target: SocketAddr) -> io::Result<()> {
     // A command that chases the end of the topic fails instead of running forever.
     const MAX_REQUESTS: u32 = 1000;
 
-    let mut publisher = Client::connect(target)?;
-    let mut server = TcpStream::connect(target)?;
-    let mut replies = server.try_clone()?;
-    let mut to_tool = tool.try_clone()?;
-    thread::spawn(move || io::copy(&mut replies, &mut to_tool));
-
-    let mut request = vec![0; 64 << 10];
-    for n in 0..MAX_REQUESTS {
-        let Ok(len @ 1..) = tool.read(&mut request) else {
-            break;
+    let target = SocketAddr::from(([127, 0, 0, 1], server.port()));
+    Relay::to_addr(tap(target, move |_| {
+        let mut publisher = Client::connect(target).unwrap();
+        let mut requests = 0..MAX_REQUESTS;
+        let publish = move |_: &[u8]| {
+            let n = requests.next().ok_or(io::ErrorKind::QuotaExceeded)?;
+            let stream = format!("re:s:{{t}}:{}", n % 2);
+            publisher
+                .command(&["XADD", &stream, "*", "b", "x", "t", "T"])
+                .map(drop)
         };
-
-        let stream = format!("re:s:{{t}}:{}", n % 2);
-        publisher.command(&["XADD", &stream, "*", "b", "x", "t", "T"])?;
-        server.write_all(&request[..len])?;
-    }
-    server.shutdown(Shutdown::Both)
+        [Box::new(publish), no_hook()]
+    }))
 }
 
 /// Calls a function with consecutive numbers, up to 500 times a second, until it is dropped.

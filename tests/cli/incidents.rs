@@ -2,8 +2,8 @@
 //! suggested command.
 
 use std::{
-    env, fs, io,
-    net::{Shutdown, TcpListener, TcpStream},
+    env, fs,
+    net::SocketAddr,
     path::Path,
     process::{Command, Stdio},
     sync::{
@@ -25,7 +25,12 @@ use streamlane::{
     testing::{PrivateServer, Relay},
 };
 
-use crate::{logs, support::*, ui::Dashboard};
+use crate::{
+    harness::{no_hook, tap},
+    logs,
+    support::*,
+    ui::Dashboard,
+};
 
 const HOUR: Duration = Duration::from_hours(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -1831,24 +1836,12 @@ fn memory_of_a_server_that_evicts_is_a_problem() {
 
 /// Starts a proxy that closes each connection on which the server has sent nothing for `idle`. Returns its URL.
 fn impatient_proxy(server: &PrivateServer, idle: Duration) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = server.port();
-    let url = format!("redis://{}", listener.local_addr().unwrap());
-    thread::spawn(move || -> io::Result<()> {
-        loop {
-            let (client, _) = listener.accept()?;
-            let server = TcpStream::connect(("127.0.0.1", port))?;
-            server.set_read_timeout(Some(idle))?;
-            let replies = (server.try_clone()?, client.try_clone()?);
-            for (mut from, mut to) in [replies, (client, server)] {
-                thread::spawn(move || {
-                    let _ = io::copy(&mut from, &mut to);
-                    to.shutdown(Shutdown::Both)
-                });
-            }
-        }
+    let target = SocketAddr::from(([127, 0, 0, 1], server.port()));
+    let address = tap(target, move |server| {
+        server.set_read_timeout(Some(idle)).unwrap();
+        [no_hook(), no_hook()]
     });
-    url
+    format!("redis://{address}")
 }
 
 #[test]

@@ -2,18 +2,16 @@
 
 use streamlane::testing::PrivateServer;
 
-use crate::support::{CliOutput, number, program};
+use crate::{
+    harness::replicas::sentinel,
+    support::{CliOutput, number, program},
+};
 
 #[test]
 fn commands_reach_the_primary_through_a_sentinel() {
     let primary = PrivateServer::builder().tcp().start().unwrap();
-    let monitor = format!("sentinel monitor main 127.0.0.1 {} 1", primary.port());
-    let sentinel = PrivateServer::builder()
-        .tcp()
-        .arg("--sentinel")
-        .config(monitor)
-        .start()
-        .unwrap();
+    let sentinel = sentinel(PrivateServer::builder(), "main", primary.port(), 1);
+    let sentinel = sentinel.start().unwrap();
     let run = |url: &str, line: &str| {
         let words: Vec<_> = line.split(' ').chain(["--url", url]).collect();
         CliOutput::of(&program(&words).output().unwrap())

@@ -13,7 +13,12 @@ use super::{
     Case, Instance,
     trimmed::{Gaps, pause, start, uncounted_start},
 };
-use crate::support::{replication::*, retention::dropping, traffic::Traffic, *};
+use crate::support::{
+    replication::{self, *},
+    retention::dropping,
+    traffic::Traffic,
+    *,
+};
 
 /// More messages than a lane reads while its calls are held.
 const BURST: u64 = 2 * FAR;
@@ -224,9 +229,7 @@ pub fn clean_failover_is_no_gap(mode: Mode) {
     case.redis("CONFIG SET repl-diskless-sync no");
     let link = Relay::to(&case.server).unwrap();
     let replica = PrivateServer::builder().tcp().start().unwrap();
-    let port = link.addr().port().to_string();
-    run_command(&replica, &["REPLICAOF", "127.0.0.1", &port]);
-    wait_until("the replication link", || is_linked(&replica));
+    replication::link(&replica, link.addr().port()).unwrap();
 
     let address = Relay::to(&case.server).unwrap();
     case.settings = case.settings.clone().url(address.url());

@@ -8,7 +8,9 @@ use streamlane::{
     testing::{Direction, Fault, PrivateServer, Relay, ServerBuilder},
 };
 
-use super::{capture_logs, command_text, run_command, wait_until};
+#[allow(unused_imports)] // Each binary uses a subset.
+pub use super::harness::replicas::{follow, is_linked, link};
+use super::{capture_logs, command_text, harness::replicas::sentinel, run_command, wait_until};
 
 /// The name under which the sentinels monitor the primary.
 pub const SERVICE: &str = "main";
@@ -18,8 +20,7 @@ pub fn replicated_pair(builder: ServerBuilder) -> [PrivateServer; 2] {
     capture_logs();
     let builder = builder.tcp().config("repl-diskless-sync no");
     let [primary, replica] = [(); 2].map(|()| builder.clone().start().unwrap());
-    demote(&replica, &primary);
-    wait_until("the replication link", || is_linked(&replica));
+    link(&replica, primary.port()).unwrap();
     [primary, replica]
 }
 
@@ -28,14 +29,7 @@ pub fn promote(replica: &PrivateServer) {
 }
 
 pub fn demote(server: &PrivateServer, primary: &PrivateServer) {
-    run_command(
-        server,
-        &["REPLICAOF", "127.0.0.1", &primary.port().to_string()],
-    );
-}
-
-pub fn is_linked(replica: &PrivateServer) -> bool {
-    command_text(replica, &["INFO", "replication"]).contains("master_link_status:up")
+    follow(server, primary.port()).unwrap();
 }
 
 /// A client counts a replica as in sync only once it has acknowledged data. Unless `WAIT` asks for that, it can take
@@ -73,8 +67,7 @@ pub fn host_list<'a, I: IntoIterator<Item = &'a PrivateServer>>(servers: I) -> S
 
 /// Configures a sentinel with a quorum of two for the primary on `port`.
 pub fn sentinel_for(builder: ServerBuilder, port: u16) -> ServerBuilder {
-    let monitor = format!("sentinel monitor {SERVICE} 127.0.0.1 {port} 2");
-    builder.tcp().arg("--sentinel").config(monitor)
+    sentinel(builder, SERVICE, port, 2)
 }
 
 /// Returns the port of the primary according to `sentinel`.
@@ -102,8 +95,7 @@ impl Replicated {
             server.config("repl-diskless-sync no").start().unwrap()
         });
         let link = Relay::to(&primary).unwrap();
-        let port = link.addr().port().to_string();
-        run_command(&replica, &["REPLICAOF", "127.0.0.1", &port]);
+        follow(&replica, link.addr().port()).unwrap();
 
         let pair = Self {
             primary,

@@ -1,16 +1,15 @@
 //! A relay that records which requests share a round trip.
 
 use std::{
-    io::{Read, Write},
-    net::{Shutdown, TcpListener, TcpStream},
-    os::unix::net::UnixStream,
     sync::Arc,
-    thread,
     time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
+use socket2::SockAddr;
 use streamlane::testing::PrivateServer;
+
+use super::harness::{Hook, tap};
 
 /// The round trips of one connection. The last one has had no reply yet.
 type Log = Arc<Mutex<Vec<RoundTrip>>>;
@@ -45,19 +44,14 @@ pub struct RoundTrips {
 
 impl RoundTrips {
     pub fn to(server: &PrivateServer) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("redis://{}", listener.local_addr().unwrap());
         let logs = Arc::<Mutex<Vec<Log>>>::default();
-
-        let path = server.socket_path();
         let all = Arc::clone(&logs);
-        thread::spawn(move || {
-            while let Ok((client, _)) = listener.accept()
-                && let Ok(server) = UnixStream::connect(&path)
-            {
-                all.lock().push(record(client, server));
-            }
+        let address = tap(SockAddr::unix(server.socket_path()).unwrap(), move |_| {
+            let log = Arc::new(Mutex::new(vec![RoundTrip::new()]));
+            all.lock().push(Arc::clone(&log));
+            record(log)
         });
+        let url = format!("redis://{address}");
         Self { url, logs }
     }
 
@@ -106,38 +100,18 @@ impl RoundTrips {
     }
 }
 
-fn record(client: TcpStream, server: UnixStream) -> Log {
-    let log = Arc::new(Mutex::new(vec![RoundTrip::new()]));
-    client.set_nodelay(true).unwrap();
-
-    let (from, to) = (client.try_clone().unwrap(), server.try_clone().unwrap());
+fn record(log: Log) -> [Hook; 2] {
     let requests = Arc::clone(&log);
-    thread::spawn(move || {
-        copy(&from, &to, |bytes| {
-            requests.lock().last_mut().unwrap().add(bytes);
-        });
-        let _ = to.shutdown(Shutdown::Both);
-    });
-
-    let replies = Arc::clone(&log);
-    thread::spawn(move || {
-        copy(&server, &client, |_| {
-            let mut log = replies.lock();
-            if log.last().is_some_and(|trip| !trip.requests.is_empty()) {
-                log.push(RoundTrip::new());
-            }
-        });
-        let _ = client.shutdown(Shutdown::Both);
-    });
-    log
-}
-
-fn copy(mut from: impl Read, mut to: impl Write, inspect: impl Fn(&[u8])) {
-    let mut buffer = vec![0; 64 << 10];
-    while let Ok(n @ 1..) = from.read(&mut buffer) {
-        inspect(&buffer[..n]);
-        if to.write_all(&buffer[..n]).is_err() {
-            return;
+    let on_request = move |bytes: &[u8]| {
+        requests.lock().last_mut().unwrap().add(bytes);
+        Ok(())
+    };
+    let on_reply = move |_: &[u8]| {
+        let mut log = log.lock();
+        if log.last().is_some_and(|trip| !trip.requests.is_empty()) {
+            log.push(RoundTrip::new());
         }
-    }
+        Ok(())
+    };
+    [Box::new(on_request), Box::new(on_reply)]
 }

@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use streamlane::testing::{Direction, Fault, PrivateServer, Relay, ServerBuilder, eventually};
 
-use crate::{BenchResult, harness::PrivateCluster};
+use crate::{
+    BenchResult,
+    harness::{PrivateCluster, replicas::follow},
+};
 
 pub(super) const TOPIC: &str = "pauses";
 /// A key in the cluster slot of the topic.
@@ -70,7 +73,7 @@ fn start_pair(builder: &ServerBuilder) -> BenchResult<[PrivateServer; 2]> {
     let builder = builder.clone().config("repl-diskless-sync no");
     let primary = builder.clone().start()?;
     let replica = builder.start()?;
-    replica.command(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()])?;
+    follow(&replica, primary.port())?;
 
     let is_linked = || {
         let info = primary.command(&["INFO", "replication"]);

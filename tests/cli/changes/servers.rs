@@ -5,7 +5,7 @@ use std::fs;
 use streamlane::testing::{PrivateServer, ServerBuilder};
 
 use super::page::Procedure;
-use crate::{support::*, time::wait_until};
+use crate::{harness::replicas::sentinel, support::*, time::wait_until};
 
 pub(crate) const ENABLE_AOF: &str = "Turn on the AOF";
 pub(super) const REPAIR: &str = "Repair the AOF";
@@ -40,9 +40,8 @@ pub(crate) fn start_pair() -> (PrivateServer, PrivateServer, String) {
 }
 
 pub(super) fn start_sentinel(primary: &PrivateServer) -> PrivateServer {
-    let monitor = format!("sentinel monitor mymaster 127.0.0.1 {} 1", primary.port());
-    let builder = PrivateServer::builder().tcp().arg("--sentinel");
-    builder.config(monitor).start().unwrap()
+    let builder = sentinel(PrivateServer::builder(), "mymaster", primary.port(), 1);
+    builder.start().unwrap()
 }
 
 /// Replaces the lines of the configuration file that start with `prefix`, if any, with `line`.

@@ -14,7 +14,12 @@ use streamlane::{
 };
 
 use super::{Dashboard, browser::Browser, links};
-use crate::{certificates::Pki, changes::servers::start_pair, harness::PrivateCluster, support::*};
+use crate::{
+    certificates::Pki,
+    changes::servers::start_pair,
+    harness::{PrivateCluster, replicas::sentinel},
+    support::*,
+};
 
 const PREFIX: &str = "/ops/streams";
 
@@ -77,13 +82,7 @@ fn check_all_pages(ui: &Dashboard, topics: &[&str]) {
 #[test]
 fn dashboard_follows_a_failover_by_sentinel() {
     let (primary, replica, _) = start_pair();
-    let sentinel = PrivateServer::builder()
-        .tcp()
-        .arg("--sentinel")
-        .config(format!(
-            "sentinel monitor main 127.0.0.1 {} 1",
-            primary.port()
-        ))
+    let sentinel = sentinel(PrivateServer::builder(), "main", primary.port(), 1)
         .config("sentinel down-after-milliseconds main 2000")
         .config("sentinel failover-timeout main 5000")
         .start()

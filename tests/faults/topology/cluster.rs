@@ -11,7 +11,7 @@ use streamlane::{
 };
 
 use super::serial_guard;
-use crate::support::{cluster::*, harness::PrivateCluster, *};
+use crate::support::{cluster::*, harness::PrivateCluster, replication::follow, *};
 
 #[test]
 fn topics_are_routed_to_their_slot_owners() {
@@ -206,7 +206,7 @@ fn client_follows_primary_among_listed_servers() {
     let [primary, replica] = [(); 2].map(|()| server());
     run_command(&primary, &["CONFIG", "SET", "repl-diskless-sync", "no"]);
     let port = primary.port().to_string();
-    replica.command(&["REPLICAOF", "127.0.0.1", &port]).unwrap();
+    follow(&replica, primary.port()).unwrap();
 
     let both = format!("redis://127.0.0.1:{},127.0.0.1:{port}", replica.port());
     let streams = open(&both, "orders", 1);

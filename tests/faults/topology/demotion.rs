@@ -1,10 +1,6 @@
 //! Failovers that demote the primary between a consumer's write and its `WAIT`.
 
-use std::{
-    io::{self, Read, Write},
-    net::{Shutdown, SocketAddr, TcpListener, TcpStream},
-    thread,
-};
+use std::net::SocketAddr;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use streamlane::{
@@ -16,6 +12,7 @@ use streamlane::{
 
 use super::serial_guard;
 use crate::support::{
+    harness::{Hook, no_hook, tap},
     replication::{Replicated, is_linked},
     *,
 };
@@ -37,30 +34,21 @@ struct Deployment {
     pair: Replicated,
     address: Relay,
     proxy: SocketAddr,
-    is_closed: Switch,
 }
 
 impl Deployment {
     fn start() -> (Self, Receiver<HeldWait>) {
         let pair = Replicated::start();
         let address = Relay::to(&pair.primary).unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (sender, waits) = bounded(0);
+        let proxy = tap(address.addr(), move |_| {
+            [hold_waits(sender.clone()), no_hook()]
+        });
         let deployment = Self {
             pair,
             address,
-            proxy: listener.local_addr().unwrap(),
-            is_closed: Switch::default(),
+            proxy,
         };
-
-        let (sender, waits) = bounded(0);
-        let target = deployment.address.addr();
-        let is_closed = deployment.is_closed.clone();
-        thread::spawn(move || {
-            for client in listener.incoming().take_while(|_| !is_closed.is_on()) {
-                let sender = sender.clone();
-                thread::spawn(move || serve(&client?, target, &sender));
-            }
-        });
         (deployment, waits)
     }
 
@@ -111,43 +99,16 @@ impl Deployment {
     }
 }
 
-impl Drop for Deployment {
-    fn drop(&mut self) {
-        self.is_closed.turn_on();
-        let _ = TcpStream::connect(self.proxy); // Ends the blocking `accept`.
-    }
-}
-
-/// Forwards one connection in both directions until it is closed.
-fn serve(client: &TcpStream, target: SocketAddr, waits: &Sender<HeldWait>) -> io::Result<()> {
-    let server = &TcpStream::connect(target)?;
-    server.set_nodelay(true)?;
-    client.set_nodelay(true)?;
-
-    thread::scope(|s| {
-        s.spawn(|| forward(server, client, waits));
-        forward(client, server, waits);
-    });
-    Ok(())
-}
-
-fn forward(mut from: &TcpStream, mut to: &TcpStream, waits: &Sender<HeldWait>) {
-    let mut buffer = [0; 4096];
-    while let Ok(length @ 1..) = from.read(&mut buffer) {
-        let bytes = &buffer[..length];
+fn hold_waits(waits: Sender<HeldWait>) -> Hook {
+    Box::new(move |bytes| {
         if bytes.starts_with(WAIT_COMMAND) {
             // Both calls return immediately after the failover.
             let (held, released) = bounded(0);
             let _ = waits.send(held);
             let _ = released.recv();
         }
-
-        if to.write_all(bytes).is_err() {
-            break;
-        }
-    }
-
-    let _ = to.shutdown(Shutdown::Both);
+        Ok(())
+    })
 }
 
 /// Returns the bodies of the dead letters of the topic `in`.

@@ -15,7 +15,11 @@ use streamlane::{
 };
 
 use super::serial_guard;
-use crate::support::{leases::*, *};
+use crate::support::{
+    leases::*,
+    replication::{demote, is_linked, promote},
+    *,
+};
 
 /// Two servers, either of which can replicate the other.
 struct Pair([PrivateServer; 2]);
@@ -34,22 +38,16 @@ impl Pair {
 
     /// Makes one server a replica of the other.
     fn demote(&self, index: usize) {
-        let port = self.0[1 - index].port().to_string();
-        self.0[index]
-            .command(&["REPLICAOF", "127.0.0.1", &port])
-            .unwrap();
+        demote(&self.0[index], &self.0[1 - index]);
     }
 
     fn promote(&self, index: usize) {
-        self.0[index].command(&["REPLICAOF", "NO", "ONE"]).unwrap();
+        promote(&self.0[index]);
     }
 
     #[track_caller]
     fn wait_for_link(&self, index: usize) {
-        wait_until("the replication link", || {
-            let info = self.0[index].command(&["INFO", "replication"]).unwrap();
-            info.text().contains("master_link_status:up")
-        });
+        wait_until("the replication link", || is_linked(&self.0[index]));
     }
 }
 

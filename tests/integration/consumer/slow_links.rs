@@ -1,12 +1,6 @@
 //! Work that the library retries without end finishes on a link that is slower than its timeouts.
 
-use std::{
-    io::{self, Read, Write},
-    net::{Shutdown, SocketAddr, TcpListener, TcpStream},
-    sync::Arc,
-    thread,
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, thread, time::Duration};
 
 use parking_lot::FairMutex;
 use streamlane::{
@@ -17,7 +11,10 @@ use streamlane::{
     *,
 };
 
-use crate::support::*;
+use crate::support::{
+    harness::{Hook, tap_in_chunks},
+    *,
+};
 
 const TOPIC: &str = "slow";
 const TIMEOUT: Duration = Duration::from_millis(250);
@@ -65,34 +62,17 @@ impl SlowLink {
 
 /// Starts a proxy whose connections share about 100 KB a second, and returns its URL. A relay limits each separately.
 fn shared_link(target: SocketAddr) -> String {
-    fn copy(mut from: &TcpStream, mut to: &TcpStream, wire: &FairMutex<()>) -> io::Result<()> {
-        let mut packet = [0; 1000];
-        while let len @ 1.. = from.read(&mut packet)? {
-            let turn = wire.lock();
-            thread::sleep(Duration::from_micros(10 * len as u64));
-            drop(turn);
-            to.write_all(&packet[..len])?;
-        }
-        Ok(())
-    }
-
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("redis://{}", listener.local_addr().unwrap());
     let wire = Arc::new(FairMutex::new(()));
-    thread::spawn(move || -> io::Result<()> {
-        loop {
-            let ends = [listener.accept()?.0, TcpStream::connect(target)?].map(Arc::new);
-            for (from, to) in [(0, 1), (1, 0)] {
-                let (ends, wire) = (ends.clone(), Arc::clone(&wire));
-                ends[to].set_nodelay(true)?;
-                thread::spawn(move || {
-                    let _ = copy(&ends[from], &ends[to], &wire);
-                    let _ = ends[to].shutdown(Shutdown::Both);
-                });
-            }
-        }
-    });
-    url
+    let take_turns = move || -> Hook {
+        let wire = Arc::clone(&wire);
+        Box::new(move |packet| {
+            let _turn = wire.lock();
+            thread::sleep(Duration::from_micros(10 * packet.len() as u64));
+            Ok(())
+        })
+    };
+    let address = tap_in_chunks(target, 1000, move |_| [take_turns(), take_turns()]);
+    format!("redis://{address}")
 }
 
 fn receives_a_huge_message(mode: Mode, topic: &TopicSettings) {

@@ -1,17 +1,12 @@
 //! Distant servers. Opening a connection takes several round trips, and so can take longer than a request may.
 
-use std::{
-    io,
-    net::{Shutdown, TcpListener, TcpStream},
-    thread,
-    time::Duration,
-};
+use std::{mem, net::SocketAddr, thread, time::Duration};
 
 use streamlane::{config::TopicSettings, testing::PrivateServer, *};
 
 use crate::support::{
     cluster::{TOPICS, single_node_cluster},
-    harness::PrivateCluster,
+    harness::{PrivateCluster, no_hook, tap},
     replication::*,
     *,
 };
@@ -22,30 +17,16 @@ const CONNECT_TIMEOUT: Duration = ms(8000);
 
 /// Returns the port of a relay to `server` that delays only the start of each connection.
 fn slow_port(server: &PrivateServer) -> u16 {
-    fn copy(mut from: &TcpStream, mut to: &TcpStream) {
-        let _ = io::copy(&mut from, &mut to);
-        let _ = to.shutdown(Shutdown::Both);
-    }
-
-    let target = ("127.0.0.1", server.port());
-    let relay = move |client: TcpStream| {
-        thread::sleep(HANDSHAKE);
-        let server = TcpStream::connect(target)?;
-        thread::scope(|s| {
-            s.spawn(|| copy(&client, &server));
-            copy(&server, &client);
-        });
-        io::Result::Ok(())
-    };
-
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port();
-    thread::spawn(move || {
-        while let Ok((client, _)) = listener.accept() {
-            thread::spawn(move || relay(client));
-        }
+    let target = SocketAddr::from(([127, 0, 0, 1], server.port()));
+    let address = tap(target, |_| {
+        let mut delay = HANDSHAKE;
+        let wait_once = move |_: &[u8]| {
+            thread::sleep(mem::take(&mut delay));
+            Ok(())
+        };
+        [Box::new(wait_once), no_hook()]
     });
-    port
+    address.port()
 }
 
 /// Makes `node` announce a [`slow_port`], and waits until `observer` knows it.

@@ -4,7 +4,7 @@ use std::{io, thread, time::Duration};
 
 use streamlane::testing::{PrivateServer, Reply, ServerBuilder, eventually};
 
-use super::engine::info_field;
+use super::{engine::info_field, replicas::is_linked};
 
 /// The timeout for the nodes to converge, which can take seconds on a busy machine.
 const TIMEOUT: Duration = Duration::from_mins(1);
@@ -71,10 +71,6 @@ impl PrivateCluster {
             wait("configuring a replica", follows)?;
         }
 
-        let is_linked = |replica: &PrivateServer| {
-            let info = replica.command(&["INFO", "replication"]);
-            info.is_ok_and(|info| info.text().contains("master_link_status:up"))
-        };
         let linked = || self.nodes[primaries..].iter().all(is_linked);
         wait("waiting for the replication links", linked)?;
         self.wait_converged(|_| true)

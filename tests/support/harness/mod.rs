@@ -1,7 +1,7 @@
 //! Temporary clusters, a scripted server, and a checker for lost, duplicated and reordered messages.
 //!
-//! - `cluster` and `stub` start servers, and `engine` identifies one.
-//! - `cutter` is a proxy that closes a connection at each command in turn.
+//! - `cluster`, `replicas` and `stub` start servers, and `engine` identifies one.
+//! - `cutter` is a proxy that closes a connection at each command in turn, and `tap` is one that shows its bytes.
 //! - `event_log` records events, `checker` compares them, and `report` holds the findings.
 //! - `not_run` records the checks that lack a tool or a server feature.
 
@@ -17,8 +17,10 @@ mod event_log;
 #[path = "../../../src/testing/listener.rs"]
 mod listener;
 mod not_run;
+pub mod replicas;
 mod report;
 mod stub;
+mod tap;
 
 use streamlane::testing::Reply;
 
@@ -31,4 +33,5 @@ pub use self::{
     not_run::{not_installed, not_run},
     report::{Counts, Duplicate, MessageRef, Overlap, Owner, Reorder, Report, Rules},
     stub::{ReceivedCommand, Stub, StubResponse},
+    tap::{Hook, no_hook, tap, tap_in_chunks},
 };

@@ -4,7 +4,11 @@ use std::{net::Ipv4Addr, thread};
 
 use streamlane::testing::{PrivateServer, Relay, ServerBuilder, eventually};
 
-use crate::support::{harness::PrivateCluster, replication::*, *};
+use crate::support::{
+    harness::PrivateCluster,
+    replication::{follow, *},
+    *,
+};
 
 pub(super) const PASSWORD: &str = "marked-fault-password";
 /// The settings that point other hosts to the relay.
@@ -56,10 +60,7 @@ impl Node<'_> {
     }
 
     pub(super) fn replicate(self, primary: Self) {
-        run_command(
-            self.server,
-            &["REPLICAOF", "127.0.0.1", &primary.port().to_string()],
-        );
+        follow(self.server, primary.port()).unwrap();
     }
 
     pub(super) fn port(self) -> u16 {

@@ -7,7 +7,12 @@ use std::{net::Ipv4Addr, thread};
 use streamlane::testing::{Direction, Fault, PrivateServer, Relay, ServerBuilder};
 
 use super::TOPIC;
-use crate::support::{harness::PrivateCluster, queue::xinfo_field, replication::*, *};
+use crate::support::{
+    harness::PrivateCluster,
+    queue::xinfo_field,
+    replication::{follow, *},
+    *,
+};
 
 /// The name and password of the sentinels' ACL user.
 const SENTINEL_USER: &str = "sentinel";
@@ -88,7 +93,7 @@ impl Deployment {
             run_command(self.primary(), &announce);
         } else {
             for replica in self.replicas() {
-                run_command(replica, &["REPLICAOF", "127.0.0.1", &port]);
+                follow(replica, self.link.addr().port()).unwrap();
             }
         }
 

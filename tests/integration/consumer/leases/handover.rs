@@ -1,8 +1,6 @@
 //! The round trips of a handover, and the wake-ups that start it.
 
 use std::{
-    io::{Read, Write},
-    net::{Shutdown, SocketAddr, TcpListener, TcpStream},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::SeqCst},
@@ -18,7 +16,12 @@ use streamlane::{
 };
 
 use crate::support::{
-    case::Case, cluster::single_node_cluster, instance::Instance, leases::add_foreign_member, *,
+    case::Case,
+    cluster::single_node_cluster,
+    harness::{Hook, tap},
+    instance::Instance,
+    leases::add_foreign_member,
+    *,
 };
 
 /// The first bytes that a client has sent after a reply.
@@ -54,16 +57,12 @@ struct Recorder {
 impl Recorder {
     fn to(server: &PrivateServer) -> Self {
         let relay = Relay::to(server).unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("redis://{}", listener.local_addr().unwrap());
         let round_trips = Seen::default();
-
-        let (upstream, all) = (relay.addr(), round_trips.clone());
-        thread::spawn(move || {
-            for (connection, client) in listener.incoming().flatten().enumerate() {
-                record(connection, client, upstream, all.clone());
-            }
+        let (mut numbers, all) = (0.., round_trips.clone());
+        let address = tap(relay.addr(), move |_| {
+            record(numbers.next().unwrap(), all.clone())
         });
+        let url = format!("redis://{address}");
 
         Self {
             url,
@@ -73,20 +72,18 @@ impl Recorder {
     }
 }
 
-fn record(connection: usize, client: TcpStream, upstream: SocketAddr, all: Seen<RoundTrip>) {
-    let Ok(server) = TcpStream::connect(upstream) else {
-        return;
-    };
+fn record(connection: usize, all: Seen<RoundTrip>) -> [Hook; 2] {
     let has_replied = Arc::new(AtomicBool::new(true));
-
     let replied = Arc::clone(&has_replied);
-    let (from, to) = (server.try_clone().unwrap(), client.try_clone().unwrap());
-    thread::spawn(move || copy(from, to, |_| replied.store(true, SeqCst)));
+    let on_reply = move |_: &[u8]| {
+        replied.store(true, SeqCst);
+        Ok(())
+    };
 
     let mut name = None;
     let on_request = move |bytes: &[u8]| {
         if !has_replied.swap(false, SeqCst) {
-            return;
+            return Ok(());
         }
         let text = String::from_utf8_lossy(bytes);
         let words = text.lines().filter(|line| !line.starts_with(['*', '$']));
@@ -100,20 +97,9 @@ fn record(connection: usize, client: TcpStream, upstream: SocketAddr, all: Seen<
             client,
             words,
         });
+        Ok(())
     };
-    thread::spawn(move || copy(client, server, on_request));
-}
-
-fn copy(mut from: TcpStream, mut to: TcpStream, mut inspect: impl FnMut(&[u8])) {
-    let _ = to.set_nodelay(true);
-    let mut buffer = vec![0; 64 * 1024];
-    while let Ok(n @ 1..) = from.read(&mut buffer) {
-        inspect(&buffer[..n]);
-        if to.write_all(&buffer[..n]).is_err() {
-            break;
-        }
-    }
-    let _ = to.shutdown(Shutdown::Both);
+    [Box::new(on_request), Box::new(on_reply)]
 }
 
 /// What the message of a moved partition has waited for.
