@@ -1,7 +1,7 @@
 //! Borrows, checks, replaces and returns the connections of a [`Pool`].
 //!
 //! When a connection fails or turns out to be dead, the idle ones to its server could each cost another timeout. They
-//! are closed too, except those that just had a reply. If the server is no longer the primary, all of them are closed.
+//! are closed too, except those that just had a reply.
 
 use std::{sync::Arc, thread, time::Duration};
 
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     base::{Deadline, clock},
-    error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
+    error::{Error, ErrorKind, Outcome, Result},
 };
 
 /// When a request may be sent again after its connection has failed.
@@ -283,9 +283,7 @@ impl PooledConnection {
     /// Closes the connection unless it is reusable after `e`.
     #[cold]
     pub(crate) fn on_error(&mut self, e: &Error) {
-        if e.server_error_kind() == Some(ServerErrorKind::ReadOnly) && requires_reconnect(e) {
-            self.leave_server();
-        } else if requires_reconnect(e) {
+        if requires_reconnect(e) {
             self.close();
         }
     }
@@ -366,4 +364,74 @@ pub(crate) fn is_silent(connection: &mut Connection, used_ms: u64, deadline: Dea
     let has_time = by.timeout() < deadline.timeout();
     let is_dead = |e: Error| matches!(e.kind(), ErrorKind::Io | ErrorKind::Timeout);
     has_time && commands::ping().run(connection, by).is_err_and(is_dead)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        config::ConnectOptions,
+        testing::{PrivateServer, eventually},
+    };
+
+    const TIMEOUT: Duration = Duration::from_secs(20);
+
+    /// Returns a handle that holds a connection. Its pool has a stale one, and then one that has just had a reply.
+    fn with_idle_pair(server: &PrivateServer) -> (PooledConnection, [u64; 2]) {
+        let target = Arc::new(Target::new(ConnectOptions::parse(&server.url()).unwrap()));
+        let mut handle = PooledConnection::private("test", &target);
+        handle.get_or_connect(TIMEOUT).unwrap();
+
+        assert!(eventually(TIMEOUT, || clock::coarse_ms() >= RECENT_USE_MS));
+        // A time in the future keeps the second one recent on a slow machine.
+        let ids = [0, clock::coarse_ms() + 600_000].map(|used_ms| {
+            let connection = target.connect("test", None, TIMEOUT).unwrap();
+            let id = connection.id();
+            handle.pool.put(connection, used_ms);
+            id
+        });
+        (handle, ids)
+    }
+
+    #[test]
+    fn failure_closes_the_idle_connections_without_a_recent_reply() {
+        type Event = fn(&mut PooledConnection);
+        let server = PrivateServer::start().unwrap();
+        let cases: [(&str, Event, usize); 5] = [
+            (
+                "rejection",
+                |c| c.on_error(&Error::server("call", b"ERR no")),
+                3,
+            ),
+            ("own refusal", |c| c.on_error(&Error::config("no")), 3),
+            (
+                "timeout",
+                |c| c.on_error(&Error::new(ErrorKind::Timeout, "call", "late")),
+                1,
+            ),
+            (
+                "dead socket",
+                |c| {
+                    let held = c.current().unwrap();
+                    held.send(b"PING\r\n", TIMEOUT).unwrap();
+                    assert!(eventually(TIMEOUT, || held.check_idle().is_err()));
+                    c.check(IdleCheck::Open);
+                },
+                1,
+            ),
+            ("old primary", PooledConnection::leave_server, 0),
+        ];
+
+        for (name, event, kept) in cases {
+            let (mut handle, [stale, recent]) = with_idle_pair(&server);
+            let held = handle.peek().unwrap().id();
+            event(&mut handle);
+            handle.release();
+
+            let idle = std::iter::from_fn(|| handle.pool.take(|_| true));
+            let mut ids: Vec<_> = idle.map(|idle| idle.connection.id()).collect();
+            ids.sort_by_key(|id| *id != recent);
+            assert_eq!(ids, [recent, held, stale][..kept], "{name}");
+        }
+    }
 }
