@@ -217,8 +217,15 @@ impl ServerErrorKind {
 ///     e.is_retryable() && e.outcome() == Outcome::NotApplied
 /// }
 /// ```
-#[derive(Clone)]
 pub struct Error(Box<Repr>);
+
+impl Clone for Error {
+    #[cold]
+    #[inline(never)]
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
 
 #[derive(Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "independent facts")]
@@ -368,13 +375,23 @@ impl Error {
         operation: impl Into<Cow<'static, str>>,
         message: impl Into<Cow<'static, str>>,
     ) -> Self {
+        Self::from_texts(kind, operation.into(), message.into())
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn from_texts(
+        kind: ErrorKind,
+        operation: Cow<'static, str>,
+        message: Cow<'static, str>,
+    ) -> Self {
         Self(Box::new(Repr {
             kind,
             outcome: Outcome::NotApplied,
-            operation: operation.into(),
+            operation,
             key: None,
             endpoint: None,
-            message: message.into(),
+            message,
             reply: None,
             hides_source: false,
             advice: None,
@@ -619,24 +636,28 @@ impl Error {
     }
 
     #[must_use]
+    #[inline(never)]
     pub(crate) fn with_key(mut self, key: impl AsRef<[u8]>) -> Self {
         self.0.key = Some(String::from_utf8_lossy(key.as_ref()).into());
         self
     }
 
     #[must_use]
+    #[inline(never)]
     pub(crate) fn with_endpoint(mut self, endpoint: impl Into<Box<str>>) -> Self {
         self.0.endpoint = Some(endpoint.into());
         self
     }
 
     #[must_use]
+    #[inline(never)]
     pub(crate) fn with_operation(mut self, operation: impl Into<Cow<'static, str>>) -> Self {
         self.0.operation = operation.into();
         self
     }
 
     #[must_use]
+    #[inline(never)]
     pub(crate) fn with_message(mut self, message: impl Into<Cow<'static, str>>) -> Self {
         self.0.message = message.into();
         self
@@ -650,6 +671,7 @@ impl Error {
     }
 
     #[must_use]
+    #[inline(never)]
     pub(crate) fn with_source(
         mut self,
         source: impl Into<Box<dyn error::Error + Send + Sync>>,
@@ -733,6 +755,7 @@ impl Error {
     }
 
     #[must_use]
+    #[inline(never)]
     pub(crate) fn with_details(mut self, details: impl Any + Send + Sync) -> Self {
         self.0.details = Some(Arc::new(details));
         self

@@ -44,7 +44,7 @@ pub mod trim;
 mod unprocessed;
 pub(crate) mod write_rejection;
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
 
 use self::{
     cache::Cache,
@@ -79,7 +79,7 @@ impl Admin {
             context: Arc::new(AdminContext {
                 target: Arc::clone(&client.target),
                 // Admin calls use the recorded streams, which may differ from the configured ones.
-                keys: client.keys.clone().with_existing(BTreeMap::new()),
+                keys: client.keys.clone().with_existing(HashMap::new()),
                 settings: client.settings.clone(),
                 client_name: client_name(&["streams-admin", &client.pod]),
                 trims: Arc::clone(&client.counters.trims),

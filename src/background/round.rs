@@ -107,35 +107,47 @@ impl Round {
         let mut failed = Vec::new();
         let count = items.len();
         for group in group_by_server(items, server_of) {
-            let server = server_of(&group[0]);
-            let timeout = if group.len() < count && server.outage().is_some() {
-                self.timeout.min(OUTAGE_CONNECT_TIMEOUT)
-            } else {
-                server.options().add_turn_wait(self.timeout)
-            };
-
-            // The service's own target has its ACL rules.
-            let target = self.connection.target().for_slot(server.slot());
-            self.connection.set_target(target);
-            let connection = self.connection.get_or_connect(timeout);
-            let result = connection.and_then(|c| {
-                c.set_pacer(self.pacer.take());
-                let result = f(c, group, &mut self.errors);
-                // A renewal of credit can borrow the connection later, and must not pause.
-                self.pacer = c.take_pacer();
-                result
-            });
-
-            if let Err(e) = result {
-                self.connection.on_error(&e);
-                if e.kind() != ErrorKind::Stopped {
-                    failed.extend(group);
-                }
-                self.errors.add(e);
+            let (server, has_others) = (Arc::clone(server_of(&group[0])), group.len() < count);
+            if self.fails_on(&server, has_others, &mut |c, errors| f(c, group, errors)) {
+                failed.extend(group);
             }
         }
 
         failed
+    }
+
+    /// Calls `f` with a connection to `server`, and returns whether that has failed, unless the service is stopping.
+    fn fails_on(
+        &mut self,
+        server: &Target,
+        has_others: bool,
+        f: &mut dyn FnMut(&mut Connection, &mut RoundErrors) -> Result<()>,
+    ) -> bool {
+        let timeout = if has_others && server.outage().is_some() {
+            self.timeout.min(OUTAGE_CONNECT_TIMEOUT)
+        } else {
+            server.options().add_turn_wait(self.timeout)
+        };
+
+        // The service's own target has its ACL rules.
+        let target = self.connection.target().for_slot(server.slot());
+        self.connection.set_target(target);
+        let connection = self.connection.get_or_connect(timeout);
+        let result = connection.and_then(|c| {
+            c.set_pacer(self.pacer.take());
+            let result = f(c, &mut self.errors);
+            // A renewal of credit can borrow the connection later, and must not pause.
+            self.pacer = c.take_pacer();
+            result
+        });
+
+        let Err(e) = result else {
+            return false;
+        };
+        self.connection.on_error(&e);
+        let has_failed = e.kind() != ErrorKind::Stopped;
+        self.errors.add(e);
+        has_failed
     }
 }
 

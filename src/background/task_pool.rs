@@ -199,13 +199,21 @@ impl TaskPool {
     pub(crate) fn spawn(
         self: &Arc<Self>,
         log_context: impl fmt::Display,
-        mut task: impl Task,
+        task: impl Task,
+    ) -> Result<ExitSignal> {
+        self.spawn_boxed(&log_context, Box::new(task))
+    }
+
+    fn spawn_boxed(
+        self: &Arc<Self>,
+        log_context: &dyn fmt::Display,
+        mut task: Box<dyn Task>,
     ) -> Result<ExitSignal> {
         let (alive, ended) = exit_signal();
         let interrupt = Arc::clone(task.connection().interrupt());
         interrupt.forward_wakeups(&self.wakeup);
         let task = ScheduledTask {
-            task: Box::new(task),
+            task,
             interrupt,
             next: NextStep::at(clock::now(), 0),
             log_context: format!("{log_context} thread={}", self.thread_name),

@@ -71,11 +71,14 @@ pub(crate) use warning as warn;
 
 #[inline]
 pub(crate) fn is_enabled(level: Level, module: &str) -> bool {
-    let logger_enabled = || {
-        let metadata = Metadata::builder().level(level).target(module).build();
-        unwind::catch(|| logger().enabled(&metadata)).unwrap_or(false)
-    };
-    level <= STATIC_MAX_LEVEL && level <= max_level() && logger_enabled()
+    level <= STATIC_MAX_LEVEL && level <= max_level() && is_accepted(level, module)
+}
+
+#[cold]
+#[inline(never)]
+fn is_accepted(level: Level, module: &str) -> bool {
+    let metadata = Metadata::builder().level(level).target(module).build();
+    unwind::catch(|| logger().enabled(&metadata)).unwrap_or(false)
 }
 
 /// Makes the logger write the records that it has buffered.

@@ -138,6 +138,10 @@ pub(crate) fn spawn(
     role: ThreadRole,
     run: impl FnOnce() + Send + 'static,
 ) -> Result<JoinHandle<()>> {
+    spawn_boxed(role, Box::new(run))
+}
+
+fn spawn_boxed(role: ThreadRole, run: Box<dyn FnOnce() + Send>) -> Result<JoinHandle<()>> {
     builder(&role)
         .spawn(with_start_hook(role, run))
         .map_err(|e| spawn_error(&e))
@@ -149,6 +153,7 @@ pub(crate) fn spawn_scoped<'scope>(
     role: ThreadRole,
     run: impl FnOnce() + Send + 'scope,
 ) -> Result<()> {
+    let run: Box<dyn FnOnce() + Send + 'scope> = Box::new(run);
     builder(&role)
         .spawn_scoped(scope, with_start_hook(role, run))
         .map(drop)

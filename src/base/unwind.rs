@@ -12,14 +12,19 @@ const MAX_TEXT_BYTES: usize = 4096;
 /// Runs `code`. If it panics, returns the shortened panic message as the error.
 #[allow(clippy::disallowed_methods)]
 pub(crate) fn catch<T>(code: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(code)).map_err(|payload| {
-        let message = shorten(panic_message(&*payload));
-        // The payload is a user type, so dropping it may panic again.
-        if let Err(another) = catch_unwind(AssertUnwindSafe(|| drop(payload))) {
-            Box::leak(another); // Dropping this one could panic too.
-        }
-        message
-    })
+    catch_unwind(AssertUnwindSafe(code)).map_err(into_message)
+}
+
+#[cold]
+#[inline(never)]
+#[allow(clippy::disallowed_methods)]
+fn into_message(payload: Box<dyn Any + Send>) -> String {
+    let message = shorten(panic_message(&*payload));
+    // The payload is a user type, so dropping it may panic again.
+    if let Err(another) = catch_unwind(AssertUnwindSafe(|| drop(payload))) {
+        Box::leak(another); // Dropping this one could panic too.
+    }
+    message
 }
 
 /// Formats a value whose `Display` implementation may panic, and shortens a long result.

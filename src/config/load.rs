@@ -1,6 +1,6 @@
 //! Deserializes settings, and reports all errors together.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 
 use serde::{Deserialize, Deserializer, de::Error as _};
 
@@ -91,7 +91,7 @@ fn entries<'a>(node: &'a Node, at: &str, problems: &mut Problems) -> Vec<(&'a st
         return Vec::new();
     };
 
-    let mut seen = BTreeSet::new();
+    let mut seen = HashSet::new();
     let mut found = Vec::new();
     for (name, node) in table {
         if !seen.insert(name) {

@@ -1,6 +1,6 @@
 //! Validates combinations of settings. Each key's codec checks its own range.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{HashMap, HashSet};
 
 use super::{
     codec::{FormattedDuration, StringList},
@@ -102,7 +102,7 @@ pub(super) fn validate(settings: &Settings, problems: &mut Problems) {
         check_topic(settings, name, topic, problems);
     }
 
-    let mut seen = BTreeSet::new();
+    let mut seen = HashSet::new();
     for consumer in &settings.consumers {
         check_consumer(settings, consumer, problems);
         let is_duplicate = !seen.insert((&consumer.topic, settings.name_of(consumer)));

@@ -42,6 +42,10 @@ pub(crate) enum Loss<'a> {
 /// With a `lane`, also counts the loss for metrics and health, and throttles the events that can recur.
 #[cold]
 pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: impl Display) {
+    report(loss, lane, &context);
+}
+
+fn report(loss: Loss<'_>, lane: Option<&LaneStats>, context: &dyn Display) {
     let count = match loss {
         Loss::Gap(gap) | Loss::InitialGap(gap) => gap.lost,
         Loss::Pending([]) => return,

@@ -1,7 +1,7 @@
 //! The requests of a [recovery](super::recovery): closing a failed connection, searching for tokens, and waiting for what
 //! was found.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 
 use super::{
     durability::{DurableWait, needs_wait},
@@ -93,7 +93,7 @@ pub(super) struct Wanted {
 #[derive(Default, Debug)]
 pub(super) struct Findings {
     /// By token, the ID of its entry and then those of the preceding messages.
-    pub(super) ids: BTreeMap<u64, Vec<StreamId>>,
+    pub(super) ids: HashMap<u64, Vec<StreamId>>,
     /// The reason why a miss proves nothing.
     pub(super) incomplete: Option<String>,
 }
@@ -254,7 +254,7 @@ impl Search<'_> {
     }
 
     fn scan(&mut self, partition: u32, wanted: &[Wanted], findings: &mut Findings) -> Result<()> {
-        let mut distances = BTreeMap::<u64, u32>::new();
+        let mut distances = HashMap::<u64, u32>::new();
         for message in wanted {
             let distance = distances.entry(message.stamp.token).or_default();
             *distance = message.distance.max(*distance);

@@ -5,7 +5,7 @@
 //! read its findings. If it fails or runs out of time, the next caller searches. The connection of a search then
 //! carries the resends.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc};
 
 use super::{
     call_slots::{CallSlot, CallSlots},
@@ -25,7 +25,7 @@ use crate::{
 pub(super) struct SharedSearch {
     /// Lends a connection if the server refuses a new one.
     pool: Arc<Pool>,
-    by_stream: Mutex<BTreeMap<Box<[u8]>, Arc<PartitionSearch>>>,
+    by_stream: Mutex<HashMap<Box<[u8]>, Arc<PartitionSearch>>>,
 }
 
 #[derive(Default)]

@@ -4,7 +4,7 @@
 //! names, so lanes and trackers have no special case. The metadata records the keys for admin calls. It also keeps
 //! every process from publishing, and from trimming unless that is requested.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::HashSet, sync::Arc};
 
 use super::{Keys, entry::Field, hash_tag, topic::MAX_PARTITIONS};
 
@@ -17,7 +17,7 @@ pub(crate) fn invalid_stream_keys<'a>(
     topic: &str,
     streams: &'a [String],
 ) -> impl Iterator<Item = (&'a str, &'static str)> {
-    let mut seen = BTreeSet::new();
+    let mut seen = HashSet::new();
     streams.iter().filter_map(move |key| {
         let problem = if key.is_empty() || !seen.insert(key) {
             "is empty or repeated; list each stream once"

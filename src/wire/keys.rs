@@ -1,6 +1,6 @@
 //! Redis key names, and validation of topic and consumer names.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc};
 
 use super::{
     key_table::{KeyKind, KeyName, parse_key},
@@ -23,7 +23,7 @@ const KEYED_STATE: &[u8] = b"kv:{";
 pub(crate) struct Keys {
     prefix: Box<str>,
     /// The `stream_keys` setting of each topic.
-    existing: Arc<BTreeMap<String, Vec<String>>>,
+    existing: Arc<HashMap<String, Vec<String>>>,
     /// Builds the suggested commands that act on these keys.
     pub(crate) commands: CommandBuilder,
 }
@@ -81,7 +81,7 @@ impl Keys {
     }
 
     /// Sets the existing streams that are the partitions of each topic.
-    pub(crate) fn with_existing(mut self, topics: BTreeMap<String, Vec<String>>) -> Self {
+    pub(crate) fn with_existing(mut self, topics: HashMap<String, Vec<String>>) -> Self {
         self.existing = Arc::new(topics);
         self
     }

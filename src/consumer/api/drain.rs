@@ -4,7 +4,7 @@
 //! after that member is seen to renew its lease or make progress.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeSet, HashMap},
     sync::Arc,
     time::Duration,
 };
@@ -58,12 +58,12 @@ pub(super) fn await_drained(
             &state.env.target,
         ),
         drained: BTreeSet::new(),
-        first_ends: BTreeMap::new(),
+        first_ends: HashMap::new(),
         server: None,
         has_new_server: false,
         grown_to: None,
         retries: None,
-        activity: BTreeMap::new(),
+        activity: HashMap::new(),
     };
     if state.lanes.resources().is_some() {
         drain.find_new_partitions()?;
@@ -139,7 +139,7 @@ struct Drain<'a> {
     drained: BTreeSet<LaneId>,
     /// The first [`Backlog::tail`] and [`Backlog::last_job`] of each lane. If a repeated check used later ones, the drain
     /// of a busy topic might never end.
-    first_ends: BTreeMap<LaneId, (StreamId, StreamId)>,
+    first_ends: HashMap<LaneId, (StreamId, StreamId)>,
     /// The server of the last query.
     server: Option<HistoryId>,
     /// Whether a restart or failover may have undone the progress of the `drained` partitions.
@@ -149,7 +149,7 @@ struct Drain<'a> {
     /// The last count of a queue's retries, once its partitions are drained.
     retries: Option<u64>,
     /// The last observation of each other member, by lane.
-    activity: BTreeMap<(Member, LaneId), Activity>,
+    activity: HashMap<(Member, LaneId), Activity>,
 }
 
 /// IDs that change when a member processes messages.

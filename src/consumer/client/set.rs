@@ -1,7 +1,7 @@
 //! The consumers that one client has started, and their common shutdown signal.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, HashSet},
     sync::{Arc, Weak},
     thread,
     time::{Duration, Instant},
@@ -30,7 +30,7 @@ pub(crate) struct ConsumerSet {
     /// `topic/consumer`.
     dropped: Mutex<BTreeMap<String, Problem>>,
     /// The topic and name of each transactional or forwarding consumer that was started, even if it has stopped.
-    exactly_once: Mutex<BTreeSet<(Arc<str>, Arc<str>)>>,
+    exactly_once: Mutex<HashSet<(Arc<str>, Arc<str>)>>,
     shutdown: Mutex<ShutdownState>,
     shutdown_changed: Condvar,
     /// The temporary error with which a server of these consumers rejected the last `PING`.

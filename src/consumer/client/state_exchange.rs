@@ -9,7 +9,7 @@
 //! RedisEvents reads that of the leases.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashMap},
     mem,
     sync::Arc,
     time::{Duration, Instant},
@@ -46,7 +46,7 @@ pub(super) struct StateExchange {
     consumers: Arc<ConsumerSet>,
     sampler: Sampler,
     /// By the key of the consumer's state hash and the member.
-    reports: BTreeMap<(String, Member), InstanceReport>,
+    reports: HashMap<(String, Member), InstanceReport>,
     /// When all reports were last rewritten.
     last_refresh: Option<Instant>,
     /// Grows if the rounds are slow, so that a distant or busy instance does not look like a crashed one.
@@ -61,7 +61,7 @@ pub(super) struct StateExchange {
 #[derive(Default)]
 struct InstanceReport {
     /// The current report of each lane.
-    lanes: BTreeMap<u32, LaneReport>,
+    lanes: HashMap<u32, LaneReport>,
     /// The lanes that were last stored. `None` before the first write.
     stored: Option<Vec<(u32, LaneReport)>>,
     filters: FilterCheck,
@@ -80,7 +80,7 @@ impl StateExchange {
         Self {
             consumers: Arc::clone(consumers),
             sampler,
-            reports: BTreeMap::new(),
+            reports: HashMap::new(),
             last_refresh: None,
             max_report_age: max_report_age(REPORT_INTERVAL),
             next_filter_check: clock::now(),

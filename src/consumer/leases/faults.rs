@@ -4,7 +4,7 @@
 //! the lease, keeps retrying and stays unhealthy.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeSet, HashMap},
     time::{Duration, Instant},
 };
 
@@ -16,18 +16,18 @@ const COOLDOWN_TTLS: u32 = 10;
 /// Tracks lanes that fail while lease renewal works.
 #[derive(Debug, Default)]
 pub(super) struct FaultTracker {
-    since: BTreeMap<u32, Instant>,
+    since: HashMap<u32, Instant>,
     unreadable: BTreeSet<u32>,
     cooldown_until: Option<Instant>,
     /// When each partition's lane failed to start.
-    start_failures: BTreeMap<u32, Instant>,
+    start_failures: HashMap<u32, Instant>,
 }
 
 impl FaultTracker {
     /// Records the current faults. Returns true if the set of unreadable partitions changed.
     pub(super) fn update(
         &mut self,
-        faults: &BTreeMap<u32, ReadFault>,
+        faults: &HashMap<u32, ReadFault>,
         now: Instant,
         ttl: Duration,
     ) -> bool {
@@ -89,7 +89,7 @@ mod tests {
         let start = clock::now();
         let ttl = Duration::from_secs(30);
         let at = |seconds| start + Duration::from_secs(seconds);
-        let faults = BTreeMap::from([(3, ReadFault::Connect)]);
+        let faults = HashMap::from([(3, ReadFault::Connect)]);
         let mut tracker = FaultTracker::default();
         assert!(!tracker.update(&faults, at(0), ttl));
 
@@ -99,7 +99,7 @@ mod tests {
         }
 
         tracker.start_cooldown(at(21), ttl);
-        assert!(tracker.update(&BTreeMap::new(), at(22), ttl));
+        assert!(tracker.update(&HashMap::new(), at(22), ttl));
         assert!(tracker.declines_more(at(320)));
         assert!(!tracker.declines_more(at(321)));
     }

@@ -2,7 +2,7 @@
 //! and other threads post events to its [`Mailbox`].
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeSet, HashMap},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -56,7 +56,7 @@ pub(crate) trait RebalanceListener: Send + Sync {
     fn stalled(&self) -> BTreeSet<u32>;
 
     /// Partitions whose lane cannot read, and why.
-    fn faults(&self) -> BTreeMap<u32, ReadFault>;
+    fn faults(&self) -> HashMap<u32, ReadFault>;
     /// Returns the leased partitions whose lane has not exited.
     fn running(&self) -> BTreeSet<u32>;
     /// Returns the lost partitions whose lane has not exited.

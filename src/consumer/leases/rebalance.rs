@@ -1,7 +1,7 @@
 //! Turns renewal results into lane starts and stops. Pure logic, with no I/O or clock access.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     time::{Duration, Instant},
 };
 
@@ -95,10 +95,10 @@ pub(super) struct Rebalancer {
     held: BTreeSet<u32>,
     /// Revoked partitions that are not released yet.
     releasing: BTreeSet<u32>,
-    free_since: BTreeMap<u32, Instant>,
+    free_since: HashMap<u32, Instant>,
     /// Partitions adopted because their planned owner did not acquire them. They are kept until
     /// membership changes or it is time to offer them again.
-    adopted: BTreeMap<u32, Adoption>,
+    adopted: HashMap<u32, Adoption>,
     members: BTreeSet<LeaseHolder>,
     /// Other members' partitions at the last renewal.
     others: BTreeSet<u32>,

@@ -8,7 +8,7 @@
 //! replies, and on another server history, which may lack the latest stamps.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     fmt,
     time::{Duration, Instant},
 };
@@ -67,7 +67,7 @@ pub(super) fn stamps_to_watch(
     me: &LeaseHolder,
     is_eligible: impl Fn(u32) -> bool,
 ) -> BTreeSet<Stamp> {
-    let mut is_replaceable = BTreeMap::new();
+    let mut is_replaceable = HashMap::new();
     for (partition, owner) in owners {
         let instance = owner.instance().to_string();
         *is_replaceable.entry(instance).or_default() |= is_eligible(*partition);

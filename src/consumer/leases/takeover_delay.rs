@@ -3,7 +3,7 @@
 //! Such a member deletes its lease first, and then finishes its batch and stores its position.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeSet, HashMap},
     time::{Duration, Instant},
 };
 
@@ -14,7 +14,7 @@ use crate::wire::LeaseHolder;
 #[derive(Debug, Default)]
 pub(super) struct TakeoverDelay {
     /// `None` before the first renewal, when any partition may just have been released.
-    partitions: Option<BTreeMap<u32, ForeignLease>>,
+    partitions: Option<HashMap<u32, ForeignLease>>,
 }
 
 #[derive(Debug, Default)]

@@ -1,7 +1,7 @@
 //! The calls from the assignment task, which start and stop lanes.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeSet, HashMap},
     sync::Arc,
 };
 
@@ -83,7 +83,7 @@ impl RebalanceListener for Arc<Supervisor> {
         stalled
     }
 
-    fn faults(&self) -> BTreeMap<u32, ReadFault> {
+    fn faults(&self) -> HashMap<u32, ReadFault> {
         let failing = self.state.lanes.partitions_where(|lane| {
             let spec = &lane.spec;
             // A paused or ended lane does not retry, so its state may be outdated.

@@ -7,7 +7,7 @@
 //!
 //! The mark is in the cluster slot of the source and of all effects, so a failover rolls them back together.
 
-use std::{collections::BTreeSet, fmt, sync::Arc};
+use std::{collections::HashSet, fmt, sync::Arc};
 
 use crate::{
     base::{Escaped, clock, log, random},
@@ -617,7 +617,7 @@ fn describe_rejections(rejections: &[Rejection], e: &Error) -> String {
     let name = e.operation();
     let key = e.key().unwrap_or_default();
     let id = rejections.first().map_or_default(|r| r.message);
-    let messages: BTreeSet<_> = rejections.iter().map(|r| r.message).collect();
+    let messages: HashSet<_> = rejections.iter().map(|r| r.message).collect();
     format!(
         "{} message(s) lack effects: Redis rejected {name} {key} of message {id}: {reply}",
         messages.len()

@@ -136,15 +136,23 @@ impl<T: 'static> Request<T> {
 
     /// Runs the fallback if necessary, and parses the reply.
     fn finish(&self, c: &mut Connection, reply: Result<Value>, deadline: Deadline) -> Result<T> {
-        let reply = match (reply, &self.fallback) {
-            (Err(e), Some(fallback)) if e.is_permanent_rejection() => c.call(fallback, deadline),
-            (reply, _) => reply,
-        };
-
+        let reply = or_fallback(c, reply, self.fallback.as_ref(), deadline);
         match (reply, self.if_missing) {
             (Err(e), Some(default)) if is_group_missing(&e) => Ok(default()),
             (reply, _) => (self.parse)(reply?).map_err(|text| c.protocol_error(&self.cmd, text)),
         }
+    }
+}
+
+fn or_fallback(
+    c: &mut Connection,
+    reply: Result<Value>,
+    fallback: Option<&Cmd>,
+    deadline: Deadline,
+) -> Result<Value> {
+    match (reply, fallback) {
+        (Err(e), Some(fallback)) if e.is_permanent_rejection() => c.call(fallback, deadline),
+        (reply, _) => reply,
     }
 }
 
@@ -160,12 +168,12 @@ impl<T> Deref for Request<T> {
 fn send_in_parts(
     c: &mut Connection,
     commands: &[(&Cmd, Work)],
-    deadline: impl Into<Deadline> + Copy,
+    deadline: &dyn Fn() -> Deadline,
 ) -> Result<Vec<Result<Value>>> {
     let mut replies = Vec::with_capacity(commands.len());
     for part in Work::split(commands, |(_, work)| *work) {
         let cmds: Vec<_> = part.iter().map(|(cmd, _)| (*cmd).clone()).collect();
-        match c.pipeline(&cmds, deadline) {
+        match c.pipeline(&cmds, deadline()) {
             Ok(more) => replies.extend(more),
             Err(e) if replies.is_empty() => return Err(e),
             // The earlier parts have run.
@@ -182,11 +190,18 @@ pub(crate) fn run_each<T: 'static>(
     requests: impl IntoIterator<Item = Request<T>>,
     deadline: impl Into<Deadline> + Copy,
 ) -> Result<Vec<Result<T>>> {
-    let requests: Vec<_> = requests.into_iter().collect();
+    run_slice(c, &Vec::from_iter(requests), &|| deadline.into())
+}
+
+fn run_slice<T: 'static>(
+    c: &mut Connection,
+    requests: &[Request<T>],
+    deadline: &dyn Fn() -> Deadline,
+) -> Result<Vec<Result<T>>> {
     let cmds: Vec<_> = requests.iter().map(|r| (&r.cmd, r.work)).collect();
     let replies = requests.iter().zip(send_in_parts(c, &cmds, deadline)?);
     Ok(replies
-        .map(|(r, reply)| r.finish(c, reply, deadline.into()))
+        .map(|(r, reply)| r.finish(c, reply, deadline()))
         .collect())
 }
 
@@ -237,7 +252,7 @@ macro_rules! impl_pipeline {
             fn run(self, c: &mut Connection, deadline: impl Into<Deadline> + Copy) -> Result<Self::Replies> {
                 let mut cmds = Vec::new();
                 $(cmds.extend(self.$i.iter().map(|r| (&r.cmd, r.work)));)+
-                let mut replies = send_in_parts(c, &cmds, deadline)?.into_iter();
+                let mut replies = send_in_parts(c, &cmds, &|| deadline.into())?.into_iter();
                 Ok(($(self.$i.iter().zip(&mut replies).map(|(r, reply)| r.finish(c, reply, deadline.into())).collect(),)+))
             }
         }

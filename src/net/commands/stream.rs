@@ -1,6 +1,6 @@
 //! Commands that read and delete stream entries. All ID ranges are inclusive.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::HashMap, time::Duration};
 
 use redis::Value;
 
@@ -113,7 +113,7 @@ pub(super) fn first_packed_id(entry: &StreamEntry) -> Option<StreamId> {
 
 /// Returns the number of entries that were ever added, or 0 if the stream does not exist. The reply includes two bodies.
 pub(crate) fn entries_added(key: &str) -> Request<i64> {
-    let parse = |info: BTreeMap<String, Value>| match info.get("entries-added") {
+    let parse = |info: HashMap<String, Value>| match info.get("entries-added") {
         Some(Value::Int(added)) => Ok(*added),
         _ => Err("entries-added is missing".to_owned()),
     };

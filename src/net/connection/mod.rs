@@ -502,14 +502,21 @@ impl Connection {
         deadline: Deadline,
         encode: impl FnOnce(&mut Vec<u8>) -> usize,
     ) -> Result<usize> {
+        let count = encode(self.start_commands());
+        self.send_encoded(count, deadline)
+    }
+
+    fn start_commands(&mut self) -> &mut Vec<u8> {
         if let Some(pacer) = &mut self.pacer {
             pacer.pause();
         }
+        self.out.clear();
+        self.out.shrink_to(MAX_RETAINED_BYTES);
+        &mut self.out
+    }
 
-        let mut out = mem::take(&mut self.out);
-        out.clear();
-        out.shrink_to(MAX_RETAINED_BYTES);
-        let count = encode(&mut out);
+    fn send_encoded(&mut self, count: usize, deadline: Deadline) -> Result<usize> {
+        let out = mem::take(&mut self.out);
         let sent = self.send(&out, deadline.io_timeout());
         self.out = out;
 
@@ -527,6 +534,15 @@ impl Connection {
         deadline: Deadline,
         count: usize,
         mut each: impl FnMut(usize, RawReply<'_>) -> Result<()>,
+    ) -> Result<()> {
+        self.read_each_dyn(deadline, count, &mut each)
+    }
+
+    fn read_each_dyn(
+        &mut self,
+        deadline: Deadline,
+        count: usize,
+        each: &mut dyn FnMut(usize, RawReply<'_>) -> Result<()>,
     ) -> Result<()> {
         let mut first_error = None;
         for i in 0..count {

@@ -4,7 +4,7 @@
 //! restart does not repeat the scan.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeSet, HashMap},
     time::{Duration, Instant},
 };
 
@@ -26,7 +26,7 @@ const CLAIM_MS: u64 = 10_000;
 struct Scan {
     cursor: ConsumerScan,
     /// The names of consumers, by topic.
-    found: BTreeMap<String, BTreeSet<String>>,
+    found: HashMap<String, BTreeSet<String>>,
     /// When its latest step ended, in Unix milliseconds.
     at_ms: u64,
     is_denied: bool,
@@ -78,7 +78,7 @@ impl Discovery {
         self.scan.take_if(|scan| scan.is_outdated());
         let scan = self.scan.get_or_insert_with(|| Scan {
             cursor: ConsumerScan::new(keys, None),
-            found: BTreeMap::new(),
+            found: HashMap::new(),
             at_ms: 0,
             is_denied: false,
         });

@@ -8,7 +8,7 @@
 //! client that stops waits briefly for requested trims, so that short-lived processes trim too.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     mem,
     sync::Arc,
     time::{Duration, Instant},
@@ -67,7 +67,7 @@ pub(crate) struct Janitor {
     topics: TopicStates<TopicState>,
     pub(crate) owned: OwnedPartitions,
     /// By server.
-    discoveries: BTreeMap<String, Discovery>,
+    discoveries: HashMap<String, Discovery>,
     dead_letters: Arc<DeadLetterStats>,
     /// When all partitions are checked again, because a server is low on memory.
     next_memory_check: Option<Instant>,
@@ -185,9 +185,9 @@ struct Work {
 
 #[derive(Default)]
 struct TopicState {
-    settled: BTreeMap<u32, Settled>,
+    settled: HashMap<u32, Settled>,
     /// The streams at the last check of their age.
-    streams: BTreeMap<u32, StreamInfo>,
+    streams: HashMap<u32, StreamInfo>,
     sweepers: BTreeMap<u32, PayloadSweeper>,
     /// The limits that `settled` applies to.
     limits: Option<RetentionLimits>,
@@ -212,7 +212,7 @@ impl Janitor {
     pub(crate) fn new(topics: &Arc<ActiveTopics>, dead_letters: &Arc<DeadLetterStats>) -> Self {
         Self {
             topics: TopicStates::new(topics),
-            discoveries: BTreeMap::new(),
+            discoveries: HashMap::new(),
             dead_letters: Arc::clone(dead_letters),
             next_memory_check: None,
             next_step: None,

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeSet, HashMap},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
@@ -77,8 +77,8 @@ impl RebalanceListener for FakeLanes {
         }
     }
 
-    fn faults(&self) -> BTreeMap<u32, ReadFault> {
-        BTreeMap::new()
+    fn faults(&self) -> HashMap<u32, ReadFault> {
+        HashMap::new()
     }
 
     fn running(&self) -> BTreeSet<u32> {

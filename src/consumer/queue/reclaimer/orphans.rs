@@ -1,7 +1,7 @@
 //! Claims the pending entries of dead members and entries that have been idle too long.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeSet, HashMap, HashSet},
     mem,
     sync::Arc,
     time::Instant,
@@ -63,15 +63,15 @@ pub(super) struct OrphanClaimer {
     /// Whether membership changed during a round, or the round has left work.
     has_changed: bool,
     /// When each dead member was first noticed.
-    dead: BTreeMap<String, Instant>,
+    dead: HashMap<String, Instant>,
     /// Whether this round found a dead member.
     saw_dead: bool,
     /// Lanes scanned for dead members' entries since the last membership change.
-    scanned: BTreeSet<LaneId>,
+    scanned: HashSet<LaneId>,
     /// The `XAUTOCLAIM` cursor of each lane.
-    cursors: BTreeMap<LaneId, StreamId>,
+    cursors: HashMap<LaneId, StreamId>,
     /// When the next scan for idle entries starts, by lane.
-    next_scans: BTreeMap<LaneId, Instant>,
+    next_scans: HashMap<LaneId, Instant>,
     /// When all lanes are next scanned for dead members' entries.
     next_search: Option<Instant>,
     claimed_throttle: LogThrottle,
