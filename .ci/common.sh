@@ -19,6 +19,18 @@ phase() {
 # Makes every run check the same random inputs, so that a change fails only for its own faults. .ci/extended tries new ones.
 use_fixed_seeds() { export STREAMLANE_SEED=${STREAMLANE_SEED:-1} PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}; }
 
+# Omits what only helps a debugger or a second build.
+use_fast_builds() { export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_PROFILE_DEV_DEBUG=${CARGO_PROFILE_DEV_DEBUG:-0}; }
+
+# Servers sync their files to disk, which blocks them while other processes write. In a container, /dev/shm is usually
+# too small, and noexec would break the documentation tests.
+use_memory_for_files() {
+    if findmnt --bytes --output AVAIL,OPTIONS --mountpoint /dev/shm 2>/dev/null |
+        awk 'END { exit !($1 > 4e9 && $2 !~ /noexec/) }'; then
+        export TMPDIR=/dev/shm
+    fi
+}
+
 # skip REASON: reports a check that cannot run here, and adds it to $skipped. In CI, that is a failure.
 skipped=
 skip() {
