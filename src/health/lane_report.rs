@@ -6,7 +6,7 @@
 //! milliseconds. Unknown fields are ignored.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet},
     iter, mem,
     time::{Duration, SystemTime},
 };
@@ -43,7 +43,7 @@ pub struct LaneReport {
     /// starts with its name.
     pub problems: Vec<Problem>,
     /// When each cause began. A duration would change the report, and cause a write, every second.
-    pub(crate) began: HashMap<Cause, SystemTime>,
+    pub(crate) began: BTreeMap<Cause, SystemTime>,
     /// Whether the lane was paused by [`Consumer::pause`](crate::Consumer::pause), which is not a problem.
     pub is_paused_by_application: bool,
     /// The time and text of the last handler error.
@@ -66,7 +66,7 @@ impl LaneReport {
             member,
             is_stale: false,
             problems: Vec::new(),
-            began: HashMap::new(),
+            began: BTreeMap::new(),
             is_paused_by_application: false,
             last_error: None,
             failures: 0,

@@ -18,11 +18,11 @@ use crate::base::{Deadline, clock, lock::Mutex};
 /// With a much shorter time, periodic work would recreate them in each round.
 pub(crate) const SURPLUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A connection that had a reply within this time stays open when another one fails. That failure may only have been a
+/// A connection that had a reply within this time stays open when a call fails on another one. That failure may only have been a
 /// short timeout.
 pub(super) const RECENT_USE_MS: u64 = 1000;
 
-/// Idle connections to any servers of one deployment. Callers borrow them through a
+/// Idle connections to any servers of one deployment. Most callers borrow them through a
 /// [`PooledConnection`](super::PooledConnection).
 #[derive(Debug)]
 pub(crate) struct Pool {

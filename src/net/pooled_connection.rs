@@ -1,7 +1,8 @@
 //! Borrows, checks, replaces and returns the connections of a [`Pool`].
 //!
-//! When a connection fails or turns out to be dead, the idle ones to its server could each cost another timeout. They
-//! are closed too, except those that just had a reply.
+//! A connection that the server has closed is just replaced. After any other failure, the idle ones to its server could be
+//! silent too, and each would cost another timeout, so they are closed. A call spares those that just had a reply, because
+//! its timeout may have been short. A task does not: a lease survives only one timeout.
 
 use std::{sync::Arc, thread, time::Duration};
 
@@ -164,25 +165,28 @@ impl PooledConnection {
         true
     }
 
-    /// Closes the held connection if it fails `check`. No reply may be outstanding.
+    /// Closes the held connection and returns `false` if it fails `check`. No reply may be outstanding.
     #[inline]
-    pub(crate) fn check(&mut self, check: IdleCheck) {
+    pub(crate) fn check(&mut self, check: IdleCheck) -> bool {
         let Some(connection) = &mut self.held else {
-            return;
+            return true;
         };
         if let IdleCheck::UnlessWarm(deadline) = check
             && deadline.started_ms().saturating_sub(self.used_ms) <= IDLE_CHECK_MS
             && !connection.has_unread_data()
         {
-            return;
+            return true;
         }
 
-        let is_alive = connection.check_idle().is_ok()
-            && (self.is_unpinned || self.target.can_reuse(connection))
-            && !matches!(check, IdleCheck::Replies(by) if is_silent(connection, self.used_ms, by));
-        if !is_alive {
+        if connection.check_idle().is_err()
+            || !(self.is_unpinned || self.target.can_reuse(connection))
+        {
+            self.held = None;
+        } else if matches!(check, IdleCheck::Replies(by) if is_silent(connection, self.used_ms, by))
+        {
             self.close();
         }
+        self.held.is_some()
     }
 
     /// Returns a connection that passes `check`, if one is available without connecting.
@@ -288,19 +292,14 @@ impl PooledConnection {
         }
     }
 
-    /// Closes a connection that has failed, and the idle ones to its server, except those that just had a reply.
+    /// Closes a connection that has failed, and [idle ones](self) to its server.
     #[cold]
     pub(crate) fn close(&mut self) {
-        self.close_with_idle(RECENT_USE_MS);
-    }
-
-    /// Closes the connection and all idle ones to its server, which may no longer be the primary.
-    #[cold]
-    pub(crate) fn leave_server(&mut self) {
-        self.close_with_idle(0);
-    }
-
-    fn close_with_idle(&mut self, age_ms: u64) {
+        let age_ms = if self.interrupt.is_some() {
+            0
+        } else {
+            RECENT_USE_MS
+        };
         // An abort does not indicate a server failure.
         if let Some(failed) = self.held.take()
             && !self.is_aborted()
@@ -322,7 +321,7 @@ impl PooledConnection {
         self.pool.clear();
     }
 
-    /// Returns the connection to the pool, unless replies may be outstanding.
+    /// Returns the connection to the pool. No reply may be outstanding, except after a panic.
     pub(crate) fn release(&mut self) {
         let Some(mut connection) = self.held.take() else {
             return;
@@ -339,7 +338,7 @@ impl PooledConnection {
         connection.forget_writes();
         self.pool.put(connection, self.used_ms);
         if self.interrupt.is_some() {
-            self.pool.shrink(SURPLUS_TIMEOUT); // The topic watcher does this for the pools of handles.
+            self.pool.shrink(SURPLUS_TIMEOUT);
         }
     }
 }
@@ -377,9 +376,10 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(20);
 
     /// Returns a handle that holds a connection. Its pool has a stale one, and then one that has just had a reply.
-    fn with_idle_pair(server: &PrivateServer) -> (PooledConnection, [u64; 2]) {
+    fn with_idle_pair(server: &PrivateServer, is_task: bool) -> (PooledConnection, [u64; 2]) {
         let target = Arc::new(Target::new(ConnectOptions::parse(&server.url()).unwrap()));
         let mut handle = PooledConnection::private("test", &target);
+        handle.interrupt = is_task.then(Arc::default);
         handle.get_or_connect(TIMEOUT).unwrap();
 
         assert!(eventually(TIMEOUT, || clock::coarse_ms() >= RECENT_USE_MS));
@@ -393,45 +393,48 @@ mod tests {
         (handle, ids)
     }
 
+    fn time_out(handle: &mut PooledConnection) {
+        handle.on_error(&Error::new(ErrorKind::Timeout, "call", "late"));
+    }
+
+    fn be_closed_by_the_server(handle: &mut PooledConnection) {
+        let held = handle.current().unwrap();
+        held.call(&redis::cmd("QUIT"), TIMEOUT).unwrap();
+        assert!(eventually(TIMEOUT, || held.check_idle().is_err()));
+        handle.check(IdleCheck::Open);
+    }
+
     #[test]
-    fn failure_closes_the_idle_connections_without_a_recent_reply() {
+    fn failure_closes_the_idle_connections_that_could_be_silent() {
         type Event = fn(&mut PooledConnection);
         let server = PrivateServer::start().unwrap();
-        let cases: [(&str, Event, usize); 5] = [
+        // The numbers are how many remain for a call and for a task, of the recent, the stale and the held one.
+        let cases: [(&str, Event, [usize; 2]); 4] = [
             (
                 "rejection",
                 |c| c.on_error(&Error::server("call", b"ERR no")),
-                3,
+                [3, 3],
             ),
-            ("own refusal", |c| c.on_error(&Error::config("no")), 3),
-            (
-                "timeout",
-                |c| c.on_error(&Error::new(ErrorKind::Timeout, "call", "late")),
-                1,
-            ),
-            (
-                "dead socket",
-                |c| {
-                    let held = c.current().unwrap();
-                    held.send(b"PING\r\n", TIMEOUT).unwrap();
-                    assert!(eventually(TIMEOUT, || held.check_idle().is_err()));
-                    c.check(IdleCheck::Open);
-                },
-                1,
-            ),
-            ("old primary", PooledConnection::leave_server, 0),
+            ("own refusal", |c| c.on_error(&Error::config("no")), [3, 3]),
+            ("closed", be_closed_by_the_server, [2, 2]),
+            ("timeout", time_out, [1, 0]),
         ];
 
-        for (name, event, kept) in cases {
-            let (mut handle, [stale, recent]) = with_idle_pair(&server);
-            let held = handle.peek().unwrap().id();
-            event(&mut handle);
-            handle.release();
+        for (name, event, counts) in cases {
+            for (is_task, count) in [false, true].into_iter().zip(counts) {
+                let (mut handle, [stale, recent]) = with_idle_pair(&server, is_task);
+                let held = handle.peek().unwrap().id();
+                event(&mut handle);
 
-            let idle = std::iter::from_fn(|| handle.pool.take(|_| true));
-            let mut ids: Vec<_> = idle.map(|idle| idle.connection.id()).collect();
-            ids.sort_by_key(|id| *id != recent);
-            assert_eq!(ids, [recent, held, stale][..kept], "{name}");
+                let idle = std::iter::from_fn(|| handle.pool.take(|_| true));
+                let mut ids: Vec<_> = idle.map(|idle| idle.connection.id()).collect();
+                ids.extend(handle.peek().map(Connection::id));
+                assert_eq!(
+                    ids,
+                    [recent, stale, held][..count],
+                    "{name}, task: {is_task}"
+                );
+            }
         }
     }
 }

@@ -61,8 +61,8 @@ pub(crate) struct TopicConnection {
     encoder: Option<Arc<Encoder>>,
     connection: PooledConnection,
     opener: Opener,
-    /// Whether a reply of the current call was lost. A connection survives the failure of one cluster node.
-    has_lost_reply: bool,
+    /// Whether the current call has lost a socket or a reply. The idle sockets stay until it ends, because it may need one.
+    has_failed: bool,
     /// The wait that follows the last writes in their pipeline.
     first_wait: Option<WaitCommand>,
     /// The last result of [`Self::needs_wait`] with a socket.
@@ -133,7 +133,7 @@ impl TopicConnection {
                 shares_pool: true,
                 ..Opener::default()
             },
-            has_lost_reply: false,
+            has_failed: false,
             first_wait: None,
             needed_wait: false,
         }
@@ -144,14 +144,14 @@ impl TopicConnection {
         if self.encoder.is_none() {
             self.encoder = Encoder::if_set_up(&self.context);
         }
-        self.has_lost_reply = false;
+        self.has_failed = false;
         self.connection.set_unpinned(self.is_spread());
         self.connection.borrow();
     }
 
     /// Returns the socket to the pool after a call.
     pub(crate) fn check_in(&mut self) {
-        if self.has_lost_reply || self.connection.peek().is_none() {
+        if self.has_failed || self.connection.peek().is_none() {
             self.connection.close_stale();
         }
         self.connection.release();
@@ -186,7 +186,9 @@ impl TopicConnection {
 
     /// Closes the connection unless it is reusable after `e`.
     pub(super) fn on_error(&mut self, e: &Error) {
-        self.connection.on_error(e);
+        if requires_reconnect(e) {
+            self.disconnect();
+        }
     }
 
     #[inline]
@@ -374,7 +376,7 @@ impl TopicConnection {
     }
 
     pub(super) fn disconnect(&mut self) {
-        self.connection.close();
+        self.has_failed |= self.connection.take().is_some();
     }
 
     /// Closes the connection unless a call has used it after the coarse time `ms`.
@@ -386,7 +388,7 @@ impl TopicConnection {
 
     /// Connects and waits for the set-up of the topic, each only if necessary.
     pub(crate) fn ensure_ready(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
-        self.connection.check(IdleCheck::UnlessWarm(deadline));
+        self.has_failed |= !self.connection.check(IdleCheck::UnlessWarm(deadline));
         if self.connection.peek().is_some()
             && let Some(encoder) = &mut self.encoder
         {
@@ -547,7 +549,7 @@ impl TopicConnection {
         let connection = self.connection.current().ok_or_else(not_connected)?;
         connection
             .read_reply(deadline)
-            .inspect_err(|_| self.has_lost_reply = true)
+            .inspect_err(|_| self.has_failed = true)
     }
 }
 

@@ -162,7 +162,7 @@ impl Flusher {
         self.was_invalid = !all_valid;
         if !all_valid {
             // This connection may be the one that still reaches the old primary.
-            self.connection.leave_server();
+            self.connection.close();
         }
 
         match written {
@@ -303,7 +303,7 @@ impl Flusher {
             Ok(())
         });
         if !is_valid {
-            self.connection.leave_server(); // It may be the one that still reaches the old primary.
+            self.connection.close(); // It may be the one that still reaches the old primary.
         }
 
         match polled {
