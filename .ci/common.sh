@@ -19,7 +19,7 @@ phase() {
 # Makes every run check the same random inputs, so that a change fails only for its own faults. .ci/extended tries new ones.
 use_fixed_seeds() { export STREAMLANE_SEED=${STREAMLANE_SEED:-1} PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}; }
 
-# Omits what only helps a debugger or a second build.
+# Disables debug information and incremental compilation.
 use_fast_builds() { export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_PROFILE_DEV_DEBUG=${CARGO_PROFILE_DEV_DEBUG:-0}; }
 
 # Servers sync their files to disk, which blocks them while other processes write. In a container, /dev/shm is usually

@@ -15,7 +15,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        check: [soak, faults, permissions, properties, fuzz, advisories, features, macos, benchmarks, peers, package]
+        check: [modes, soak, faults, permissions, properties, fuzz, advisories, features, macos, benchmarks, peers, size, package]
     # .ci/extended installs Debian packages, which requires root. --init reaps the processes that tests kill.
     container:
       image: rust:1.100-bookworm
