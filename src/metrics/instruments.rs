@@ -171,6 +171,12 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         Topic(|t| Some(t.requests.as_ref()?.failed)),
     ),
     Metric::new(
+        Counter.named("streams.requests.unknown", REQUESTS),
+        "Requests of a transactional requester that ended without a final answer, and may have been executed. They \
+         also count as timeouts or failed.",
+        Topic(|t| Some(t.requests.as_ref()?.unknown)),
+    ),
+    Metric::new(
         Counter.named("streams.requests.answered", REQUESTS),
         "Requests that a reply handler answered or rejected before their deadline.",
         Consumer(|c| Some(c.replies?.answered)),

@@ -9,7 +9,7 @@ use super::{
     answer_rate::{AnswerRate, RequestTotals},
     lane_stats::{DURATION_BOUNDS, Histogram, HistogramSnapshot},
 };
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, Outcome};
 
 /// Shared by all requesters of one topic in this process.
 #[derive(Debug, Default)]
@@ -19,6 +19,8 @@ pub(crate) struct RequestCounts {
     timeouts: AtomicU64,
     rejected: AtomicU64,
     failed: AtomicU64,
+    /// The calls of transactional requesters without a final answer. They are also in one of the counters above.
+    unknown: AtomicU64,
     /// Calls that have returned a reply.
     replied: AtomicU64,
     /// The `failed` calls whose handler has failed. Health reports the others as failed publishes.
@@ -31,11 +33,12 @@ pub(crate) struct RequestSnapshot {
     pub(crate) timeouts: u64,
     pub(crate) rejected: u64,
     pub(crate) failed: u64,
+    pub(crate) unknown: u64,
 }
 
 impl RequestCounts {
     /// Counts a call that has ended.
-    pub(crate) fn record(&self, took: Duration, error: Option<&Error>) {
+    pub(crate) fn record(&self, took: Duration, error: Option<&Error>, is_transactional: bool) {
         self.durations
             .record_shared(&DURATION_BOUNDS, took.as_nanos() as u64);
 
@@ -48,6 +51,9 @@ impl RequestCounts {
         };
         counter.fetch_add(1, Relaxed);
 
+        if is_transactional && error.is_some_and(|e| e.outcome() == Outcome::Unknown) {
+            self.unknown.fetch_add(1, Relaxed);
+        }
         if kind == Some(ErrorKind::Handler) {
             self.handler_failures.fetch_add(1, Relaxed);
         }
@@ -71,6 +77,7 @@ impl RequestCounts {
             timeouts: self.timeouts.load(Relaxed),
             rejected: self.rejected.load(Relaxed),
             failed: self.failed.load(Relaxed),
+            unknown: self.unknown.load(Relaxed),
         }
     }
 }

@@ -155,8 +155,11 @@ impl Requester {
         let deadline = Deadline::after(timeout.min(MAX_TIMEOUT));
         let result = check_request(record, timeout).and_then(|()| self.call(record, deadline));
 
-        self.counts()
-            .record(started.elapsed(), result.as_ref().err());
+        self.counts().record(
+            started.elapsed(),
+            result.as_ref().err(),
+            self.0.canceller.is_some(),
+        );
         result.map_err(|e| match e.key() {
             Some(_) => e,
             None => context.target.add_context(e.with_key(self.topic())),

@@ -10,7 +10,7 @@ groups:
       - record: streamlane:events:total
         expr: >
           label_replace(
-            last_over_time({__name__=~"streams_(gaps|lost|trimmed_unread|dead_displaced|buffer_dropped|skipped|dead|requests_dropped|publish_refused|publish_unknown)_total"}[10m]),
+            last_over_time({__name__=~"streams_(gaps|lost|trimmed_unread|dead_displaced|buffer_dropped|skipped|dead|requests_dropped|requests_unknown|publish_refused|publish_unknown)_total"}[10m]),
             "event", "$1", "__name__", "streams_(.+)_total")
       # Those with an event in the last 10 minutes. `increase` alone misses events before the first scrape.
       - record: streamlane:events:recent
@@ -29,6 +29,10 @@ groups:
       - alert: StreamlaneRequestsUnanswered
         expr: streams_problems{cause="unanswered"} > 0
         for: 1m
+        labels: { severity: critical }
+      # Such a request may have been executed, so look it up in the handler's state.
+      - alert: StreamlaneRequestOutcomeUnknown
+        expr: streamlane:events:recent{event="requests_unknown"}
         labels: { severity: critical }
       - alert: StreamlaneDegraded
         expr: streams_problems{cause=~"starting|paused|lagging|misconfigured|lost|dead_letters|idle"} > 0

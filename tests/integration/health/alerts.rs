@@ -11,7 +11,7 @@ const RULES: &str = concat!(
 );
 
 /// Each counter of single events, with its alert.
-const EVENTS: [(&str, &str); 10] = [
+const EVENTS: [(&str, &str); 11] = [
     ("streams_gaps_total", "StreamlaneMessagesLost"),
     ("streams_lost_total", "StreamlaneMessagesLost"),
     ("streams_trimmed_unread_total", "StreamlaneMessagesLost"),
@@ -20,6 +20,10 @@ const EVENTS: [(&str, &str); 10] = [
     ("streams_skipped_total", "StreamlaneMessagesSkipped"),
     ("streams_dead_total", "StreamlaneDeadLetters"),
     ("streams_requests_dropped_total", "StreamlaneDeadLetters"),
+    (
+        "streams_requests_unknown_total",
+        "StreamlaneRequestOutcomeUnknown",
+    ),
     ("streams_publish_refused_total", "StreamlanePublishFailing"),
     ("streams_publish_unknown_total", "StreamlanePublishFailing"),
 ];

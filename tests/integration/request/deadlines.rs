@@ -45,6 +45,8 @@ fn requests_behind_a_frozen_call_expire_and_its_late_reply_is_discarded() {
         let expired = if kind == Kind::Transactional { 4 } else { 3 };
         assert_eq!(metric(&streams, "streams.requests.expired"), expired);
         assert!(metric(&streams, "streams.requests.timeouts") >= 4);
+        // A plain requester promises no final answer.
+        assert_eq!(metric(&streams, "streams.requests.unknown"), 0);
         assert_eq!(
             warned(&format!("event=request_expired topic={topic} ")).len(),
             1

@@ -10,6 +10,7 @@ use streamlane::{
 use super::*;
 use crate::support::{
     harness::StubResponse,
+    instance::metric,
     proxy::{has_arg, intercepting_proxy, proxy_without_info_in_scripts},
 };
 
@@ -286,6 +287,7 @@ fn outcome_is_unknown_if_the_reply_of_a_commit_is_lost() {
             }
             let e = call.join().unwrap().unwrap_err();
             assert_eq!(e.outcome(), Outcome::Unknown, "{loss}: {e}");
+            assert_eq!(metric(&callers, "streams.requests.unknown"), 1, "{loss}");
         });
     }
 }
