@@ -1,31 +1,23 @@
 //! Effectively-once forwarding from an ordered source to a topic.
 
-use std::{fmt, mem, sync::Arc, time::Duration};
-
-use redis::Value;
+use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
+    forward_call::{self, Forward, ForwardResult, ForwardTarget},
     outputs::Outputs,
     source::{MarkerId, SourceNames, SourcePosition},
 };
+#[cfg(feature = "testing")]
+use crate::publisher::Record;
 use crate::{
-    base::{Deadline, LogThrottle, clock, lock::Mutex, log},
+    base::{LogThrottle, clock, lock::Mutex, log},
     client::Context,
-    error::{Error, ErrorKind, Outcome, Result},
-    handler::{Failure, HandlerResult},
+    error::{Error, ErrorKind, Result},
+    handler::HandlerResult,
     message::Message,
-    metrics::PublishCounter,
-    net::{
-        Repeat, commands, retry_write,
-        scripts::{EvalMode, with_eval_fallback},
-    },
-    publisher::{
-        APPEND_ARGS, AtomicWriter, AtomicWriters, Encoder, FORWARD, PublishContext, Record,
-        RoutedMessage, check_marker, check_ttl, encode_script_entry, error_of, exchange_write,
-        protocol_error,
-    },
-    state::Reply,
-    wire::{Keys, StreamId, resp},
+    net::commands,
+    publisher::{AtomicWriters, PublishContext, check_marker, check_ttl, error_of},
+    wire::{Keys, StreamId},
 };
 
 /// The target topic of a [forwarding handler](crate::consumer::ConsumerBuilder::forwarding_handler).
@@ -88,30 +80,6 @@ pub struct Forwarder {
     /// Key of the hash of the first source ID of each consumer. Like the markers, it is shared by all forwarder names.
     sources_key: String,
     log_throttle: Arc<Mutex<LogThrottle>>,
-}
-
-/// The request for one source message.
-struct ForwardCall<'a> {
-    forwarder: &'a Forwarder,
-    source: &'a SourcePosition,
-    records: &'a [Record<'a>],
-    deadline: Deadline,
-    /// Whether an attempt may have taken effect.
-    has_lost_reply: bool,
-}
-
-/// The IDs of the published messages, or `None` if the source message was already forwarded.
-type ForwardResult = Option<Vec<StreamId>>;
-
-/// The reply of the script.
-#[derive(PartialEq, Eq, Debug)]
-enum ScriptReply {
-    /// Contains the IDs of the published messages, in order.
-    Forwarded(Vec<StreamId>),
-    /// The source message is a duplicate, or an attempt whose reply was lost has published the messages.
-    AlreadyForwarded,
-    /// The position is below the high-water mark, and has no dedupe marker.
-    Behind { mark: StreamId },
 }
 
 /// The default of RedisEvents.
@@ -212,7 +180,7 @@ impl Forwarder {
     /// [`ErrorKind::OutOfOrder`], unless it is older than half of `ttl`. It then counts as forwarded, with a warning.
     ///
     /// If stream IDs are not times, or you have raised the TTL, a forwarded message whose marker has expired also fails
-    /// with `OutOfOrder` after a reset. Do not replay its dead letter.
+    /// with `OutOfOrder` if it is sent again, as after a reset. Do not replay its dead letter.
     ///
     /// # Errors
     ///
@@ -253,76 +221,85 @@ impl Forwarder {
         &self.writers.context.topic.name
     }
 
-    /// Calls a forwarding handler and publishes its outputs, unless the message was already forwarded.
-    pub(crate) fn handle(
+    /// Calls a forwarding handler. Returns `None` if it has no outputs: a redelivery then repeats nothing, so the message
+    /// needs no mark.
+    pub(super) fn collect(
         &self,
         message: &Message<'_>,
         handle: impl FnOnce(&Message<'_>, &mut Outputs) -> HandlerResult,
-    ) -> HandlerResult {
+    ) -> HandlerResult<Option<Forward<'static>>> {
         let records = Outputs::collect(message, handle)?;
-        // A redelivery of a message without outputs repeats nothing, so it needs no mark.
         if records.is_empty() {
-            return Ok(());
+            return Ok(None);
         }
 
         let source = self.source_names.position_of(message)?;
-        self.forward(&source, &records)
-            .map_err(Failure::of_library)?;
-        Ok(())
+        Ok(Some(self.with_current_trace(source, records)))
     }
 
-    /// Like [`send`](Self::send), but has a span, counts a failure and names its source.
-    fn forward(&self, source: &SourcePosition, messages: &[Record<'_>]) -> Result<ForwardResult> {
+    /// The request may follow the calls for other messages, which have other traces.
+    fn with_current_trace<'a>(
+        &self,
+        source: SourcePosition,
+        mut records: Vec<Record<'a>>,
+    ) -> Forward<'a> {
+        for record in records.iter_mut().filter(|r| r.traceparent.is_none()) {
+            let trace = self.writers.context.trace.current();
+            record.traceparent = trace.map(|trace| trace.as_bytes().to_vec().into());
+        }
+        Forward { source, records }
+    }
+
+    /// Forwards the first of `forwards` and any number of the next ones, with one request, and returns their results.
+    /// An error belongs to the first. Safe to retry after any error.
+    ///
+    /// Returns no result if the request has failed for a reason that a later message may have caused.
+    pub(super) fn forward(&self, forwards: &[Forward<'_>]) -> Result<Vec<ForwardResult>> {
         let context = &self.writers.context;
         let _timer = context.counts.time_call();
-        let result = context.with_span(messages, || self.send(source, messages), error_of);
-        if let Err(e) = &result {
-            for _ in messages {
-                context.counts.count_failure(e);
+        let records = forwards.iter().flat_map(|forward| &forward.records);
+        let e = match context.with_span(records, || self.send(forwards), error_of) {
+            Err(e) => e,
+            results => return results,
+        };
+        if forwards.len() > 1 && (!e.is_retryable() || e.kind() == ErrorKind::TopicFull) {
+            return Ok(Vec::new());
+        }
+
+        let Forward { source, records } = &forwards[0];
+        for _ in records {
+            context.counts.count_failure(&e);
+        }
+        let description = format!(
+            "{} (source {} at {})",
+            e.reason(),
+            source.name,
+            source.position
+        );
+        let e = match e.key() {
+            Some(_) => e,
+            None => e.with_key(&self.marks_key),
+        };
+        Err(context
+            .target
+            .add_context(e.with_reason(description).with_operation("forward")))
+    }
+
+    fn send(&self, forwards: &[Forward<'_>]) -> Result<Vec<ForwardResult>> {
+        for forward in forwards {
+            if let MarkerId::Shared(id) = &forward.source.marker {
+                check_marker("forward", id.as_bytes(), self.marker_ttl)?;
             }
         }
 
-        result.map_err(|e| {
-            let description = format!(
-                "{} (source {} at {})",
-                e.reason(),
-                source.name,
-                source.position
-            );
-
-            let e = match e.key() {
-                Some(_) => e,
-                None => e.with_key(&self.marks_key),
-            };
-
-            context
-                .target
-                .add_context(e.with_reason(description).with_operation("forward"))
-        })
-    }
-
-    /// Writes one or more messages, the mark and the marker, together or not at all. Safe to retry after any error.
-    fn send(&self, source: &SourcePosition, messages: &[Record<'_>]) -> Result<ForwardResult> {
-        if let MarkerId::Shared(id) = &source.marker {
-            check_marker("forward", id.as_bytes(), self.marker_ttl)?;
-        }
-
-        let context = &self.writers.context;
-        let deadline = Deadline::after(context.timeout);
-        let mut writer = self.writers.acquire(deadline)?;
-        let mut call = ForwardCall {
-            forwarder: self,
-            source,
-            records: messages,
-            deadline,
-            has_lost_reply: false,
+        let target = ForwardTarget {
+            writers: &self.writers,
+            marks_key: &self.marks_key,
+            sources_key: &self.sources_key,
+            marker_ttl: self.marker_ttl,
+            resolve_behind: &|source, mark| self.resolve_behind(source, mark),
         };
-
-        match retry_write(&context.target, deadline, || call.attempt(&mut writer)) {
-            // The rejection of a later attempt does not show that the earlier one had no effect.
-            Err(e) if call.has_lost_reply => Err(e.with_outcome(Outcome::Unknown)),
-            result => result,
-        }
+        forward_call::send(&target, forwards)
     }
 
     /// Fails unless a position that is below the mark and has no marker counts as forwarded.
@@ -374,7 +351,8 @@ pub fn forward_at(
         first_id_field: name.into(),
         consumer_field: name.into(),
     };
-    forwarder.forward(&source, records)
+    let forward = forwarder.with_current_trace(source, records.to_vec());
+    Ok(forwarder.forward(&[forward])?.remove(0))
 }
 
 fn marks_key(context: &PublishContext, name: &str) -> String {
@@ -384,155 +362,6 @@ fn marks_key(context: &PublishContext, name: &str) -> String {
         .state(&context.topic.name, &format!("{name}:high-water"))
 }
 
-impl ForwardCall<'_> {
-    fn attempt(&mut self, writer: &mut AtomicWriter) -> Result<ForwardResult> {
-        let context = &self.forwarder.writers.context;
-        let deadline = self.deadline;
-        // Validate every message before connecting.
-        writer.messages.clear();
-        for record in self.records {
-            let bytes = context.entry(record, &mut writer.buffers)?.size();
-            writer.messages.push(RoutedMessage {
-                bytes,
-                ..RoutedMessage::default()
-            });
-        }
-
-        let encoder = writer.connection.ensure_ready(deadline)?;
-        for (message, record) in writer.messages.iter_mut().zip(self.records) {
-            message.partition = encoder.route(record, || encoder.next_partition())?;
-        }
-        // Only a marker detects the repetition of a dedupe ID. Otherwise the mark does.
-        if let MarkerId::Shared(_) = self.source.marker {
-            writer.connection.check_dedupe(&encoder, 0, deadline)?;
-        }
-
-        let home = writer.messages[0].partition;
-        writer.write(
-            &encoder,
-            deadline,
-            |writer| self.execute(writer, &encoder),
-            |result| result.is_none().then_some(home),
-        )
-    }
-
-    fn execute(&mut self, writer: &mut AtomicWriter, encoder: &Encoder) -> Result<ForwardResult> {
-        let reply = with_eval_fallback(|mode| {
-            self.encode(writer, encoder, mode)?;
-            let reply = self.exchange(writer);
-            writer.wait = writer.connection.read_wait(self.deadline);
-            reply
-        });
-
-        let reply = reply.inspect_err(|e| encoder.follow_growth(e))?;
-        match parse_reply(reply, self.records.len())? {
-            ScriptReply::Forwarded(ids) => {
-                writer.ids.extend(ids.iter().copied().map(Some));
-                return Ok(Some(ids));
-            }
-            ScriptReply::AlreadyForwarded => {}
-            ScriptReply::Behind { mark } => self.forwarder.resolve_behind(self.source, mark)?,
-        }
-
-        let counts = &encoder.context().counts;
-        counts.add(PublishCounter::Repeated, self.records.len() as u64);
-        Ok(None)
-    }
-
-    fn encode(&self, writer: &mut AtomicWriter, encoder: &Encoder, mode: EvalMode) -> Result<()> {
-        encoder.require_plain("forwarders")?;
-        let (forwarder, source, messages) = (self.forwarder, self.source, self.records);
-        let context = &forwarder.writers.context;
-        let partitions = writer.messages.iter().map(|message| message.partition);
-        let mut appends = Vec::new();
-        let mut payloads = Vec::new();
-        for (number, (m, p)) in (1..).zip(messages.iter().zip(partitions.clone())) {
-            let entry = context.entry(m, &mut writer.buffers)?;
-            let payload = encoder.claim_check().payload(entry.body, p);
-            encode_script_entry(&mut appends, &entry, payload.as_ref());
-            payloads.extend(payload.map(|payload| (payload, number, m.body())));
-        }
-
-        let out = &mut writer.out;
-        out.clear();
-        let indexes = partitions.clone().filter_map(|p| encoder.latest_index(p));
-        let keys = 4 + 2 * payloads.len() + messages.len() + indexes.clone().count();
-        FORWARD.begin(
-            out,
-            mode,
-            keys,
-            APPEND_ARGS + 8 + 2 * payloads.len() + messages.len(),
-        );
-
-        // The keys of the script.
-        resp::arg(out, forwarder.marks_key.as_bytes());
-        resp::arg(out, forwarder.sources_key.as_bytes());
-        for key in source.marker_keys(&context.topic.keys, &context.topic.name) {
-            resp::arg(out, key.as_bytes());
-        }
-        for (payload, ..) in &payloads {
-            payload.encode_keys(out);
-        }
-        for p in partitions {
-            resp::arg(out, encoder.stream(p));
-        }
-        for index in indexes {
-            resp::arg(out, index);
-        }
-
-        // Its other arguments.
-        encoder.append_args(out);
-        resp::arg(out, source.name.as_bytes());
-        resp::arg(out, source.position.to_string().as_bytes());
-        resp::arg(out, source.first_id_field.as_bytes());
-        resp::arg_number(out, source.source_id);
-        resp::arg_number(out, clock::ceil_ms(forwarder.marker_ttl));
-        resp::arg(out, source.consumer_field.as_bytes());
-        resp::arg_number(out, payloads.len() as u64);
-        resp::arg_number(out, encoder.claim_check().ttl_ms());
-        for (_, number, body) in payloads {
-            resp::arg_number(out, number);
-            resp::arg(out, body);
-        }
-        out.extend_from_slice(&appends);
-        Ok(())
-    }
-
-    /// Sends the buffered command and reads its reply. The mark makes it safe to repeat.
-    fn exchange(&mut self, writer: &mut AtomicWriter) -> Result<Value> {
-        let (connection, deadline) = (&mut writer.connection, self.deadline);
-        connection.ensure_ready(deadline)?;
-        let first_wait = connection.append_wait(&mut writer.out, deadline);
-        connection.request(Repeat::Always, deadline, |c, by| {
-            c.time_only_silence();
-            if c.take_follows_outage() {
-                FORWARD.copy_with_source(&mem::take(&mut writer.out), 0, &mut writer.out);
-            }
-            let replies = exchange_write(c, &writer.out, 1, first_wait, false, by);
-            self.has_lost_reply |= matches!(&replies, Err(e) if e.outcome() == Outcome::Unknown);
-            replies?.remove(0)
-        })
-    }
-}
-
-fn parse_reply(reply: Value, messages: usize) -> Result<ScriptReply> {
-    let reply = Reply::from_value(reply);
-    let id = |item: &Reply| StreamId::parse(item.text()?);
-    let parse = || {
-        let (status, rest) = reply.items().split_first()?;
-        Some(match (status.text()?, rest) {
-            (b"forwarded", _) if rest.len() == messages => {
-                let ids = rest.iter().map(id).collect::<Option<_>>()?;
-                ScriptReply::Forwarded(ids)
-            }
-            (b"already", []) => ScriptReply::AlreadyForwarded,
-            (b"behind", [mark]) => ScriptReply::Behind { mark: id(mark)? },
-            _ => return None,
-        })
-    };
-    parse().ok_or_else(|| protocol_error("forward", "unexpected reply from the forward script"))
-}
-
 impl fmt::Debug for Forwarder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Forwarder")
@@ -540,67 +369,5 @@ impl fmt::Debug for Forwarder {
             .field("marks", &self.marks_key)
             .field("endpoint", &self.writers.context.target.endpoint())
             .finish_non_exhaustive()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn texts(words: &[&str]) -> Value {
-        let bulk = |w: &&str| Value::BulkString(w.as_bytes().to_vec());
-        Value::Array(words.iter().map(bulk).collect())
-    }
-
-    #[test]
-    fn valid_script_replies_are_parsed() {
-        let id = |ms| StreamId::new(ms, 0);
-        for (reply, messages, result) in [
-            (
-                texts(&["forwarded", "1-0"]),
-                1,
-                ScriptReply::Forwarded(vec![id(1)]),
-            ),
-            (
-                texts(&["forwarded", "1-0", "2-0"]),
-                2,
-                ScriptReply::Forwarded(vec![id(1), id(2)]),
-            ),
-            (texts(&["already"]), 2, ScriptReply::AlreadyForwarded),
-            (
-                texts(&["behind", "9-0"]),
-                1,
-                ScriptReply::Behind { mark: id(9) },
-            ),
-            // Other clients may write leading zeros.
-            (
-                texts(&["behind", "009-00"]),
-                1,
-                ScriptReply::Behind { mark: id(9) },
-            ),
-        ] {
-            assert_eq!(parse_reply(reply, messages).unwrap(), result);
-        }
-    }
-
-    #[test]
-    fn invalid_script_reply_has_unknown_outcome() {
-        for reply in [
-            Value::Nil,
-            Value::Okay,
-            texts(&[]),
-            texts(&["forwarded"]),
-            texts(&["forwarded", "1-0", "2-0"]),
-            texts(&["forwarded", "one"]),
-            texts(&["already", "1-0"]),
-            texts(&["behind"]),
-            texts(&["behind", "x"]),
-            texts(&["other"]),
-            Value::Array(vec![Value::Int(1)]),
-        ] {
-            let e = parse_reply(reply.clone(), 1).unwrap_err();
-            let kind = (e.kind(), e.outcome());
-            assert_eq!(kind, (ErrorKind::Protocol, Outcome::Unknown), "{reply:?}");
-        }
     }
 }

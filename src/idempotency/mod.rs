@@ -4,7 +4,9 @@
 //! work runs. A [`Forwarder`] publishes the [`Outputs`] of a forwarding handler without
 //! duplicates. See [outbox and idempotency](crate::guide::state#outbox), and [forwarding](crate::guide::state#forwarding).
 
+mod forward_call;
 pub(crate) mod forwarder;
+mod forwarding_handler;
 mod outputs;
 mod source;
 
@@ -38,6 +40,7 @@ use crate::{
     wire::InstanceId,
 };
 
+pub(crate) use self::forwarding_handler::{ForwardingHandler, forwarding_handler};
 pub use self::{forwarder::Forwarder, outputs::Outputs};
 
 scripts! {

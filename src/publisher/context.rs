@@ -156,8 +156,19 @@ impl PublishContext {
         record: &'a Record<'_>,
         encode_buffers: &'a mut EncodeBuffers,
     ) -> Result<Entry<'a>> {
+        self.entry_with_trace(record, encode_buffers, || self.trace.current())
+    }
+
+    /// Like [`Self::entry`]. A record without a trace context gets that of `current`.
+    #[inline(always)]
+    pub(crate) fn entry_with_trace<'a>(
+        &self,
+        record: &'a Record<'_>,
+        encode_buffers: &'a mut EncodeBuffers,
+        current: impl FnOnce() -> Option<Traceparent>,
+    ) -> Result<Entry<'a>> {
         if record.dedupe_marker().is_none() {
-            return self.build_entry(record, encode_buffers);
+            return self.build_entry(record, encode_buffers, current);
         }
         let reason =
             "a dedupe id is not supported here; publish the message directly or in a batch";
@@ -175,7 +186,7 @@ impl PublishContext {
             check_marker("publish", id, ttl).map_err(|e| self.add_context(e))?;
         }
         Ok((
-            self.build_entry(record, encode_buffers)?,
+            self.build_entry(record, encode_buffers, || self.trace.current())?,
             record.dedupe_marker(),
         ))
     }
@@ -186,11 +197,12 @@ impl PublishContext {
         &self,
         record: &'a Record<'_>,
         encode_buffers: &'a mut EncodeBuffers,
+        current: impl FnOnce() -> Option<Traceparent>,
     ) -> Result<Entry<'a>> {
         self.target.process().check()?;
         encode_buffers.trace = match record.traceparent {
             Some(_) => None,
-            None => self.trace.current(),
+            None => current(),
         };
 
         let current = encode_buffers.trace.as_ref().map(Traceparent::as_bytes);

@@ -1,26 +1,27 @@
--- Publishes messages and updates the source's high-water mark and the dedupe marker. Undoes those
--- writes if an XADD fails. An invalid mark sorts below all IDs.
+-- Publishes the outputs of consecutive source messages, with a dedupe marker for each, and then moves the source's
+-- high-water mark. Stops before a message whose write fails, and undoes that one. An invalid mark sorts below all IDs.
 --
 -- The first source ID to use a name keeps the plain mark and markers, which clients without source
 -- IDs also use. Those of any other end in '@' and the ID.
 --
--- Caller: idempotency/forwarder.rs.
--- KEYS: 1 high-water mark hash, 2 hash of first source IDs, 3 plain marker, 4 marker with the source
---   ID, each external payload and its index, each message's stream, and with `keep_latest` each message's index.
--- ARGV: 1 to 3 as for every append, 4 source, 5 position, 6 the source's field in the hash of first source IDs,
---   7 source ID, 8 marker TTL in ms, 9 the consumer's field in that hash, 10 payload count, 11 payload TTL in ms (or 0),
---   for each payload the number of its message and the body, and then the entry of each message.
--- Reply: {'forwarded', entry IDs...}, {'already'} or {'behind', mark}.
+-- Caller: idempotency/forward_call.rs.
+-- KEYS: 1 high-water mark hash, 2 hash of first source IDs, each source message's plain marker and marker with the source
+--   ID, each external payload and its index, each output's stream, and with `keep_latest` each output's index.
+-- ARGV: 1 to 3 as for every append, 4 source, 5 number of source messages, 6 the source's field in the hash of first
+--   source IDs, 7 source ID, 8 marker TTL in ms, 9 the consumer's field in that hash, 10 payload count, 11 payload TTL in
+--   ms (or 0), for each payload the number of its output and the body, for each source message its position and number of
+--   outputs, and then the entry of each output. The positions ascend.
+-- Reply: the mark before the call, and then for one or more source messages: the ID of each output, 'already' or 'behind'.
+--   If the first message fails, its error.
 local source = ARGV[4]
-local position = ARGV[5]
 local source_id = ARGV[7]
-local marker = KEYS[3]
+local marker_offset = 1
 local first_id = redis.call('HGET', KEYS[2], ARGV[6])
 if not first_id then
   redis.call('HSET', KEYS[2], ARGV[6], source_id)
 elseif first_id ~= source_id then
   source = source .. '@' .. source_id
-  marker = KEYS[4]
+  marker_offset = 2
 end
 
 -- A replay of dead letters looks for forwarding consumers by their current names.
@@ -29,53 +30,87 @@ if consumer ~= ARGV[6] and not redis.call('HGET', KEYS[2], consumer) then
   redis.call('HSET', KEYS[2], consumer, source_id)
 end
 
-local mark = redis.call('HGET', KEYS[1], source)
-local is_duplicate = redis.call('EXISTS', marker) == 1
-if string.find(mark or '', '^%d+%-%d+$') and not id_less(mark, position) then
-  if is_duplicate or not id_less(position, mark) then return {'already'} end
-  return {'behind', mark}
+-- Add 2s for source message s, 2k for payload k, and k for output k.
+local messages, payloads = tonumber(ARGV[5]), tonumber(ARGV[10])
+local payload_keys, positions = 1 + 2 * messages, 10 + 2 * payloads
+local streams, entries = 2 + 2 * messages + 2 * payloads, 11 + 2 * payloads + 2 * messages
+local outputs = #ARGV - entries
+
+local mark = string.match(redis.call('HGET', KEYS[1], source) or '', '^%d+%-%d+$')
+local reply = {mark or ''}
+local first, done, is_behind = 1, 0, false
+while mark and first <= messages and not id_less(mark, ARGV[positions + 2 * first]) do
+  local is_known = redis.call('EXISTS', KEYS[marker_offset + 2 * first]) == 1
+    or not id_less(ARGV[positions + 2 * first], mark)
+  reply[#reply + 1] = is_known and 'already' or 'behind'
+  is_behind = is_behind or not is_known
+  first, done = first + 1, done + ARGV[positions + 2 * first + 1]
+end
+-- The caller may have to block at such a message, and no later one may overtake it.
+if is_behind or first > messages then return reply end
+
+-- Once a marker is set, a retry replies `already`. So check the later commands first, including those of the undo.
+check_permission('HSET', KEYS[1], source, '')
+check_permission('DEL', KEYS[marker_offset + 2 * first])
+if outputs > messages then check_permission('XDEL', KEYS[streams + 1], '0-0') end
+for k = 1, payloads do check_payload(KEYS[payload_keys + 2 * k], KEYS[payload_keys + 2 * k + 1]) end
+local counts, partitions = {}, {}
+for k = done + 1, outputs do counts[KEYS[streams + k]] = (counts[KEYS[streams + k]] or 0) + 1 end
+for k = done + 1, outputs do
+  local stream = KEYS[streams + k]
+  partitions[stream] = partitions[stream] or open_partition(stream, KEYS[streams + outputs + k], ARGV[1], counts[stream])
 end
 
-local payloads = tonumber(ARGV[10])
-local first_stream = 5 + 2 * payloads
-local messages = #ARGV - 11 - 2 * payloads
-local partitions = {}
-if not is_duplicate then
-  -- Once the mark has moved, a retry replies `already`. So check the later commands first, including those of the undo.
-  check_permission('SET', marker, '')
-  check_permission('DEL', marker)
-  if not mark then check_permission('HDEL', KEYS[1], source) end
-  if messages > 1 then check_permission('XDEL', KEYS[first_stream], '0-0') end
-  for k = 1, payloads do check_payload(KEYS[3 + 2 * k], KEYS[4 + 2 * k]) end
-  for k = first_stream, first_stream + messages - 1 do
-    partitions[KEYS[k]] = partitions[KEYS[k]] or open_partition(KEYS[k], KEYS[k + messages], ARGV[1], 1)
-  end
-end
+local ids, has_undone = {}, false
 
-redis.call('HSET', KEYS[1], source, position)
-if is_duplicate then return {'already'} end
-
-redis.call('SET', marker, '', 'PX', ARGV[8])
-local reply = {'forwarded'}
-for k = 1, messages do
-  local entry = ARGV[#ARGV - messages + k]
-  local id = add_entry(partitions[KEYS[first_stream + k - 1]], entry, true, cmsgpack.unpack(entry))
-  if type(id) == 'table' then
-    for j = 2, #reply do redis.call('XDEL', KEYS[first_stream + j - 2], reply[j]) end
-    redis.call('DEL', marker)
-    if mark then
-      redis.call('HSET', KEYS[1], source, mark)
-    else
-      redis.call('HDEL', KEYS[1], source)
+-- Appends the outputs after `done` up to `last`, or none of them. Returns the error.
+local function append(last)
+  -- An undo discards the unwritten changes of the indexes, and the stream may have been trimmed since the earlier ones.
+  if last > done + 1 and #KEYS > streams + outputs then
+    for _, partition in pairs(partitions) do
+      if partition.index.values then close_partition(partition) end
     end
-    return id
   end
-  reply[#reply + 1] = id
+
+  for k = done + 1, last do
+    local entry = ARGV[entries + k]
+    local id = add_entry(partitions[KEYS[streams + k]], entry, true, cmsgpack.unpack(entry))
+    if type(id) == 'table' then
+      for j = done + 1, k - 1 do
+        redis.call('XDEL', KEYS[streams + j], ids[j])
+        ids[j], has_undone = nil, true
+      end
+      return id
+    end
+    ids[k] = id
+  end
+  for k = done + 1, last do reply[#reply + 1] = ids[k] end
 end
 
-for k = 1, payloads do
-  -- Payload k has the keys 3 + 2k and 4 + 2k. ARGV[10 + 2k] is the number of its message, and ARGV[11 + 2k] its body.
-  store_payload(KEYS[3 + 2 * k], KEYS[4 + 2 * k], reply[1 + ARGV[10 + 2 * k]], ARGV[11], ARGV[11 + 2 * k])
+local position
+for s = first, messages do
+  local marker, last = KEYS[marker_offset + 2 * s], done + ARGV[positions + 2 * s + 1]
+  local set = redis.pcall('SET', marker, '', 'NX', 'PX', ARGV[8])
+  local failure = set and set.err and set
+  if not set then
+    reply[#reply + 1] = 'already'
+  elseif not failure then
+    failure = append(last)
+    if failure then redis.call('DEL', marker) end
+  end
+
+  if failure and s == 1 then return failure end
+  if failure then break end
+  position, done = ARGV[positions + 2 * s], last
 end
-for _, partition in pairs(partitions) do close_partition(partition) end
+
+if position then redis.call('HSET', KEYS[1], source, position) end
+for k = 1, payloads do
+  local id, key = ids[tonumber(ARGV[10 + 2 * k])], payload_keys + 2 * k
+  if id then store_payload(KEYS[key], KEYS[key + 1], id, ARGV[11], ARGV[11 + 2 * k]) end
+end
+-- An index must not get an output that was undone.
+if not has_undone then
+  for _, partition in pairs(partitions) do close_partition(partition) end
+end
 return reply

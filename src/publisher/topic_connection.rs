@@ -29,7 +29,7 @@ use crate::{
 };
 
 scripts! {
-    // `idempotency/forwarder.rs` calls it. It is declared in this lower layer so that `warm_up` can cache it.
+    // `idempotency/forward_call.rs` calls it. It is declared in this lower layer so that `warm_up` can cache it.
     FORWARD = "forward", [
         stream_id, permission, "prelude/payload", map, work, "../topic/latest/prelude/head",
         "../topic/latest/prelude/index", "../topic/prelude/append"

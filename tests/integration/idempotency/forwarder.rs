@@ -347,7 +347,7 @@ fn acl_denial_publishes_nothing_and_lists_required_permissions() {
     // The second message fails, so the script has to undo the first.
     command_text(&server, &["SET", "re:s:{shipping}:1", "no stream"]);
     let before = stream_len(&server, "shipping", 0);
-    for denied in ["hset", "del", "hdel", "xdel"] {
+    for denied in ["hset", "del", "set", "xdel"] {
         let rules = format!("ACL SETUSER u reset on >p ~* &* +@all -{denied}");
         command_text(&server, &rules.split(' ').collect::<Vec<_>>());
         let url = format!("redis://u:p@127.0.0.1:{}", server.port());

@@ -20,7 +20,7 @@ use crate::{
         Action, BatchHandler, DecodedTypes, Failure, HandlerResult, MessageHandler, decode_variant,
         typed_owned,
     },
-    idempotency::{Forwarder, Outputs},
+    idempotency::{Forwarder, Outputs, forwarding_handler},
     message::{Batch, Json, Message, MessageType},
     metrics::gap::Gap,
     state::{HandlerTransaction, TransactionScope},
@@ -240,7 +240,12 @@ impl ConsumerBuilder {
     /// Sets a handler whose outputs are published once to the topic of `forwarder`, which can be on another server or in
     /// another cluster slot. See [forwarding](crate::guide::state#forwarding) for an example.
     ///
-    /// When the closure returns `Ok`, one request publishes all its outputs or none. That blocks the lane for one round trip.
+    /// When the closure returns `Ok`, all its outputs are published or none. Waiting messages share a request, up to 50 outputs
+    /// or 128 KiB. Further calls start for up to 20 ms, and **a slow one delays the outputs of the earlier ones**. Each message
+    /// has its own request with `commit = "message"`, `rate_limit` or `max_in_flight`, and if the consumer's `Streams` has
+    /// [span hooks](crate::trace::SpanHooks).
+    ///
+    /// A request blocks the lane for one round trip.
     /// It times out after the target's `publish_timeout`, unless a [slow transfer](crate::guide::guarantees) is in progress.
     /// An error counts as the handler's if the message can have caused it. Otherwise the message waits. A call that
     /// fails or has seen a [cancellation](Message::check_cancelled) publishes nothing.
@@ -257,7 +262,10 @@ impl ConsumerBuilder {
         F: Fn(&Message<'_>, &mut Outputs) -> HandlerResult + Send + Sync + 'static,
     {
         self.hooks.forwarder = Some(forwarder.clone());
-        self.handler(move |message| forwarder.handle(message, &handle))
+        let handle = Arc::new(handle);
+        self.with_handler(Arc::new(move |_| {
+            Handler::Forwarding(forwarding_handler(forwarder.clone(), handle.clone()))
+        }))
     }
 
     /// Starts a consumer without a handler, which the application [polls](crate::guide::consuming#polling) from its own loop.

@@ -8,6 +8,7 @@ use crate::{
     consumer::lane::spec::LaneSpec,
     error::Error,
     handler::{Action, BatchHandler, Failure, HandlerResult, MessageHandler},
+    idempotency::ForwardingHandler,
     message::{Batch, Message, MessageContext},
     state::TransactionBackend,
 };
@@ -20,6 +21,7 @@ pub(crate) enum Handler {
     Batches(Box<dyn BatchHandler>),
     Messages(Box<dyn MessageHandler>),
     Transactional(Box<TransactionalHandler>),
+    Forwarding(Box<dyn ForwardingHandler>),
     /// The application polls for batches.
     Polled(Lender),
 }

@@ -5,7 +5,7 @@ use std::{iter, sync::Arc};
 use super::kinds::{Handler, HandlerFactory};
 use crate::{
     base::unwind,
-    handler::{BatchHandler, HandlerResult, MessageHandler},
+    handler::{BatchHandler, Failure, HandlerResult, MessageHandler},
     message::{Batch, Message},
     trace::{OpenSpan, Tracing},
 };
@@ -27,6 +27,14 @@ pub(crate) fn traced(factory: HandlerFactory, trace: Tracing) -> HandlerFactory 
                     let span = trace.start_process(&iter::once(*m));
                     end(span, handle(m, backend))
                 }))
+            }
+            // The publish span must be a child of the message's process span.
+            Handler::Forwarding(mut collector) => {
+                let handler: Box<dyn MessageHandler> = Box::new(move |m: &Message<'_>| {
+                    collector.handle(m)?;
+                    collector.flush().map_err(|e| Failure::of_library(e.error))
+                });
+                Handler::Messages(Box::new(Traced { handler, trace }))
             }
             Handler::Polled(_) => handler,
         }
