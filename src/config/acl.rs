@@ -67,11 +67,11 @@ roles! {
     TransactionalHandler, "Transactional handler, in addition to a publisher's and your own commands":
         "del discard exec get hdel mget mset multi pexpire set unwatch watch";
     Requester, "Requester, in addition to a publisher's": "pexpire time xread";
-    StateReader, "`StateReader`": "get";
+    StateReader, "`StateReader`": "get mget";
     Packed, "Publishing to a packed topic": "time xdel xsetid";
     KeepLatest, "Publishers, consumers and the tool, for a topic with `keep_latest`": "get hdel hlen hscan unlink";
     LatestReader, "A live reader with `StartFrom::LatestPerKey`, and a `LatestReader`, in addition to a live reader's": "hget hscan";
-    Forwarder, "Forwarder": "del hdel set xdel";
+    Forwarder, "Forwarder": "del set xdel";
     Trimming, "Every client of a topic with `retention`, and consumers with `dead_letters_max_age` and `ack_delete`":
         "eval evalsha exists hget hgetall hmget hsetnx info memory|usage scan time xdel \
          xinfo|groups xinfo|stream xlen xpending xrange xrevrange xtrim";

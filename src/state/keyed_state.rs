@@ -14,7 +14,7 @@ use crate::{
     config::AclRole,
     error::{Error, ErrorKind, Result},
     message::encode::{JsonEncoder, append_body},
-    net::Repeat,
+    net::{Connection, Repeat, commands},
     wire::{Keys, hash_of},
 };
 
@@ -22,6 +22,9 @@ use crate::{
 const MAX_TTL: Duration = Duration::from_hours(100 * 366 * 24);
 /// A longer key would displace the cause from a truncated error.
 const MAX_QUOTED_KEY_BYTES: usize = 64;
+/// The most keys of one call of a reader.
+const MAX_KEYS: usize = 10_000;
+const READ: &str = "read state";
 pub(crate) const INVALID_NAME: &str =
     "the name of a state must not be empty, or contain braces or control characters";
 
@@ -195,6 +198,19 @@ pub(super) fn encode_state<T: Serialize>(value: &T) -> Result<Vec<u8>> {
     Ok(json)
 }
 
+/// Collects the keys of one call of a reader, and stops at their limit.
+pub(super) fn collect_keys<K>(
+    keys: impl IntoIterator<Item = K>,
+    operation: &'static str,
+) -> Result<Vec<K>> {
+    let keys: Vec<_> = keys.into_iter().take(MAX_KEYS + 1).collect();
+    if keys.len() > MAX_KEYS {
+        let reason = format!("more than {MAX_KEYS} keys; read them in several calls");
+        return Err(Error::new(ErrorKind::Argument, operation, reason));
+    }
+    Ok(keys)
+}
+
 /// Reads the committed values of a [`KeyedState`], without a consumer.
 ///
 /// Created by [`Streams::state_reader`](crate::Streams::state_reader).
@@ -239,8 +255,52 @@ impl<T: DeserializeOwned> StateReader<T> {
             Repeat::Always,
             self.client.deadline(),
         );
-        let reply = reply.map_err(|e| e.with_operation("read state"))?;
+        let reply = reply.map_err(|e| e.with_operation(READ))?;
         key.decode(Reply::from_value(reply).text())
+    }
+
+    /// Returns the value for each of `keys`, in their order. All values are from the same moment, so they never show half
+    /// of a transaction.
+    ///
+    /// Blocks for one round trip, at most `publish_timeout` (default 5 s). Redis serves no other client meanwhile.
+    ///
+    /// ```no_run
+    /// # use streamlane::state::KeyedState;
+    /// # let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
+    /// const BALANCES: KeyedState<i64> = KeyedState::new("balances");
+    ///
+    /// let balances = streams.state_reader(BALANCES).get_many(["alice", "bob"])?;
+    /// let total: i64 = balances.into_iter().flatten().sum();
+    /// # Ok::<(), streamlane::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`get`](Self::get) if that would fail for any key, and with [`ErrorKind::Argument`] for more than 10,000 keys.
+    /// Unlike `get`, it returns `None` if another client has stored a Redis type other than a string.
+    pub fn get_many(
+        &self,
+        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) -> Result<Vec<Option<T>>> {
+        let keys = collect_keys(keys, READ)?;
+        let keys = keys
+            .iter()
+            .map(|key| self.state.key(&self.keys, key.as_ref()));
+        let keys = keys.collect::<Result<Vec<_>>>()?;
+        if keys.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let request = commands::mget(&Vec::from_iter(keys.iter().map(|key| &key.bytes[..])));
+        let read = |c: &mut Connection, by| request.run(c, by);
+        let values = self
+            .client
+            .request(Repeat::Always, self.client.deadline(), read);
+        let values = values.map_err(|e| e.with_operation(READ))?;
+        keys.iter()
+            .zip(values)
+            .map(|(key, value)| key.decode(value.as_deref()))
+            .collect()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Reads the latest message of single keys from a topic with `keep_latest`.
+//! Reads the latest message of some keys from a topic with `keep_latest`.
 
 use std::{
     fmt,
@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use super::prefix_client::PrefixClient;
+use super::{keyed_state::collect_keys, prefix_client::PrefixClient};
 use crate::{
     base::Deadline,
     client::Context,
@@ -21,7 +21,7 @@ use crate::{
     },
     topic::{
         TopicRef, inspect_topic,
-        latest::{LOOKUP, Latest, Lookup, not_kept_error},
+        latest::{LOOKUP, Latest, Lookup, MAX_LOOKUP_KEYS, not_kept_error},
         read_metadata,
     },
     wire::{
@@ -97,9 +97,30 @@ impl LatestReader {
     ///
     /// Also fails if `key` is empty or a Redis request fails. Safe to retry.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<OwnedMessage>> {
+        Ok(self.get_all(&[key.as_ref()])?.remove(0))
+    }
+
+    /// Returns the result of [`get`](Self::get) for each of `keys`, in their order. The messages need not be from the same
+    /// moment.
+    ///
+    /// Blocks for at most `publish_timeout` (default 5 s) in total. 100 keys take one round trip per 16 partitions. More
+    /// keys, large messages and those that another client has just added take more, which keeps each request short.
+    ///
+    /// # Errors
+    ///
+    /// Fails like `get` if that would fail for any key, and with [`ErrorKind::Argument`] for more than 10,000 keys.
+    pub fn get_many(
+        &self,
+        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) -> Result<Vec<Option<OwnedMessage>>> {
+        let keys = collect_keys(keys, LOOKUP)?;
+        self.get_all(&Vec::from_iter(keys.iter().map(AsRef::as_ref)))
+    }
+
+    fn get_all(&self, keys: &[&[u8]]) -> Result<Vec<Option<OwnedMessage>>> {
         use ErrorKind::{Argument, Incomplete, Malformed, NotFound};
 
-        let read = |c: &mut Connection, by| match self.read(c, key.as_ref(), by) {
+        let read = |c: &mut Connection, by| match self.read(c, keys, by) {
             // These errors must not close the connections.
             Err(e) if matches!(e.kind(), Argument | Incomplete | Malformed | NotFound) => {
                 Ok(Err(e))
@@ -119,12 +140,12 @@ impl LatestReader {
         &self,
         c: &mut Connection,
         topic: TopicRef<'_>,
-        key: &[u8],
+        keys: &[&[u8]],
         by: Deadline,
-    ) -> Result<Option<Latest>> {
+    ) -> Result<Vec<Option<Latest>>> {
         let mut assumed = self.partitions.load(Relaxed);
         loop {
-            let lookup = Lookup::new(topic, assumed, key)?;
+            let lookup = Lookup::new(topic, assumed, keys)?;
             let metadata = vec![read_metadata(topic.keys, topic.name)];
             let (mut records, replies) =
                 (metadata, Vec::from_iter(lookup.requests())).run(c, by)?;
@@ -138,43 +159,60 @@ impl LatestReader {
         }
     }
 
-    fn read(&self, c: &mut Connection, key: &[u8], by: Deadline) -> Result<Option<OwnedMessage>> {
-        let name = &*self.topic;
-        let topic = TopicRef::new(&self.keys, name, &self.settings);
-        let found = self.find(c, topic, key, by)?;
-        let Some(found) = found.filter(|found| !found.is_deletion) else {
-            return Ok(None);
-        };
-        let (partition, (id, fields)) = (found.partition, found.entry);
-        let malformed = |reason: &dyn fmt::Display| {
-            let message = format!(
-                "{reason} (topic={name} partition={partition} id={id}); publish the key's current value again"
-            );
-            Error::new(ErrorKind::Malformed, LOOKUP, message)
-        };
-        let pairs = fields.iter().map(|(name, value)| (&name[..], &value[..]));
-        let entry = Entry::from_pairs(pairs).map_err(|e| malformed(&e))?;
-
-        // Only a publisher that has not seen the setting stores a body externally.
-        let body = match FieldMap::find(None, &fields, REFERENCE).filter(|_| entry.body.is_empty())
-        {
-            Some(reference) => read_payload(c, topic, partition, reference, by)?
-                .ok_or_else(|| malformed(&"the externally stored body is missing"))?,
-            None => entry.body.to_vec(),
-        };
-
-        let headers = Headers::new(entry.headers).iter().map_while(Result::ok);
-        Ok(Some(OwnedMessage {
-            id,
-            partition,
-            key: entry.key.into(),
-            message_type: entry.message_type.into(),
-            body: body.into(),
-            correlation_id: entry.correlation_id.into(),
-            traceparent: entry.traceparent.map(Into::into),
-            headers: headers.map(|(n, v)| (n.into(), v.into())).collect(),
-        }))
+    fn read(
+        &self,
+        c: &mut Connection,
+        keys: &[&[u8]],
+        by: Deadline,
+    ) -> Result<Vec<Option<OwnedMessage>>> {
+        let topic = TopicRef::new(&self.keys, &self.topic, &self.settings);
+        let mut messages = Vec::with_capacity(keys.len());
+        for keys in keys.chunks(MAX_LOOKUP_KEYS) {
+            for found in self.find(c, topic, keys, by)? {
+                let found = found.filter(|found| !found.is_deletion);
+                messages.push(found.map(|found| load(c, topic, found, by)).transpose()?);
+            }
+        }
+        Ok(messages)
     }
+}
+
+/// Decodes a message, and reads its body if that is external.
+fn load(
+    c: &mut Connection,
+    topic: TopicRef<'_>,
+    found: Latest,
+    by: Deadline,
+) -> Result<OwnedMessage> {
+    let name = topic.name;
+    let (partition, (id, fields)) = (found.partition, found.entry);
+    let malformed = |reason: &dyn fmt::Display| {
+        let message = format!(
+            "{reason} (topic={name} partition={partition} id={id}); publish the key's current value again"
+        );
+        Error::new(ErrorKind::Malformed, LOOKUP, message)
+    };
+    let pairs = fields.iter().map(|(name, value)| (&name[..], &value[..]));
+    let entry = Entry::from_pairs(pairs).map_err(|e| malformed(&e))?;
+
+    // Only a publisher that has not seen the setting stores a body externally.
+    let body = match FieldMap::find(None, &fields, REFERENCE).filter(|_| entry.body.is_empty()) {
+        Some(reference) => read_payload(c, topic, partition, reference, by)?
+            .ok_or_else(|| malformed(&"the externally stored body is missing"))?,
+        None => entry.body.to_vec(),
+    };
+
+    let headers = Headers::new(entry.headers).iter().map_while(Result::ok);
+    Ok(OwnedMessage {
+        id,
+        partition,
+        key: entry.key.into(),
+        message_type: entry.message_type.into(),
+        body: body.into(),
+        correlation_id: entry.correlation_id.into(),
+        traceparent: entry.traceparent.map(Into::into),
+        headers: headers.map(|(n, v)| (n.into(), v.into())).collect(),
+    })
 }
 
 /// Returns the partition count. Fails unless the topic exists with `keep_latest` and the configured layout.

@@ -86,3 +86,12 @@ pub(crate) fn sampled_memory_usage(key: impl AsRef<[u8]>) -> Request<u64> {
 pub(crate) fn key_type(key: impl ToRedisArgs) -> Request<String> {
     request("TYPE", key)
 }
+
+/// Returns `None` for each key that is not a string.
+pub(crate) fn mget(keys: &[&[u8]]) -> Request<Vec<Option<Vec<u8>>>> {
+    let count = keys.len();
+    request("MGET", keys).try_map(move |values: Vec<_>| match values.len() {
+        n if n == count => Ok(values),
+        n => Err(format!("{n} values for {count} keys")),
+    })
+}

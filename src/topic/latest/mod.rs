@@ -41,7 +41,7 @@ pub(crate) use self::{
     lookup::find_latest,
 };
 pub(crate) use self::{
-    lookup::{LOOKUP, Latest, Lookup},
+    lookup::{LOOKUP, Latest, Lookup, MAX_LOOKUP_KEYS},
     upkeep::Upkeep,
 };
 use super::metadata::TopicRef;

@@ -94,8 +94,26 @@ fn handler_sees_all_earlier_writes_except_those_of_failed_messages() {
     let reader = bank.streams.state_reader(BALANCES);
     assert_eq!(accounts.map(|a| reader.get(a).unwrap()), balances);
     assert_eq!(command_text(&server, &["GET", &key_of("bob")]), "2");
-    let e = reader.get("text").unwrap_err();
-    assert!(e.kind() == ErrorKind::MalformedState && !format!("{e} {e:?}").contains("secret"));
+    for e in [
+        reader.get("text").unwrap_err(),
+        reader.get_many(["ann", "text"]).unwrap_err(),
+    ] {
+        assert!(e.kind() == ErrorKind::MalformedState && !format!("{e} {e:?}").contains("secret"));
+    }
+
+    // One command reads all values, so no transaction can lie between two.
+    let before = call_count(&server, "mget");
+    assert_eq!(reader.get_many(accounts).unwrap(), balances);
+    assert_eq!(reader.get_many(["cem"]).unwrap(), [None]);
+    assert_eq!(reader.get_many(["bob"; 10_000]).unwrap(), [Some(2); 10_000]);
+    assert!(reader.get_many([""; 0]).unwrap().is_empty());
+    for refused in [
+        reader.get_many(["ann", ""]),
+        reader.get_many(std::iter::repeat("ann")),
+    ] {
+        assert_eq!(refused.unwrap_err().kind(), ErrorKind::Argument);
+    }
+    assert_eq!(call_count(&server, "mget"), before + 3);
 
     let mut double = TestConsumer::new("orders", |b| b.transactional_handler(wallet)).unwrap();
     double.set_state(BALANCES, "ann", &100).unwrap();
