@@ -143,8 +143,8 @@ const ROWS: [(&str, Situation); 17] = [
 
 type Measure = fn(&Options) -> BenchResult<f64>;
 
-/// These have no equivalent in the `redis` crate.
-const CONSUMER_ROWS: [(&str, Measure); 5] = [
+/// These are not compared with the `redis` crate.
+const CONSUMER_ROWS: [(&str, Measure); 8] = [
     (
         "An ordered consumer (round trips of the slowest message)",
         slowest_message,
@@ -164,6 +164,17 @@ const CONSUMER_ROWS: [(&str, Measure); 5] = [
     (
         "`start` until the first message: a new work queue (round trips)",
         |_| first_message(Delivery::WorkQueue, 0),
+    ),
+    (
+        "A forwarder to the distant server (messages per round trip)",
+        forwarded_messages,
+    ),
+    ("`StateReader::get_many` (keys per round trip)", |options| {
+        read_keys(options, false)
+    }),
+    (
+        "`LatestReader::get_many` (keys per round trip)",
+        |options| read_keys(options, true),
     ),
 ];
 
@@ -339,6 +350,56 @@ fn first_message(delivery: Delivery, earlier_starts: u32) -> BenchResult<f64> {
         took = calls.recv_timeout(DEFAULT_TIMEOUT)? - start;
     }
     Ok(took.div_duration_f64(DELAY))
+}
+
+/// Forwards a backlog of one partition from a near server.
+fn forwarded_messages(options: &Options) -> BenchResult<f64> {
+    let (source, target) = (PrivateServer::start()?, PrivateServer::start()?);
+    let relay = SlowLink::to(&target, DELAY)?;
+    let from = Streams::open(settings(&source.url()))?;
+    let backlog = vec![Record::new(TYPE, BODY).key(KEY); 100 * options.delayed_calls as usize];
+    from.publisher(TOPIC)?
+        .send_batch_into(&backlog, &mut Vec::new())?;
+
+    let forwarder = Streams::open(settings(&relay.url()))?.forwarder(TOPIC)?;
+    let builder = from.consumer(TOPIC).name("forwarder");
+    let builder = builder.forwarding_handler(forwarder, |m, out| {
+        out.push(Record::new(TYPE, m.body()).key(m.key()));
+        Ok(())
+    });
+    let start = Instant::now();
+    builder.start()?.drain(HOUR)?;
+    Ok(backlog.len() as f64 / start.elapsed().div_duration_f64(DELAY))
+}
+
+/// Reads 100 known keys with each call.
+fn read_keys(options: &Options, is_table: bool) -> BenchResult<f64> {
+    const VALUES: KeyedState<u64> = KeyedState::new("values");
+    const KEYS: u32 = 100;
+
+    let server = PrivateServer::start()?;
+    let relay = SlowLink::to(&server, DELAY)?;
+    let table = TopicSettings::default().partitions(8).keep_latest(true);
+    let open = |url: &str| Streams::open(settings(url).with_topic(TOPIC, table.clone()));
+    let publisher = open(&server.url())?.publisher(TOPIC)?;
+    let keys: Vec<_> = (0..KEYS).map(|n| n.to_string()).collect();
+    for key in &keys {
+        publisher.publish(key, TYPE, key)?;
+        server.command(&["SET", &format!("re:kv:{{values}}:{key}"), key])?;
+    }
+
+    let streams = open(&relay.url())?;
+    let (latest, state) = (streams.latest_reader(TOPIC)?, streams.state_reader(VALUES));
+    let call: Call = Box::new(move || {
+        let is_complete = if is_table {
+            latest.get_many(&keys)?.iter().all(Option::is_some)
+        } else {
+            state.get_many(&keys)?.iter().all(Option::is_some)
+        };
+        Ok(is_complete.ok_or("a key is missing")?)
+    });
+    call()?;
+    Ok(f64::from(KEYS) / mean(&call_concurrently(&call, 1, options.delayed_calls)?))
 }
 
 /// Returns the duration of a call, in units of the relay's delay.
