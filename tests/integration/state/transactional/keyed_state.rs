@@ -105,7 +105,10 @@ fn handler_sees_all_earlier_writes_except_those_of_failed_messages() {
     let before = call_count(&server, "mget");
     assert_eq!(reader.get_many(accounts).unwrap(), balances);
     assert_eq!(reader.get_many(["cem"]).unwrap(), [None]);
-    assert_eq!(reader.get_many(["bob"; 10_000]).unwrap(), [Some(2); 10_000]);
+    assert_eq!(
+        reader.get_many(vec!["bob"; 10_000]).unwrap(),
+        vec![Some(2); 10_000]
+    );
     assert!(reader.get_many([""; 0]).unwrap().is_empty());
     for refused in [
         reader.get_many(["ann", ""]),
