@@ -7,8 +7,6 @@ use super::{
     outputs::Outputs,
     source::{MarkerId, SourceNames, SourcePosition},
 };
-#[cfg(feature = "testing")]
-use crate::publisher::Record;
 use crate::{
     base::{LogThrottle, clock, lock::Mutex, log},
     client::Context,
@@ -16,7 +14,7 @@ use crate::{
     handler::HandlerResult,
     message::Message,
     net::commands,
-    publisher::{AtomicWriters, PublishContext, check_marker, check_ttl, error_of},
+    publisher::{AtomicWriters, PublishContext, Record, check_marker, check_ttl, error_of},
     wire::{Keys, StreamId},
 };
 
