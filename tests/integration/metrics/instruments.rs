@@ -569,6 +569,23 @@ fn requests(peaks: &mut Peaks) {
     peaks.observe(&streams.metrics());
 }
 
+/// The server freezes during a transactional request.
+fn unknown_outcome(peaks: &mut Peaks) {
+    let server = Arc::new(server());
+    let streams = open_with_timeout(&server.url(), "m-unknown", 2 * SECOND);
+    let frozen = Arc::clone(&server);
+    let engine = streams.consumer("m-unknown").name("c");
+    let engine = engine.transactional_reply_handler(move |_, _| Ok(frozen.pause()?));
+    let engine = engine.start().unwrap();
+    wait_until_running(&engine);
+
+    let requester = streams.transactional_requester("m-unknown").unwrap();
+    let request = Record::new("T", "").key("k");
+    requester.request(&request, 4 * SECOND).unwrap_err();
+    peaks.observe(&streams.metrics());
+    server.resume().unwrap();
+}
+
 #[test]
 fn every_metric_becomes_nonzero() {
     let mut peaks = Peaks::default();
@@ -581,6 +598,7 @@ fn every_metric_becomes_nonzero() {
     trimming(&mut peaks);
     replicas(&mut peaks);
     requests(&mut peaks);
+    unknown_outcome(&mut peaks);
     let names = Metrics::instruments().map(|i| i.name);
     let unseen: Vec<_> = names.filter(|name| !peaks.is_seen(name)).collect();
     assert!(unseen.is_empty(), "{unseen:?}");
