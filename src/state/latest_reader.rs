@@ -103,8 +103,8 @@ impl LatestReader {
     /// Returns the result of [`get`](Self::get) for each of `keys`, in their order. The messages need not be from the same
     /// moment.
     ///
-    /// Blocks for at most `publish_timeout` (default 5 s) in total. 100 keys take one round trip per 16 partitions. More
-    /// keys, large messages and those that another client has just added take more, which keeps each request short.
+    /// Blocks for at most `publish_timeout` (default 5 s) in total. 100 keys take one round trip per 16 partitions. The
+    /// first call takes more. So do further keys, large messages, and those that another client has just added.
     ///
     /// # Errors
     ///
